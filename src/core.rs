@@ -1,4 +1,5 @@
-//! Use messages, destinations, connections, sessions, producers and consumers directly, as in Jakarta Messaging.
+//! Use messages, destinations, connections, sessions, producers and consumers directly, as in
+//! Jakarta Messaging.
 //!
 //! ```
 //! use corriere::core::{AcknowledgeMode, ConnectionFactory, Destination};

@@ -1,6 +1,8 @@
-//! The effects of Cargo features that do not export a new item: choosing the variant of a macro, and linking optional crates.
+//! The effects of Cargo features that do not export a new item: choosing the variant of a macro,
+//! and linking optional crates.
 
-// The variant of each macro is chosen here. If `corriere-macros` had these features itself, changing a feature would recompile every crate that depends on it.
+// The variant of each macro is chosen here. If `corriere-macros` had these features itself,
+// changing a feature would recompile every crate that depends on it.
 #[cfg(feature = "sql")]
 pub use corriere_macros::saga;
 #[cfg(not(feature = "sql"))]
@@ -22,7 +24,8 @@ pub mod __private {
 
 /// Links the crates that are used only through what they register.
 ///
-/// A provider registers its URL schemes, and a protocol registers its listen addresses. A converter registers its type, and the trace exporter registers its layer.
+/// A provider registers its URL schemes, and a protocol registers its listen addresses. A converter
+/// registers its type, and the trace exporter registers its layer.
 mod linked {
     #[cfg(feature = "activemq")]
     use corriere_activemq as _;

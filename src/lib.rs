@@ -1,4 +1,5 @@
-//! A declarative framework for message-driven services and background jobs, on PostgreSQL, Kafka, RabbitMQ, NATS, ActiveMQ or its own broker.
+//! A declarative framework for message-driven services and background jobs, on PostgreSQL, Kafka,
+//! RabbitMQ, NATS, ActiveMQ or its own broker.
 //!
 //! # The model
 //!
@@ -10,15 +11,21 @@
 //!                                            Err, for the last time
 //! ```
 //!
-//! Your code sends a message with a **template**, which is a client that is cheap to clone. A **broker** keeps the message in a named **queue** until a listener has handled it. A **listener** is a function that you write.
+//! Your code sends a message with a **template**, which is a client that is cheap to clone. A
+//! **broker** keeps the message in a named **queue** until a listener has handled it. A
+//! **listener** is a function that you write.
 //!
 //! - If the listener returns `Ok`, the message is **acknowledged** and leaves the queue.
 //! - If the listener returns an error or panics, the message is **retried**, by default six times.
-//! - If the last retry also fails, the message becomes a **dead letter**. It moves to a dead-letter queue, where you can inspect it and retry it.
+//! - If the last retry also fails, the message becomes a **dead letter**. It moves to a dead-letter
+//!   queue, where you can inspect it and retry it.
 //!
-//! A process can crash after a listener has done its work, but before the message is acknowledged. The broker then delivers the message again. A listener must therefore be idempotent: it must be safe to handle the same message twice.
+//! A process can crash after a listener has done its work, but before the message is acknowledged.
+//! The broker then delivers the message again. A listener must therefore be idempotent: it must be
+//! safe to handle the same message twice.
 //!
-//! The names come from JMS, Java's standard for messaging. You do not need to know JMS to use Corriere.
+//! The names come from JMS, Java's standard for messaging. You do not need to know JMS to use
+//! Corriere.
 //!
 //! ```no_run
 //! // Needs the crate `serde` with `derive`.
@@ -51,9 +58,11 @@
 //!
 //! # Brokers
 //!
-//! The program above runs an embedded broker, which keeps its messages in memory. To make the messages survive a crash, set `broker.data_directory = "data"` in `config.toml`.
+//! The program above runs an embedded broker, which keeps its messages in memory. To make the
+//! messages survive a crash, set `broker.data_directory = "data"` in `config.toml`.
 //!
-//! To use another broker, enable its Cargo feature and set `connection_factories.default.url`. Your listeners and templates stay the same.
+//! To use another broker, enable its Cargo feature and set `connection_factories.default.url`. Your
+//! listeners and templates stay the same.
 //!
 //! | Broker | URL | Cargo feature |
 //! | --- | --- | --- |
@@ -66,8 +75,8 @@
 //!
 //! # The guide
 //!
-//! The guide is in the folder `docs/guide` of Corriere's repository, where `SUMMARY.md` lists its chapters. Begin with
-//! these chapters:
+//! The guide is in the folder `docs/guide` of Corriere's repository, where `SUMMARY.md` lists its
+//! chapters. Begin with these chapters:
 //!
 //! | Chapter | File |
 //! | --- | --- |
@@ -78,7 +87,8 @@
 //! | Errors and redelivery | `docs/guide/errors.md` |
 //! | Choosing a broker | `docs/guide/providers.md` |
 //!
-//! The configuration reference, `docs/configuration.md`, has every key of `config.toml` with its default.
+//! The configuration reference, `docs/configuration.md`, has every key of `config.toml` with its
+//! default.
 //!
 //! # Where to find what
 //!
@@ -101,7 +111,9 @@
 // Labels each optional item with its Cargo feature.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-// These modules list the supported API, item by item. Any other public item of Corriere's crates is internal. If a type appears in the signature of a listed item, the type must be listed too, unless the member that uses it is `#[doc(hidden)]`.
+// These modules list the supported API, item by item. Any other public item of Corriere's crates is
+// internal. If a type appears in the signature of a listed item, the type must be listed too,
+// unless the member that uses it is `#[doc(hidden)]`.
 
 pub mod application;
 #[cfg(feature = "asyncapi")]

@@ -1,4 +1,5 @@
-//! Write a listener: its arguments, its reply and its errors. Start with [`jms_listener`](macro@crate::jms_listener).
+//! Write a listener: its arguments, its reply and its errors. Start with
+//! [`jms_listener`](macro@crate::jms_listener).
 //!
 //! ```
 //! use corriere::prelude::*;

@@ -1,4 +1,5 @@
-//! Runs the examples of the attribute macros as doctests. The examples cannot run in `corriere-macros`, because that crate cannot depend on `corriere`.
+//! Runs the examples of the attribute macros as doctests. The examples cannot run in
+//! `corriere-macros`, because that crate cannot depend on `corriere`.
 
 #[doc = include_str!("../macros/src/examples/bean.md")]
 mod bean {}

@@ -1,6 +1,7 @@
 //! Commonly used types, traits and macros.
 //!
-//! `Serialize` and `Deserialize` are re-exported from serde. To derive them, add `serde` to your dependencies.
+//! `Serialize` and `Deserialize` are re-exported from serde. To derive them, add `serde` to your
+//! dependencies.
 
 #[cfg(feature = "embedded")]
 pub use corriere_broker_host::BrokerAccess;

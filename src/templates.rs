@@ -1,5 +1,5 @@
-//! Send and receive with a [`JmsTemplate`], and convert between message bodies and your types with a
-//! [`MessageConverter`].
+//! Send and receive with a [`JmsTemplate`], and convert between message bodies and your types with
+//! a [`MessageConverter`].
 //!
 //! | Converter | Message body |
 //! | --- | --- |

@@ -1,6 +1,7 @@
 //! Test listeners with an isolated broker and a manual clock.
 //!
-//! Enable the `testing` feature under `[dev-dependencies]`. The [`test`](macro@crate::test) attribute passes a [`TestApp`] to each test.
+//! Enable the `testing` feature under `[dev-dependencies]`. The [`test`](macro@crate::test)
+//! attribute passes a [`TestApp`] to each test.
 //!
 //! ```
 //! // Needs Corriere's `testing` feature.

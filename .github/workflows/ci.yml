@@ -36,7 +36,8 @@ jobs:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run
 
-  # What a developer's machine needs: the file operations, fault tests, the demo with a restart, and a saga on SQLite.
+  # What a developer's machine needs: the file operations, fault tests, the demo with a restart, and
+  # a saga on SQLite.
   desktop:
     strategy:
       fail-fast: false

@@ -1,4 +1,5 @@
-# Hosts the guide on GitHub Pages. In the repository's settings, choose "GitHub Actions" as the source of Pages.
+# Hosts the guide on GitHub Pages. In the repository's settings, choose "GitHub Actions" as the
+# source of Pages.
 # This workflow passes actionlint, but has not been run on GitHub.
 name: Guide
 

@@ -1,9 +1,10 @@
 #!/bin/sh
-# Unpacks the NATS server of Debian 14 (forky). Earlier releases lack NATS 2.12, which can delay a message.
+# Unpacks the NATS server of Debian 14 (forky). Earlier releases lack NATS 2.12, which can delay a
+# message.
 # Usage: install-nats.sh ABSOLUTE_PROGRAM_PATH
 #
-# apt uses the configured mirror with private package lists, so the script needs no root privileges and
-# does not change the system.
+# apt uses the configured mirror with private package lists, so the script needs no root privileges
+# and does not change the system.
 set -eu
 program=$1
 work=$(mktemp -d)

@@ -6,8 +6,8 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
 
-/// Creates a temporary directory under `parent`. Fails if `parent` is on tmpfs, because fsync is a no-op
-/// there.
+/// Creates a temporary directory under `parent`. Fails if `parent` is on tmpfs, because fsync is a
+/// no-op there.
 pub(crate) fn create_temp(parent: &Path) -> Result<TempDir> {
     let error = || format!("cannot create a directory in {}", parent.display());
     fs::create_dir_all(parent).with_context(error)?;
@@ -24,22 +24,23 @@ pub(crate) fn create_temp(parent: &Path) -> Result<TempDir> {
         .with_context(error)
 }
 
-/// Returns the type of the file system that contains the absolute path `directory`, or `None` without `/proc`.
+/// Returns the type of the file system that contains the absolute path `directory`, or `None`
+/// without `/proc`.
 pub(crate) fn file_system(directory: &Path) -> Option<String> {
     let mounts = fs::read_to_string("/proc/self/mounts").ok()?;
     file_system_type(&mounts, directory).map(str::to_owned)
 }
 
-/// Returns the type of the file system that contains `directory`. `mounts` is a mount table in the format of
-/// `/proc/mounts`.
+/// Returns the type of the file system that contains `directory`. `mounts` is a mount table in the
+/// format of `/proc/mounts`.
 fn file_system_type<'a>(mounts: &'a str, directory: &Path) -> Option<&'a str> {
     let mounted = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
         Some((fields.next()?, fields.next()?))
     });
     let enclosing = mounted.filter(|(mount_point, _)| directory.starts_with(mount_point));
-    // If several file systems share a mount point, `max_by_key` returns the last one, which shadows the
-    // others.
+    // If several file systems share a mount point, `max_by_key` returns the last one, which shadows
+    // the others.
     enclosing
         .max_by_key(|(mount_point, _)| mount_point.len())
         .map(|(_, kind)| kind)

@@ -48,7 +48,8 @@ struct Arguments {
 enum Command {
     #[command(flatten)]
     Workload(Box<Workload>),
-    /// Start a broker for the option `--url` of the workloads, print its URL, and stop when standard input closes.
+    /// Start a broker for the option `--url` of the workloads, print its URL, and stop when
+    /// standard input closes.
     Serve { broker: SharedBroker },
     /// Run a broker in place of `corriere broker`.
     #[command(hide = true)]

@@ -55,7 +55,8 @@ pub(crate) fn run_suite(options: &Options, directory: &Path) -> Result<()> {
     let mut brokers: Vec<_> = rows.iter().map(|row| row.shared_broker()).collect();
     brokers.sort_unstable();
     brokers.dedup();
-    // All rounds on one shared broker end before the next one starts, so that it does not disturb other rows.
+    // All rounds on one shared broker end before the next one starts, so that it does not disturb
+    // other rows.
     for broker in brokers {
         for round in 1..=options.rounds {
             let rows = rows.iter().filter(|row| row.shared_broker() == broker);

@@ -1,5 +1,6 @@
-//! A stand-in for the `corriere broker` command, whose instructions are counted in place of the server's.
-//! It is the same broker, but it has only the OpenWire acceptor and uses the system allocator.
+//! A stand-in for the `corriere broker` command, whose instructions are counted in place of the
+//! server's. It is the same broker, but it has only the OpenWire acceptor and uses the system
+//! allocator.
 
 use std::path::PathBuf;
 

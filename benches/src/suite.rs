@@ -9,8 +9,8 @@ use serde::Deserialize;
 /// The result field that a row shows by default.
 pub(crate) const THROUGHPUT: &str = "msgs_per_s";
 
-/// A command is a list of arguments for this program. A broker's name in braces, such as `{kafka}`, stands for the URL of a
-/// broker that all such commands share.
+/// A command is a list of arguments for this program. A broker's name in braces, such as `{kafka}`,
+/// stands for the URL of a broker that all such commands share.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Suite {
@@ -18,7 +18,8 @@ pub(crate) struct Suite {
     pub(crate) introduction: String,
     /// The Markdown after the sections.
     pub(crate) method: String,
-    /// The commands that run once after their shared broker has started. Their results are discarded.
+    /// The commands that run once after their shared broker has started. Their results are
+    /// discarded.
     pub(crate) warm_up: Vec<String>,
     pub(crate) sections: Vec<Section>,
 }

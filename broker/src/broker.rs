@@ -33,8 +33,8 @@ const DESTINATIONS_PER_QUERY: usize = 256;
 
 /// A handle to a running broker, which is reachable in this process at `vm://<name>`.
 ///
-/// Clones refer to the same broker. The broker stops when [`Broker::stop`] is called, or when all handles and
-/// connections have been dropped.
+/// Clones refer to the same broker. The broker stops when [`Broker::stop`] is called, or when all
+/// handles and connections have been dropped.
 #[derive(Clone, Debug)]
 pub struct Broker(Arc<BrokerRuntime>);
 
@@ -51,11 +51,11 @@ impl Broker {
         self.0.name()
     }
 
-    /// Forcibly closes the connection with the given [`number`](ConnectionStatus::number). Returns `false` if
-    /// no such connection is open.
+    /// Forcibly closes the connection with the given [`number`](ConnectionStatus::number). Returns
+    /// `false` if no such connection is open.
     ///
-    /// As after a network failure, the broker rolls back the connection's transactions and redelivers the
-    /// messages that the client has not acknowledged.
+    /// As after a network failure, the broker rolls back the connection's transactions and
+    /// redelivers the messages that the client has not acknowledged.
     ///
     /// # Errors
     /// Fails if the broker or its store stops.
@@ -119,8 +119,8 @@ impl Broker {
     /// Returns an admin handle for the queue with the given physical name.
     ///
     /// # Errors
-    /// Returns [`QueueError::NotFound`] if the queue does not exist. The error suggests the most similar
-    /// existing queue name.
+    /// Returns [`QueueError::NotFound`] if the queue does not exist. The error suggests the most
+    /// similar existing queue name.
     pub fn queue(&self, name: &str) -> Result<QueueAdmin, QueueError> {
         let candidates = [
             Destination::queue(name),
@@ -169,11 +169,12 @@ impl Broker {
         self.0.query(crate::machine::Machine::schedules)
     }
 
-    /// Returns an admin handle for the messages that are scheduled for `destination`, which need not exist.
+    /// Returns an admin handle for the messages that are scheduled for `destination`, which need
+    /// not exist.
     ///
-    /// Browsed messages carry the properties `scheduledJobId`, `scheduledNextTime` and `scheduledDeliveries`.
-    /// Purging a message cancels it, and importing a browsed message schedules it again. Scheduled messages
-    /// cannot be moved, copied or retried.
+    /// Browsed messages carry the properties `scheduledJobId`, `scheduledNextTime` and
+    /// `scheduledDeliveries`. Purging a message cancels it, and importing a browsed message
+    /// schedules it again. Scheduled messages cannot be moved, copied or retried.
     ///
     /// # Errors
     /// Fails if the destination name is reserved, or too long for scheduled delivery.
@@ -181,11 +182,12 @@ impl Broker {
         QueueAdmin::scheduled(Arc::clone(&self.0), destination.clone())
     }
 
-    /// Deletes a durable subscription and its messages. The deletion is durable when this method returns.
+    /// Deletes a durable subscription and its messages. The deletion is durable when this method
+    /// returns.
     ///
     /// # Errors
-    /// Fails if the subscription does not exist, or has a consumer or unacknowledged messages. Also fails if
-    /// the broker or its store stops.
+    /// Fails if the subscription does not exist, or has a consumer or unacknowledged messages. Also
+    /// fails if the broker or its store stops.
     pub async fn delete_subscription(
         &self,
         client_id: &str,
@@ -217,15 +219,16 @@ impl Broker {
             .map(drop)
     }
 
-    /// Deletes a queue or topic, including its messages, statistics and durable subscriptions. Does nothing
-    /// if the destination does not exist.
+    /// Deletes a queue or topic, including its messages, statistics and durable subscriptions. Does
+    /// nothing if the destination does not exist.
     ///
-    /// The deletion is durable when this method returns. Dropping the future after its first poll does not
-    /// cancel the deletion. Sending to or consuming from a deleted destination recreates it.
+    /// The deletion is durable when this method returns. Dropping the future after its first poll
+    /// does not cancel the deletion. Sending to or consuming from a deleted destination recreates
+    /// it.
     ///
     /// # Errors
-    /// Returns [`ProviderError::InvalidDestination`] if the destination is temporary, or is in use by a
-    /// consumer, a transaction or a pending send. Also fails if the broker or its store stops.
+    /// Returns [`ProviderError::InvalidDestination`] if the destination is temporary, or is in use
+    /// by a consumer, a transaction or a pending send. Also fails if the broker or its store stops.
     pub async fn delete_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.0.delete_destination(destination.clone()).await
     }
@@ -254,8 +257,8 @@ impl Broker {
     /// When this method returns, all completed operations are durable. Later commands fail with
     /// [`ProviderError::Stopped`].
     ///
-    /// If called from a delivery callback, this method returns immediately and the store closes in the
-    /// background.
+    /// If called from a delivery callback, this method returns immediately and the store closes in
+    /// the background.
     pub fn stop(&self) {
         self.0.stop();
     }
@@ -267,12 +270,13 @@ pub impl Broker
 where
     Self: Sized,
 {
-    /// Recovers the contents of `store` and starts a broker. Spawns the broker's timer task on the current
-    /// tokio runtime.
+    /// Recovers the contents of `store` and starts a broker. Spawns the broker's timer task on the
+    /// current tokio runtime.
     ///
     /// # Errors
-    /// Fails if another broker in this process has the same name, two destination policies have the same
-    /// pattern, a setting is invalid, there is no tokio runtime, or the store cannot be opened.
+    /// Fails if another broker in this process has the same name, two destination policies have the
+    /// same pattern, a setting is invalid, there is no tokio runtime, or the store cannot be
+    /// opened.
     fn start(
         name: &str,
         config: BrokerConfig,
@@ -305,10 +309,11 @@ where
         Ok(Self(runtime))
     }
 
-    /// Returns the state of the broker and its destinations. The cost does not depend on the number of pending
-    /// messages.
+    /// Returns the state of the broker and its destinations. The cost does not depend on the number
+    /// of pending messages.
     ///
-    /// Clients keep running during the call, so two destinations may be described at slightly different times.
+    /// Clients keep running during the call, so two destinations may be described at slightly
+    /// different times.
     fn status(&self) -> BrokerStatus {
         let (mut status, holds) = self.0.query(|machine| (machine.summary(), machine.holds()));
         (status.store, status.temp_storage) = (self.0.store_usage(), self.0.temp_usage());
@@ -357,11 +362,12 @@ where
         retained::load(&self.0, topic).await
     }
 
-    /// Makes each topic retain its message without publishing it, unless the topic retains one already. Returns how many
-    /// messages were handled before memory or the store was full.
+    /// Makes each topic retain its message without publishing it, unless the topic retains one
+    /// already. Returns how many messages were handled before memory or the store was full.
     ///
     /// # Errors
-    /// Fails if a topic is a wildcard or internal, or if a message's user has reached the limit for retained messages.
+    /// Fails if a topic is a wildcard or internal, or if a message's user has reached the limit for
+    /// retained messages.
     async fn import_retained(
         &self,
         messages: Vec<(Destination, Message)>,
@@ -373,7 +379,8 @@ where
             .done as usize)
     }
 
-    /// Returns up to `limit` messages with the property `ActiveMQ.Retain` whose topics' names start with `prefix`.
+    /// Returns up to `limit` messages with the property `ActiveMQ.Retain` whose topics' names start
+    /// with `prefix`.
     fn retained_messages(&self, prefix: &str, limit: usize) -> Vec<RetainedStatus> {
         self.0
             .query(|machine| machine.retained_messages(prefix, limit))
@@ -408,21 +415,22 @@ where
         self.0.backup()
     }
 
-    /// Returns the prepared XA branches, oldest first, followed by the branches that an operator has completed.
+    /// Returns the prepared XA branches, oldest first, followed by the branches that an operator
+    /// has completed.
     fn in_doubt_branches(&self) -> Vec<BranchStatus> {
         self.0.query(crate::machine::Machine::in_doubt_branches)
     }
 
-    /// Commits or rolls back a prepared XA branch heuristically, without its transaction manager, or forgets
-    /// an earlier heuristic outcome. If the manager decides differently, the transaction's resources become
-    /// inconsistent.
+    /// Commits or rolls back a prepared XA branch heuristically, without its transaction manager,
+    /// or forgets an earlier heuristic outcome. If the manager decides differently, the
+    /// transaction's resources become inconsistent.
     ///
-    /// The outcome is durable when this method returns. Dropping the future after its first poll does not
-    /// cancel the request.
+    /// The outcome is durable when this method returns. Dropping the future after its first poll
+    /// does not cancel the request.
     ///
     /// # Errors
-    /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires. Also fails
-    /// if the broker or its store stops.
+    /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires.
+    /// Also fails if the broker or its store stops.
     async fn resolve_branch(&self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
         self.0
             .run_admin_request(AdminRequest::ResolveBranch(xid.clone(), resolution))
@@ -430,9 +438,9 @@ where
             .map(drop)
     }
 
-    /// Returns the number of write batches that the store has not yet completed. If the result is zero, every
-    /// persistent change reflected in the broker's statistics has been written and would survive a process
-    /// crash.
+    /// Returns the number of write batches that the store has not yet completed. If the result is
+    /// zero, every persistent change reflected in the broker's statistics has been written and
+    /// would survive a process crash.
     fn pending_writes(&self) -> usize {
         self.0.query(crate::machine::Machine::pending_writes)
     }
@@ -442,13 +450,14 @@ where
         self.0.query(crate::machine::Machine::durable_subscriptions)
     }
 
-    /// Gives a durable subscription another client id or name. The subscription keeps its messages, their order and
-    /// their delivery counts. The change is atomic, is durable when this method returns, and takes the same time for
-    /// any backlog.
+    /// Gives a durable subscription another client id or name. The subscription keeps its messages,
+    /// their order and their delivery counts. The change is atomic, is durable when this method
+    /// returns, and takes the same time for any backlog.
     ///
     /// # Errors
-    /// Fails if the subscription does not exist or has a consumer, if `to` exists, or if only one of the two names
-    /// is that of a shared subscription. Also fails if the store is full or the broker stops.
+    /// Fails if the subscription does not exist or has a consumer, if `to` exists, or if only one
+    /// of the two names is that of a shared subscription. Also fails if the store is full or the
+    /// broker stops.
     async fn rename_subscription(
         &self,
         from: SubscriptionName,
@@ -460,15 +469,16 @@ where
             .map(drop)
     }
 
-    /// Resumes the suspended schedules that [`BrokerConfig::schedule_guard`] now permits. Call this method after
-    /// users or permissions have changed. Overdue messages are delivered as after a restart.
+    /// Resumes the suspended schedules that [`BrokerConfig::schedule_guard`] now permits. Call this
+    /// method after users or permissions have changed. Overdue messages are delivered as after a
+    /// restart.
     fn resume_schedules(&self) {
         self.0.post(crate::machine::Input::ResumeSchedules);
     }
 
-    /// Starts delivering the scheduled messages that are due for `destination`, without waiting for the timer
-    /// task. Returns `true` while a delivery is waiting for the store. Tests poll this after advancing a
-    /// manual clock.
+    /// Starts delivering the scheduled messages that are due for `destination`, without waiting for
+    /// the timer task. Returns `true` while a delivery is waiting for the store. Tests poll this
+    /// after advancing a manual clock.
     fn fire_scheduled(&self, destination: &Destination) -> bool {
         self.0.post(crate::machine::Input::Tick);
         self.0.query(|machine| machine.is_firing(destination))
@@ -485,7 +495,8 @@ where
             .map(drop)
     }
 
-    /// Creates the missing queues and topics that `destination` names, on behalf of a user of the admin API.
+    /// Creates the missing queues and topics that `destination` names, on behalf of a user of the
+    /// admin API.
     ///
     /// # Errors
     /// Returns [`ProviderError::QuotaExceeded`] if `account` cannot pay for all of them.
@@ -567,8 +578,8 @@ fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
     )?)))
 }
 
-/// Returns an error if two destination policies have the same pattern, because their precedence would be
-/// ambiguous.
+/// Returns an error if two destination policies have the same pattern, because their precedence
+/// would be ambiguous.
 fn check_policies(broker: &str, config: &BrokerConfig) -> Result<(), StartError> {
     for (index, policy) in config.policies.iter().enumerate() {
         if config

@@ -15,39 +15,42 @@ use crate::schedule_guard::ScheduleGuard;
 pub struct BrokerConfig {
     /// Maximum total size of the messages in memory, in bytes. Default: 64 MiB.
     ///
-    /// When a send would exceed the limit, the broker first pages out persistent messages and then spills
-    /// non-persistent messages to disk. If memory is still full, the broker applies the target destination's
-    /// [`FullPolicy`](crate::FullPolicy).
+    /// When a send would exceed the limit, the broker first pages out persistent messages and then
+    /// spills non-persistent messages to disk. If memory is still full, the broker applies the
+    /// target destination's [`FullPolicy`](crate::FullPolicy).
     ///
-    /// - At seven eighths of the limit, each user may send one more eighth to nearly empty destinations, so that
-    ///   neither a full destination nor another user blocks them. Up to eight users have such a share at once.
-    ///   There are no shares if the limit is below 256 KiB.
-    /// - If a consumer must complete a send to make progress, that send may use up to twice the limit, plus
-    ///   one message.
-    /// - A message larger than the limit is accepted once no other messages are in memory, or once the
-    ///   consumers of its destination are idle.
+    /// - At seven eighths of the limit, each user may send one more eighth to nearly empty
+    ///   destinations, so that neither a full destination nor another user blocks them. Up to eight
+    ///   users have such a share at once. There are no shares if the limit is below 256 KiB.
+    /// - If a consumer must complete a send to make progress, that send may use up to twice the
+    ///   limit, plus one message.
+    /// - A message larger than the limit is accepted once no other messages are in memory, or once
+    ///   the consumers of its destination are idle.
     /// - Dead-lettering never blocks on the limit.
     pub memory_limit: u64,
-    /// Maximum number of index entries cached in memory for paged-out persistent messages. Each entry takes
-    /// about 250 bytes. Uncached entries are read from the store on demand. Default: 32,768.
+    /// Maximum number of index entries cached in memory for paged-out persistent messages. Each
+    /// entry takes about 250 bytes. Uncached entries are read from the store on demand. Default:
+    /// 32,768.
     pub index_cache_size: usize,
-    /// Directory for the spill file, which holds unpersisted messages when memory is full. The directory must
-    /// not be shared with another broker. This setting is ignored if the store does not support loading
-    /// messages. Default: `None`, which disables spilling.
+    /// Directory for the spill file, which holds unpersisted messages when memory is full. The
+    /// directory must not be shared with another broker. This setting is ignored if the store does
+    /// not support loading messages. Default: `None`, which disables spilling.
     pub temp_directory: Option<PathBuf>,
     /// Maximum size of the spill file, in bytes. 0 disables spilling. Default: 1 GiB.
     ///
-    /// The broker spills at most one message per 4 KiB of this limit, and counts each further recipient of a
-    /// message as two. Each spilled message keeps about 400 bytes in memory, in addition to `memory_limit`.
+    /// The broker spills at most one message per 4 KiB of this limit, and counts each further
+    /// recipient of a message as two. Each spilled message keeps about 400 bytes in memory, in
+    /// addition to `memory_limit`.
     pub temp_limit: u64,
     /// Maximum time a send may block on flow control. Default: 30 s.
     pub send_timeout: Duration,
-    /// How long a destination may be idle before the broker removes it and its statistics. A destination is
-    /// idle if it has no messages, consumers, subscriptions or open transactions. `None` disables the
-    /// timeout. Default: 10 minutes.
+    /// How long a destination may be idle before the broker removes it and its statistics. A
+    /// destination is idle if it has no messages, consumers, subscriptions or open transactions.
+    /// `None` disables the timeout. Default: 10 minutes.
     pub idle_destination_timeout: Option<Duration>,
-    /// How long a durable subscription may have no consumer before the broker deletes the subscription and
-    /// its messages. Broker downtime counts toward the timeout. Default: `None`, which disables the timeout.
+    /// How long a durable subscription may have no consumer before the broker deletes the
+    /// subscription and its messages. Broker downtime counts toward the timeout. Default: `None`,
+    /// which disables the timeout.
     pub offline_subscription_timeout: Option<Duration>,
     /// Whether queues deliver by message priority instead of in arrival order. Default: `true`.
     pub prioritized_messages: bool,
@@ -55,31 +58,36 @@ pub struct BrokerConfig {
     pub redelivery: RedeliveryPolicy,
     /// How undeliverable messages are handled. Default: one dead-letter queue per destination.
     pub dead_letter_strategy: DeadLetterStrategy,
-    /// Whether undeliverable non-persistent messages are dead-lettered instead of discarded. Default:
-    /// `false`.
+    /// Whether undeliverable non-persistent messages are dead-lettered instead of discarded.
+    /// Default: `false`.
     pub dead_letter_non_persistent: bool,
-    /// The name of the dead-letter queue. Overrides the name that `dead_letter_strategy` would choose.
-    /// `{name}` expands to the source queue's name, or to `topic.<topic>` for a topic. Default: `None`.
+    /// The name of the dead-letter queue. Overrides the name that `dead_letter_strategy` would
+    /// choose. `{name}` expands to the source queue's name, or to `topic.<topic>` for a topic.
+    /// Default: `None`.
     pub dead_letter_queue: Option<String>,
-    /// How long a message stays in its dead-letter queue before it expires. Default: zero, which means no expiry.
+    /// How long a message stays in its dead-letter queue before it expires. Default: zero, which
+    /// means no expiry.
     pub dead_letter_expiration: Duration,
-    /// The number of duplicate ids (`_AMQ_DUPL_ID`) that the broker remembers for each destination. Each id
-    /// takes about 100 bytes plus its length, in addition to `memory_limit`. Default: 20,000.
+    /// The number of duplicate ids (`_AMQ_DUPL_ID`) that the broker remembers for each destination.
+    /// Each id takes about 100 bytes plus its length, in addition to `memory_limit`. Default:
+    /// 20,000.
     pub duplicate_id_cache_size: usize,
     /// How long the broker remembers a duplicate id. Default: 24 hours.
     pub duplicate_id_window: Duration,
-    /// The time zone of cron expressions: `UTC`, `system`, or an IANA name such as `Europe/Rome`. Default: `UTC`.
+    /// The time zone of cron expressions: `UTC`, `system`, or an IANA name such as `Europe/Rome`.
+    /// Default: `UTC`.
     pub scheduler_time_zone: String,
-    /// The check that suspends the schedules of users who have lost their permission. Default: `None`, which
-    /// suspends nothing.
+    /// The check that suspends the schedules of users who have lost their permission. Default:
+    /// `None`, which suspends nothing.
     pub schedule_guard: Option<ScheduleGuard>,
-    /// Policies that override these settings for matching destinations. No two policies may have the same
-    /// destination pattern.
+    /// Policies that override these settings for matching destinations. No two policies may have
+    /// the same destination pattern.
     pub policies: Vec<DestinationPolicy>,
-    /// The queues and topics that exist from startup and cannot be deleted. A wildcard only exempts its matches from
-    /// `auto_create`. Default: none.
+    /// The queues and topics that exist from startup and cannot be deleted. A wildcard only exempts
+    /// its matches from `auto_create`. Default: none.
     pub destinations: Vec<Destination>,
-    /// Whether a client's first use creates a destination that the configuration does not name. Default: `true`.
+    /// Whether a client's first use creates a destination that the configuration does not name.
+    /// Default: `true`.
     pub auto_create: bool,
     /// The forwarding rules. Every rule that matches a message applies. Default: none.
     pub forwards: Vec<ForwardRule>,

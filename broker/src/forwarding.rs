@@ -5,16 +5,16 @@ use corriere_core::{Destination, DestinationPattern, Selector};
 use crate::policy::SOURCE_PLACEHOLDER;
 use crate::reserved_names::is_internal;
 
-/// A rule that copies the messages sent to some destinations to others. It implements ActiveMQ's composite queues,
-/// composite topics and mirrored queues.
+/// A rule that copies the messages sent to some destinations to others. It implements ActiveMQ's
+/// composite queues, composite topics and mirrored queues.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForwardRule {
     /// The name that identifies the rule in errors.
     pub name: String,
     /// The destinations whose messages are forwarded.
     pub from: DestinationPattern,
-    /// The destinations that get a copy. `{name}` expands to the name of the source, and makes the rule a *mirror*.
-    /// Mirrors do not apply to the copies that come from a mirror.
+    /// The destinations that get a copy. `{name}` expands to the name of the source, and makes the
+    /// rule a *mirror*. Mirrors do not apply to the copies that come from a mirror.
     pub to: Vec<Destination>,
     /// The messages to which the rule applies, or `None` for all of them.
     pub selector: Option<Selector>,
@@ -29,7 +29,8 @@ impl ForwardRule {
             .any(|to| to.name().contains(SOURCE_PLACEHOLDER))
     }
 
-    /// Returns the destinations for a message from `source`, or `None` if that results in an invalid name.
+    /// Returns the destinations for a message from `source`, or `None` if that results in an
+    /// invalid name.
     pub(crate) fn targets(&self, source: &Destination) -> Option<Vec<Destination>> {
         let mut targets = Vec::with_capacity(self.to.len());
         for to in &self.to {

@@ -1,7 +1,7 @@
 //! Corriere's message broker.
 //!
-//! The delivery logic is a state machine that does no I/O. [`Broker`] connects that state machine to a clock,
-//! a message store and client connections, and implements the provider SPI.
+//! The delivery logic is a state machine that does no I/O. [`Broker`] connects that state machine
+//! to a clock, a message store and client connections, and implements the provider SPI.
 
 mod admin;
 mod broker;

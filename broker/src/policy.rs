@@ -6,7 +6,8 @@ use corriere_core::{DestinationPattern, RedeliveryOverrides};
 
 /// The placeholder for the source destination in the name of a dead-letter queue.
 pub(crate) const SOURCE_PLACEHOLDER: &str = "{name}";
-/// The suffix that turns the name of a dead-letter queue into that of its queue for suppressed duplicates.
+/// The suffix that turns the name of a dead-letter queue into that of its queue for suppressed
+/// duplicates.
 pub(crate) const DUPLICATES_SUFFIX: &str = ".suppressed-duplicates";
 
 /// Settings for the queues or topics that match a pattern. Unset fields fall back to the broker's
@@ -20,8 +21,8 @@ pub struct DestinationPolicy {
     pub pattern: DestinationPattern,
     /// Overrides for the broker's redelivery policy.
     pub redelivery: RedeliveryOverrides,
-    /// The prefetch limit to use if neither the consumer nor its connection factory specifies a limit. A
-    /// value of 0 is treated as 1.
+    /// The prefetch limit to use if neither the consumer nor its connection factory specifies a
+    /// limit. A value of 0 is treated as 1.
     pub prefetch: Option<u32>,
     /// Strategy for undeliverable messages.
     pub dead_letter_strategy: Option<DeadLetterStrategy>,
@@ -29,18 +30,20 @@ pub struct DestinationPolicy {
     pub dead_letter_non_persistent: Option<bool>,
     /// The name of the dead-letter queue. `{name}` expands to the name of the source destination.
     ///
-    /// If the source is itself a dead-letter queue, this setting applies only if it does not contain
-    /// `{name}`. Use such a fixed name to chain dead-letter queues.
+    /// If the source is itself a dead-letter queue, this setting applies only if it does not
+    /// contain `{name}`. Use such a fixed name to chain dead-letter queues.
     pub dead_letter_queue: Option<String>,
     /// How long a message stays in its dead-letter queue before it expires. Zero means no expiry.
     pub dead_letter_expiration: Option<Duration>,
-    /// The queue for expired messages, instead of the dead-letter queue. `{name}` expands to the name of the source.
-    /// It counts as a dead-letter queue, and this setting does not apply to dead-letter queues.
+    /// The queue for expired messages, instead of the dead-letter queue. `{name}` expands to the
+    /// name of the source. It counts as a dead-letter queue, and this setting does not apply to
+    /// dead-letter queues.
     pub expiry_queue: Option<String>,
-    /// If set, each matching queue or subscription is a last-value queue keyed by this message property. A
-    /// new message replaces the waiting message that has the same property value.
+    /// If set, each matching queue or subscription is a last-value queue keyed by this message
+    /// property. A new message replaces the waiting message that has the same property value.
     pub last_value_key: Option<String>,
-    /// Whether a duplicate id that one user has sent also suppresses the sends of other users. Default: `false`.
+    /// Whether a duplicate id that one user has sent also suppresses the sends of other users.
+    /// Default: `false`.
     pub share_duplicate_ids: bool,
     /// Limits that apply to each matching destination separately.
     pub limits: DestinationLimits,
@@ -49,21 +52,24 @@ pub struct DestinationPolicy {
 /// The limits of one destination. By default only the broker's limits apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DestinationLimits {
-    /// Memory use at which the destination is full, in bytes. Paged-out and spilled messages do not count.
+    /// Memory use at which the destination is full, in bytes. Paged-out and spilled messages do not
+    /// count.
     pub memory_limit: Option<u64>,
     /// The maximum number of messages in a queue, or in each subscription of a topic.
     ///
-    /// The limit normally includes unacknowledged and uncommitted messages. With [`FullPolicy::DropOldest`],
-    /// it excludes them.
+    /// The limit normally includes unacknowledged and uncommitted messages. With
+    /// [`FullPolicy::DropOldest`], it excludes them.
     pub max_messages: Option<u64>,
     /// The action to take when a send reaches one of these limits or the broker's memory limit.
     pub full_policy: FullPolicy,
-    /// The maximum number of messages buffered for a non-durable subscriber, in addition to its prefetched
-    /// messages. When the limit is exceeded, the oldest messages are dropped.
+    /// The maximum number of messages buffered for a non-durable subscriber, in addition to its
+    /// prefetched messages. When the limit is exceeded, the oldest messages are dropped.
     pub pending_limit: Option<u64>,
-    /// Whether to close a subscriber that exceeds `pending_limit`, instead of dropping its oldest messages.
+    /// Whether to close a subscriber that exceeds `pending_limit`, instead of dropping its oldest
+    /// messages.
     pub disconnect_slow_subscribers: bool,
-    /// The number of recent messages that a topic keeps in memory for retroactive consumers. Default: 0.
+    /// The number of recent messages that a topic keeps in memory for retroactive consumers.
+    /// Default: 0.
     pub retained_messages: u32,
 }
 
@@ -72,15 +78,17 @@ pub struct DestinationLimits {
 #[non_exhaustive]
 pub enum FullPolicy {
     /// Block the send, up to its timeout. A session with unacknowledged deliveries may exceed the
-    /// destination's limits by 50%, so that consumers that send to each other's queues do not deadlock.
+    /// destination's limits by 50%, so that consumers that send to each other's queues do not
+    /// deadlock.
     #[default]
     Block,
     /// Reject the send.
     Fail,
-    /// Make room by dropping messages from the head of the queue. The statistics report dropped messages as
-    /// evicted.
+    /// Make room by dropping messages from the head of the queue. The statistics report dropped
+    /// messages as evicted.
     ///
-    /// In-flight and uncommitted messages cannot be dropped. If only such messages remain, the send blocks.
+    /// In-flight and uncommitted messages cannot be dropped. If only such messages remain, the send
+    /// blocks.
     DropOldest,
 }
 

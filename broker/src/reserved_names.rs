@@ -32,8 +32,8 @@ pub(crate) fn check(destination: &Destination) -> Result<(), ProviderError> {
     Ok(())
 }
 
-/// Rejects a command that subscribes to, browses or creates a reserved destination. Sends are checked
-/// elsewhere.
+/// Rejects a command that subscribes to, browses or creates a reserved destination. Sends are
+/// checked elsewhere.
 pub(crate) fn check_command(command: &Command) -> Result<(), ProviderError> {
     match command {
         Command::OpenSubscription(subscribe) => {
@@ -50,7 +50,8 @@ pub(crate) fn check_command(command: &Command) -> Result<(), ProviderError> {
     }
 }
 
-/// Returns the job queue of `target`: the internal queue that holds the messages scheduled for `target`.
+/// Returns the job queue of `target`: the internal queue that holds the messages scheduled for
+/// `target`.
 pub(crate) fn job_queue(target: &Destination) -> Result<Destination, ProviderError> {
     check(target)?;
     let name = ESCAPES
@@ -71,8 +72,8 @@ pub(crate) fn job_queue(target: &Destination) -> Result<Destination, ProviderErr
     })
 }
 
-/// The inverse of [`job_queue`]: returns the destination whose scheduled messages `queue` holds. Returns
-/// `None` if `queue` is not a job queue.
+/// The inverse of [`job_queue`]: returns the destination whose scheduled messages `queue` holds.
+/// Returns `None` if `queue` is not a job queue.
 pub(crate) fn job_target(queue: &Destination) -> Option<Destination> {
     let (scheme, name) = queue
         .name()
@@ -86,8 +87,8 @@ pub(crate) fn job_target(queue: &Destination) -> Option<Destination> {
     format!("{scheme}://{name}").parse().ok()
 }
 
-/// Returns the destination to show in errors, warnings and advisories. For an internal job queue, this is the
-/// destination whose scheduled messages the queue holds.
+/// Returns the destination to show in errors, warnings and advisories. For an internal job queue,
+/// this is the destination whose scheduled messages the queue holds.
 pub(crate) fn public_name(destination: &Destination) -> Destination {
     job_target(destination).unwrap_or_else(|| destination.clone())
 }

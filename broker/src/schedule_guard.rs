@@ -16,11 +16,13 @@ type Check = dyn Fn(Option<&str>, &Destination) -> bool + Send + Sync;
 pub struct ScheduleGuard(Arc<Check>);
 
 impl ScheduleGuard {
-    /// The owner of the messages that a remote client without credentials has scheduled. No user can have this name.
+    /// The owner of the messages that a remote client without credentials has scheduled. No user
+    /// can have this name.
     pub(crate) const ANONYMOUS: &str = "anonymous";
 
-    /// Creates a guard from a function of the user, which is `None` for an anonymous client, and the destination.
-    /// The function runs under the broker's lock, so it must not block or call the broker.
+    /// Creates a guard from a function of the user, which is `None` for an anonymous client, and
+    /// the destination. The function runs under the broker's lock, so it must not block or call the
+    /// broker.
     pub fn new(
         may_send: impl Fn(Option<&str>, &Destination) -> bool + Send + Sync + 'static,
     ) -> Self {

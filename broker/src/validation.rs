@@ -28,7 +28,8 @@ impl BrokerConfig {
     /// `Broker::start` calls this method.
     ///
     /// # Errors
-    /// Fails if the time zone is unknown, a name is invalid, or dead-letter queues or forwarding rules form a cycle.
+    /// Fails if the time zone is unknown, a name is invalid, or dead-letter queues or forwarding
+    /// rules form a cycle.
     pub fn validate(&self) -> Result<(), InvalidSetting> {
         time_zone(&self.scheduler_time_zone).map_err(|error| InvalidSetting {
             setting: "scheduler_time_zone",
@@ -159,8 +160,8 @@ impl BrokerConfig {
         Ok(())
     }
 
-    /// Follows every route from `source`, which can be a wildcard, regardless of selectors. Returns whether it has
-    /// found a cycle, and then leaves the route in `path`.
+    /// Follows every route from `source`, which can be a wildcard, regardless of selectors. Returns
+    /// whether it has found a cycle, and then leaves the route in `path`.
     fn find_cycle(
         &self,
         source: &Destination,

@@ -12,7 +12,8 @@ use crate::admin::submit_scheduler_request;
 use crate::machine::ConnectionKey;
 use crate::runtime::BrokerRuntime;
 
-/// A connection to a broker in the same process. Holds a strong reference that keeps the broker alive.
+/// A connection to a broker in the same process. Holds a strong reference that keeps the broker
+/// alive.
 #[derive(Debug)]
 pub(crate) struct VmConnection {
     runtime: Arc<BrokerRuntime>,
@@ -30,8 +31,8 @@ impl VmConnection {
         }
     }
 
-    /// Executes `command` if it sends a message to the scheduler management topic. Returns `None` for any
-    /// other command.
+    /// Executes `command` if it sends a message to the scheduler management topic. Returns `None`
+    /// for any other command.
     #[inline]
     fn try_scheduler_request(&self, command: &Command) -> Option<Receipt> {
         let Command::Send(send) = command else {
@@ -79,7 +80,8 @@ impl ProviderConnection for VmConnection {
             && let Command::Send(send) = &mut command
             && let Some(message) = Arc::get_mut(&mut send.message)
         {
-            // The broker shares the message with its consumer, which would have to copy it to mark it.
+            // The broker shares the message with its consumer, which would have to copy it to mark
+            // it.
             message.mark_received(1);
         }
         self.try_scheduler_request(&command)

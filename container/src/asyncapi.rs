@@ -1,4 +1,5 @@
-//! Generates an [AsyncAPI](https://www.asyncapi.com) 3.0 document from the listeners of an application.
+//! Generates an [AsyncAPI](https://www.asyncapi.com) 3.0 document from the listeners of an
+//! application.
 
 use corriere_core::{Destination, Message, Properties};
 use corriere_templates::internal::DestinationRefInternals;
@@ -12,11 +13,13 @@ use crate::listener::PayloadType;
 
 /// Returns an AsyncAPI document that describes `listeners`.
 ///
-/// The document has a channel for each destination, and a `receive` operation for each listener. A saga also has a `send` operation for each destination constant that it passes to `Saga::send`. `title` and `version` identify the application's API.
+/// The document has a channel for each destination, and a `receive` operation for each listener. A
+/// saga also has a `send` operation for each destination constant that it passes to `Saga::send`.
+/// `title` and `version` identify the application's API.
 ///
-/// The document includes a schema for each payload type that implements `schemars::JsonSchema`. If a
-/// listener's converter is a bean, the content type is included only once the application has started,
-/// because the bean does not exist earlier.
+/// The document includes a schema for each payload type that implements `schemars::JsonSchema`. If
+/// a listener's converter is a bean, the content type is included only once the application has
+/// started, because the bean does not exist earlier.
 ///
 /// ```no_run
 /// // Needs Corriere's `asyncapi` feature.
@@ -114,7 +117,8 @@ impl Builder {
 
         let mut operations = Vec::new();
         for (destination, payload) in (listener.payload_types)().sent {
-            // A send to an unknown destination name always fails, so leave that destination out of the document.
+            // A send to an unknown destination name always fails, so leave that destination out of
+            // the document.
             let Ok(resolved) = destination.resolve(&*settings.destination_resolver) else {
                 continue;
             };
@@ -136,8 +140,8 @@ impl Builder {
         operations
     }
 
-    /// Adds a message definition to the channel for each payload type, creating the channel if necessary.
-    /// Returns a JSON object with `$ref` links to the channel and to those definitions.
+    /// Adds a message definition to the channel for each payload type, creating the channel if
+    /// necessary. Returns a JSON object with `$ref` links to the channel and to those definitions.
     fn add_channel(
         &mut self,
         (id, channel): (String, Value),
@@ -160,7 +164,8 @@ impl Builder {
 
             if let Some(generate) = payload.schema {
                 let mut schema = generate(&mut self.schemas);
-                // The generator converts only its named definitions to JSON Schema draft 7, so convert this schema here.
+                // The generator converts only its named definitions to JSON Schema draft 7, so
+                // convert this schema here.
                 self.schemas
                     .transforms_mut()
                     .for_each(|transform| transform.transform(&mut schema));
@@ -192,8 +197,8 @@ fn channel(destination: &Destination) -> (String, Value) {
     )
 }
 
-/// Returns the media type of the format that `converter` decodes. Returns `None` unless the converter decodes
-/// exactly one built-in format.
+/// Returns the media type of the format that `converter` decodes. Returns `None` unless the
+/// converter decodes exactly one built-in format.
 fn content_type(converter: &dyn MessageConverter) -> Option<&'static str> {
     let formats = [
         "application/json",

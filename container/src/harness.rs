@@ -36,28 +36,33 @@ pub fn listeners(builder: &ApplicationBuilder) -> Vec<ListenerDef> {
     builder.selected_listeners()
 }
 
-/// Installs the global `tracing` subscriber unless one is already installed, and warns if `RUST_LOG` is invalid.
+/// Installs the global `tracing` subscriber unless one is already installed, and warns if
+/// `RUST_LOG` is invalid.
 pub fn install_logging(subscriber: impl Subscriber + Send + Sync) {
     logging::install(subscriber);
 }
 
-/// Simulates a crash: aborts the handlers without releasing their messages. The returned future completes the cleanup.
+/// Simulates a crash: aborts the handlers without releasing their messages. The returned future
+/// completes the cleanup.
 pub fn kill(container: &ListenerContainer) -> impl Future<Output = ()> + use<> {
     container.kill()
 }
 
-/// Returns the destinations of the requests for which running handlers await a reply. The list has at most one destination for each handler.
+/// Returns the destinations of the requests for which running handlers await a reply. The list has
+/// at most one destination for each handler.
 #[must_use]
 pub fn awaited_requests(container: &ListenerContainer) -> Vec<Destination> {
     container.awaited_requests()
 }
 
-/// Claims the occurrences of a job that are due. Returns whether an occurrence must still wait, or `None` if the listener is not a job.
+/// Claims the occurrences of a job that are due. Returns whether an occurrence must still wait, or
+/// `None` if the listener is not a job.
 pub async fn claim_due_occurrences(container: &ListenerContainer) -> Option<bool> {
     Some(container.settings().job.as_ref()?.tick().await.is_none())
 }
 
-/// Returns the end of the pause that middleware, such as a rate limit, has imposed on the listener. The value is in steady (monotonic) time.
+/// Returns the end of the pause that middleware, such as a rate limit, has imposed on the listener.
+/// The value is in steady (monotonic) time.
 #[must_use]
 pub fn paused_until(container: &ListenerContainer) -> Option<Timestamp> {
     container.paused_until()

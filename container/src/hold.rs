@@ -11,12 +11,14 @@ use crate::display;
 
 /// The longest wait for a limit that counts as short.
 ///
-/// A worker that must wait longer returns its prefetched messages to the broker, provided that returning them has no side effects, such as using up an attempt or changing their order.
+/// A worker that must wait longer returns its prefetched messages to the broker, provided that
+/// returning them has no side effects, such as using up an attempt or changing their order.
 pub(crate) const MAX_SHORT_HOLD: Duration = Duration::from_secs(5);
 
 /// Describes what keeps a listener from starting more messages, and until when.
 ///
-/// A *hold* can be intended, such as a pause or a rate limit. It can also be a fault, such as a lost connection.
+/// A *hold* can be intended, such as a pause or a rate limit. It can also be a fault, such as a
+/// lost connection.
 ///
 /// ```
 /// use corriere::Application;
@@ -34,7 +36,8 @@ pub(crate) const MAX_SHORT_HOLD: Duration = Duration::from_secs(5);
 pub struct Hold {
     /// The kind of the hold.
     pub reason: HoldReason,
-    /// A description for an operator. It names the message, the error or the setting that causes the hold.
+    /// A description for an operator. It names the message, the error or the setting that causes
+    /// the hold.
     pub description: String,
     /// The wall-clock time at which the listener was paused, or `None` if the hold is not a pause.
     #[serde(default)]
@@ -60,19 +63,24 @@ pub enum HoldReason {
     CircuitBreaker,
     /// The handler has returned [`rate_limited`](crate::listener::ListenerError::rate_limited).
     RateLimited,
-    /// The listener has reached its configured `rate_limit`, and waits until it may start another message.
+    /// The listener has reached its configured `rate_limit`, and waits until it may start another
+    /// message.
     RateLimitReached,
     /// The service already runs as many handlers as the listener's `shared_concurrency` allows.
     SharedConcurrency,
-    /// A failed or postponed message is waiting for its next attempt, and later messages are waiting behind it.
+    /// A failed or postponed message is waiting for its next attempt, and later messages are
+    /// waiting behind it.
     BlockingRetry,
-    /// So many messages are waiting for a retry in this process that the provider takes no more messages from the broker.
+    /// So many messages are waiting for a retry in this process that the provider takes no more
+    /// messages from the broker.
     RetryWindowFull,
-    /// A destination that the listener sends to is full, or another resource that every message needs is unavailable.
+    /// A destination that the listener sends to is full, or another resource that every message
+    /// needs is unavailable.
     BackPressure,
     /// Every worker has a handler that has run for longer than `stall_threshold`.
     Stalled,
-    /// A message is suspected of having crashed a process. That message must run alone, so free workers stay idle.
+    /// A message is suspected of having crashed a process. That message must run alone, so free
+    /// workers stay idle.
     CrashSuspect,
     /// The application's own middleware has paused the listener.
     ///
@@ -106,7 +114,8 @@ impl Hold {
         }
     }
 
-    /// Sets `until` to the wall-clock time that corresponds to `end`, or to `None` if `end` has passed.
+    /// Sets `until` to the wall-clock time that corresponds to `end`, or to `None` if `end` has
+    /// passed.
     ///
     /// `end` is measured in the steady time of `clock`.
     pub(crate) fn ending_at(self, end: Timestamp, clock: &Clock) -> Self {
@@ -130,7 +139,8 @@ impl fmt::Display for Hold {
 }
 
 impl fmt::Display for HoldReason {
-    /// Writes the name that the log, the console's API and the metric use, such as `circuit_breaker`.
+    /// Writes the name that the log, the console's API and the metric use, such as
+    /// `circuit_breaker`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }

@@ -1,5 +1,5 @@
-//! The methods of exported types that only Corriere's own crates call. The facade does not export these traits, so an
-//! application cannot name them, and they are exempt from semver.
+//! The methods of exported types that only Corriere's own crates call. The facade does not export
+//! these traits, so an application cannot name them, and they are exempt from semver.
 
 pub use crate::application::lifecycle::ApplicationInternals;
 pub use crate::application::lifecycle::builder::ApplicationBuilderInternals;

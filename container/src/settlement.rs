@@ -1,24 +1,38 @@
 //! Decides what happens to a worker's messages and their outputs.
 //!
-//! To *settle* a message is to tell the broker its result: acknowledge it, have it redelivered, or dead-letter it. All the rules for settlement are in one state machine, which has no I/O, clock or locks.
+//! To *settle* a message is to tell the broker its result: acknowledge it, have it redelivered, or
+//! dead-letter it. All the rules for settlement are in one state machine, which has no I/O, clock
+//! or locks.
 //!
-//! A worker starts its next handler before the broker has accepted the outputs of the previous handler. Several messages can therefore be unsettled at once. To keep their outputs and acks in order, the machine always works on the oldest messages.
+//! A worker starts its next handler before the broker has accepted the outputs of the previous
+//! handler. Several messages can therefore be unsettled at once. To keep their outputs and acks in
+//! order, the machine always works on the oldest messages.
 //!
 //! # Terms
 //!
-//! - An *output* is a message that a handler produces: its reply, or a transacted send that the machine holds for it.
-//! - The *window* contains the worker's unsettled messages, oldest first. Each message is in one `Stage`. `docs/architecture.md` has a diagram of the stages.
-//! - A *run* is one or more of the oldest messages that go through a step, such as a send or a commit, together.
-//! - A message is *alone* if the worker receives nothing more until that message is settled. Such a message is always the last in its window.
-//! - The *current* message is the message whose handler is running, or which is alone. The other messages in the window are the *earlier* messages.
-//! - A *participant*, such as an inbox or a saga, has work of its own to commit before the message is acknowledged.
-//! - A message is *overtaken* if an earlier message has returned to the broker, and this message must be returned too in order to preserve their order.
+//! - An *output* is a message that a handler produces: its reply, or a transacted send that the
+//!   machine holds for it.
+//! - The *window* contains the worker's unsettled messages, oldest first. Each message is in one
+//!   `Stage`. `docs/architecture.md` has a diagram of the stages.
+//! - A *run* is one or more of the oldest messages that go through a step, such as a send or a
+//!   commit, together.
+//! - A message is *alone* if the worker receives nothing more until that message is settled. Such a
+//!   message is always the last in its window.
+//! - The *current* message is the message whose handler is running, or which is alone. The other
+//!   messages in the window are the *earlier* messages.
+//! - A *participant*, such as an inbox or a saga, has work of its own to commit before the message
+//!   is acknowledged.
+//! - A message is *overtaken* if an earlier message has returned to the broker, and this message
+//!   must be returned too in order to preserve their order.
 //!
 //! # Where the decisions are made
 //!
-//! - [`Machine::next_step`] takes a successful run through its sends, its participant, its commit and its ack.
-//! - `Machine::reject` finds the message that is responsible when the broker rejects a send or a commit.
-//! - `Machine::decide` turns a [`Failure`] and its [`Disposition`] into an instruction for the broker.
+//! - [`Machine::next_step`] takes a successful run through its sends, its participant, its commit
+//!   and its ack.
+//! - `Machine::reject` finds the message that is responsible when the broker rejects a send or a
+//!   commit.
+//! - `Machine::decide` turns a [`Failure`] and its [`Disposition`] into an instruction for the
+//!   broker.
 
 use std::collections::VecDeque;
 use std::mem::{replace, take};
@@ -33,23 +47,31 @@ use easy_ext::ext;
 
 /// The size of a window's messages and outputs at which the worker stops receiving.
 pub const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
-/// The maximum size of the sends that are held for one handler, and of the sends that share a transaction.
+/// The maximum size of the sends that are held for one handler, and of the sends that share a
+/// transaction.
 pub const MAX_RUN_BYTES: usize = 256 * 1024;
 /// The minimum size that an output counts as. Brokers charge about this much for an empty message.
 const MIN_OUTPUT_BYTES: usize = 1024;
-/// How long the worker collects finished messages into one run while its handlers keep returning without ever suspending.
+/// How long the worker collects finished messages into one run while its handlers keep returning
+/// without ever suspending.
 const MAX_GATHERING_TIME: Duration = Duration::from_millis(1);
 /// How long a single message may stay unconfirmed before it counts as slow.
 ///
-/// When a destination is full, the broker rejects the outputs of a run of several messages immediately. For a single message, the broker instead blocks the send without telling the client. A slow message may therefore be blocked, so the worker handles at most [`MAX_MESSAGES_AHEAD`] further messages.
+/// When a destination is full, the broker rejects the outputs of a run of several messages
+/// immediately. For a single message, the broker instead blocks the send without telling the
+/// client. A slow message may therefore be blocked, so the worker handles at most
+/// [`MAX_MESSAGES_AHEAD`] further messages.
 pub const SLOW_THRESHOLD: Duration = Duration::from_millis(20);
 /// The number of finished messages that may wait behind a slow message.
 ///
-/// If the broker is merely far away and not blocked, working ahead by this many messages keeps the broker busy.
+/// If the broker is merely far away and not blocked, working ahead by this many messages keeps the
+/// broker busy.
 pub const MAX_MESSAGES_AHEAD: usize = 32;
-/// How long a paused or stopping worker waits for one message's outputs before it assumes that they are blocked.
+/// How long a paused or stopping worker waits for one message's outputs before it assumes that they
+/// are blocked.
 const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
-/// The first delay before outputs are resent to a full destination. It doubles up to [`MAX_RETRY_DELAY`].
+/// The first delay before outputs are resent to a full destination. It doubles up to
+/// [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -64,7 +86,8 @@ pub enum Disposition {
     },
     /// Redeliver the message without counting the attempt towards the redelivery limit.
     ///
-    /// If the error is back pressure, such as a full destination, the delay ends when the listener pauses or stops.
+    /// If the error is back pressure, such as a full destination, the delay ends when the listener
+    /// pauses or stops.
     Postpone {
         /// The delay before redelivery.
         delay: Duration,
@@ -99,53 +122,62 @@ pub impl Disposition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DeliveryOutcome {
-    /// The handler succeeded and the container acknowledged the message. Automatic acks are pipelined,
-    /// so the broker may receive the ack later.
+    /// The handler succeeded and the container acknowledged the message. Automatic acks are
+    /// pipelined, so the broker may receive the ack later.
     Settled,
     /// The handler succeeded in `manual` mode, where the application must acknowledge the message.
     LeftToListener,
-    /// The handler failed. The message will be redelivered, or dead-lettered if it has reached the redelivery
-    /// limit.
+    /// The handler failed. The message will be redelivered, or dead-lettered if it has reached the
+    /// redelivery limit.
     Redelivered,
-    /// A saga's method failed. The message was stored with its saga instance for another attempt, and then acknowledged.
+    /// A saga's method failed. The message was stored with its saga instance for another attempt,
+    /// and then acknowledged.
     Stored,
     /// The handler failed and the message was dead-lettered.
     DeadLettered,
     /// The handler failed and the message was dropped without being dead-lettered.
     Discarded,
-    /// The handler failed after it had already settled the message itself, for example by acknowledging it.
+    /// The handler failed after it had already settled the message itself, for example by
+    /// acknowledging it.
     FailedAfterSettling,
-    /// The container could not report the handler's result to the broker, so the broker will redeliver the
-    /// message.
+    /// The container could not report the handler's result to the broker, so the broker will
+    /// redeliver the message.
     Unsettled,
 }
 
 /// Says whether the broker or a participant keeps a failed message.
 ///
-/// The container offers a failed message to the participant, such as a saga. This value is the participant's answer.
+/// The container offers a failed message to the participant, such as a saga. This value is the
+/// participant's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Custody {
     /// The broker keeps the message, and the error's disposition applies.
     Broker,
-    /// The participant has stored the message for another attempt, so the container acknowledges it.
+    /// The participant has stored the message for another attempt, so the container acknowledges
+    /// it.
     Stored {
-        /// The number of the attempt that has failed, starting at 1, as the participant counts them.
+        /// The number of the attempt that has failed, starting at 1, as the participant counts
+        /// them.
         attempt: u32,
         /// Whether the message has failed or is postponed.
         cause: CauseKind,
         /// The time until the next attempt.
         delay: Duration,
     },
-    /// The participant has already stored or finished the message, so the container acknowledges it.
+    /// The participant has already stored or finished the message, so the container acknowledges
+    /// it.
     Duplicate,
-    /// The message has no attempts left according to the participant's count, so it is dead-lettered.
+    /// The message has no attempts left according to the participant's count, so it is
+    /// dead-lettered.
     Exhausted,
-    /// The participant is unavailable. The message keeps its place in the broker's queue, and the attempt does not count.
+    /// The participant is unavailable. The message keeps its place in the broker's queue, and the
+    /// attempt does not count.
     BackPressure,
 }
 
 impl Custody {
-    /// Returns whether the participant has taken over the message, so that the broker need not keep it.
+    /// Returns whether the participant has taken over the message, so that the broker need not keep
+    /// it.
     #[must_use]
     pub fn has_message(self) -> bool {
         matches!(self, Self::Stored { .. } | Self::Duplicate)
@@ -163,13 +195,17 @@ pub struct Setup {
     pub is_batch: bool,
     /// The configured prefetch size.
     pub prefetch: Option<u32>,
-    /// Whether the worker waits for the broker to confirm each ack, because `jms.sendAcksAsync` is `false`.
+    /// Whether the worker waits for the broker to confirm each ack, because `jms.sendAcksAsync` is
+    /// `false`.
     pub waits_for_acks: bool,
-    /// Whether the listener itself sets `non_blocking = true`. Such a listener accepts that outputs without a message group can be reordered.
+    /// Whether the listener itself sets `non_blocking = true`. Such a listener accepts that outputs
+    /// without a message group can be reordered.
     pub is_non_blocking: bool,
-    /// Whether messages without a group stay in order. If so, they wait while an earlier message without a group is being retried.
+    /// Whether messages without a group stay in order. If so, they wait while an earlier message
+    /// without a group is being retried.
     pub orders_ungrouped: bool,
-    /// Whether a rejected commit is guaranteed to have had no effect. Without this guarantee, as on RabbitMQ, retrying a run would duplicate sends.
+    /// Whether a rejected commit is guaranteed to have had no effect. Without this guarantee, as on
+    /// RabbitMQ, retrying a run would duplicate sends.
     pub has_atomic_commits: bool,
     /// Whether the provider keeps the order of sends that are not confirmed yet.
     pub can_pipeline_outputs: bool,
@@ -177,12 +213,14 @@ pub struct Setup {
     pub remedy: Option<Remedy>,
 }
 
-/// A way to release a worker's prefetched messages while the worker is waiting for a blocked output.
+/// A way to release a worker's prefetched messages while the worker is waiting for a blocked
+/// output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     /// Close the consumer, and keep waiting.
     CloseConsumer,
-    /// Requeue the whole window after this time. This remedy is for a broker that frees no prefetched messages while a delivery is unsettled.
+    /// Requeue the whole window after this time. This remedy is for a broker that frees no
+    /// prefetched messages while a delivery is unsettled.
     GiveUp(Duration),
 }
 
@@ -195,7 +233,8 @@ pub struct Arrival {
     pub bytes: usize,
     /// Whether a message is flagged as redelivered.
     pub is_redelivered: bool,
-    /// Whether the first message is on its last attempt, so that it is dead-lettered if another failure is counted.
+    /// Whether the first message is on its last attempt, so that it is dead-lettered if another
+    /// failure is counted.
     pub is_last_attempt: bool,
     /// A hash of the first message's group or binary key, if it has one.
     pub group: Option<u64>,
@@ -235,9 +274,11 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Makes a rate-limited message return to its place in the queue at once, as it would after back pressure.
+    /// Makes a rate-limited message return to its place in the queue at once, as it would after
+    /// back pressure.
     ///
-    /// The message then has no delay of its own, and waits only for the listener's hold. The message therefore runs first, whether the hold expires or is ended early.
+    /// The message then has no delay of its own, and waits only for the listener's hold. The
+    /// message therefore runs first, whether the hold expires or is ended early.
     pub(crate) fn wait_in_place(&mut self) {
         self.kind = CauseKind::Resource;
         self.disposition = Disposition::RateLimited {
@@ -262,7 +303,8 @@ pub struct Resolution {
 pub enum Turn<O> {
     /// Earlier messages are unsettled. Ask again when the window has changed.
     Wait,
-    /// The operation may proceed, after it has submitted these held sends in the session's transaction.
+    /// The operation may proceed, after it has submitted these held sends in the session's
+    /// transaction.
     Granted(Vec<O>),
     /// An earlier message must be redelivered first, so this handler must have no further effects.
     Refused,
@@ -271,7 +313,8 @@ pub enum Turn<O> {
 /// Work that the worker carries out immediately, without waiting.
 #[derive(Debug)]
 pub enum Action<M> {
-    /// Acknowledge this many of the oldest messages without waiting. Call [`Machine::on_acknowledged`].
+    /// Acknowledge this many of the oldest messages without waiting. Call
+    /// [`Machine::on_acknowledged`].
     Acknowledge(usize),
     /// Return this many of the oldest messages at once, with the cause [`overtaken`].
     Requeue(usize),
@@ -283,29 +326,34 @@ pub enum Action<M> {
 
 /// Work for which the worker must wait for the broker, for user code or for a timer.
 ///
-/// A step with a [`SettlementRun`] applies to that run. Every other step applies to the oldest message.
+/// A step with a [`SettlementRun`] applies to that run. Every other step applies to the oldest
+/// message.
 #[derive(Clone, Debug)]
 pub enum Step {
     /// Submit the run's outputs, and call [`Machine::on_sent`].
     Send(SettlementRun),
     /// Commit the participant, and call [`Machine::on_prepared`].
     Prepare,
-    /// Commit the run's transaction, with its acks if the listener is transacted. Call [`Machine::on_committed`].
+    /// Commit the run's transaction, with its acks if the listener is transacted. Call
+    /// [`Machine::on_committed`].
     Commit(SettlementRun),
     /// Acknowledge the message, wait for the broker, and call [`Machine::on_acknowledged`].
     Confirm,
-    /// Turn the rejection into a [`Failure`], and call [`Machine::on_resolved`]. If there is no rejection, use the handler's error.
+    /// Turn the rejection into a [`Failure`], and call [`Machine::on_resolved`]. If there is no
+    /// rejection, use the handler's error.
     Resolve {
         /// The broker's error.
         rejection: Option<Box<Rejection>>,
         /// Whether the message is alone, so that the error handler may use the session.
         is_alone: bool,
     },
-    /// Wait for this long, or until the listener is paused or stopping. Call [`Machine::on_backed_off`].
+    /// Wait for this long, or until the listener is paused or stopping. Call
+    /// [`Machine::on_backed_off`].
     BackOff(Duration, Box<JmsError>),
     /// Tell the broker about the failure, and call [`Machine::on_released`].
     Release(Box<Release>),
-    /// Roll back, release all of the session's messages with this delay, and call [`Machine::on_released`].
+    /// Roll back, release all of the session's messages with this delay, and call
+    /// [`Machine::on_released`].
     Recover(Cause, Duration),
 }
 
@@ -316,7 +364,8 @@ pub struct SettlementRun {
     pub len: usize,
     /// The transaction in which the run's outputs are sent.
     pub transaction: OutputTransaction,
-    /// How long a paused or stopping worker waits for the step before it calls [`Machine::on_blocked`].
+    /// How long a paused or stopping worker waits for the step before it calls
+    /// [`Machine::on_blocked`].
     pub patience: Option<Duration>,
 }
 
@@ -327,13 +376,17 @@ pub enum OutputTransaction {
     None,
     /// All messages of the run share one transaction.
     ///
-    /// Even a listener that is not transacted needs this transaction. Without it, a later send could overtake a rejected send.
+    /// Even a listener that is not transacted needs this transaction. Without it, a later send
+    /// could overtake a rejected send.
     ///
-    /// If the run has several messages, their sends must not wait for flow control. Nobody can consume these sends before the commit, so one send could be waiting for the space that another send occupies.
+    /// If the run has several messages, their sends must not wait for flow control. Nobody can
+    /// consume these sends before the commit, so one send could be waiting for the space that
+    /// another send occupies.
     Shared,
     /// Each message has its own transaction, and succeeds or fails independently.
     Each,
-    /// The session's own transaction is used. It may already contain the handler's sends, and further messages that were received.
+    /// The session's own transaction is used. It may already contain the handler's sends, and
+    /// further messages that were received.
     Session,
 }
 
@@ -344,7 +397,8 @@ pub struct Release {
     pub kind: AckKind,
     /// Whether the session's transaction is rolled back too.
     pub rolls_back: bool,
-    /// Whether the failure is final, so that the sender of a request must learn that no result will come.
+    /// Whether the failure is final, so that the sender of a request must learn that no result will
+    /// come.
     pub is_final: bool,
 }
 
@@ -353,7 +407,9 @@ pub struct Release {
 pub enum Report {
     /// The handler has succeeded.
     Handled(DeliveryOutcome),
-    /// The message was returned to the broker without an outcome. The value is the failure that caused this. It is `None` if the message only had to follow an earlier message back to the broker.
+    /// The message was returned to the broker without an outcome. The value is the failure that
+    /// caused this. It is `None` if the message only had to follow an earlier message back to the
+    /// broker.
     Requeued(Option<Box<Failure>>),
     /// The handler or the settlement has failed.
     Failed(Box<FailureReport>),
@@ -368,7 +424,8 @@ pub struct FailureReport {
     pub text: String,
     /// Whether user code has panicked.
     pub panicked: bool,
-    /// Whether the previous message has failed for the same reason. A repeated reason is logged only once.
+    /// Whether the previous message has failed for the same reason. A repeated reason is logged
+    /// only once.
     pub is_repetition: bool,
 }
 
@@ -377,7 +434,8 @@ pub struct FailureReport {
 enum Stage {
     /// The message's handler is running.
     Running,
-    /// The handler has succeeded. The machine retains the message's outputs, and the broker has none of them yet.
+    /// The handler has succeeded. The machine retains the message's outputs, and the broker has
+    /// none of them yet.
     Retained,
     /// The broker has the message's outputs. The participant must commit next.
     Sent,
@@ -385,7 +443,8 @@ enum Stage {
     Prepared,
     /// The message's outputs have taken effect, and the message only needs its ack.
     Accepted,
-    /// The broker has rejected an output or a commit (`Some`), or the handler or the participant has failed (`None`).
+    /// The broker has rejected an output or a commit (`Some`), or the handler or the participant
+    /// has failed (`None`).
     Failed(Option<Box<Rejection>>),
     /// A destination is full. The message's retained outputs will be sent again after a backoff.
     BackingOff(Box<JmsError>),
@@ -422,7 +481,8 @@ struct Entry<M, O> {
 }
 
 impl<M, O> Entry<M, O> {
-    /// Returns whether the worker is still occupied with this message. If so, the message is the last in the window.
+    /// Returns whether the worker is still occupied with this message. If so, the message is the
+    /// last in the window.
     fn is_current(&self) -> bool {
         self.is_alone || matches!(self.stage, Stage::Running)
     }
@@ -450,7 +510,8 @@ struct Pending {
 pub struct Unsettled<M> {
     /// The worker's own data.
     pub message: M,
-    /// Whether the handler has succeeded, so that the message waits only for its outputs or its commit.
+    /// Whether the handler has succeeded, so that the message waits only for its outputs or its
+    /// commit.
     pub has_succeeded: bool,
     /// Whether the worker is still occupied with the message.
     pub is_current: bool,
@@ -462,15 +523,25 @@ pub struct Unsettled<M> {
 ///
 /// # Calling protocol
 ///
-/// Methods that begin with `on_` are inputs. After each input, call [`next_action`](Self::next_action) and carry out the action, until the method returns `None`. Whenever the worker suspends, also carry out the step from [`next_step`](Self::next_step). Only one step runs at a time. The documentation of each step names the input that ends it.
+/// Methods that begin with `on_` are inputs. After each input, call
+/// [`next_action`](Self::next_action) and carry out the action, until the method returns `None`.
+/// Whenever the worker suspends, also carry out the step from [`next_step`](Self::next_step). Only
+/// one step runs at a time. The documentation of each step names the input that ends it.
 ///
 /// For each message:
 ///
-/// 1. Wait until [`has_room`](Self::has_room) returns `true`. Do not receive a redelivered message while [`has_earlier`](Self::has_earlier) returns `true`. Receiving such a message records an attempt, and handling it may crash the process again.
-/// 2. Call [`on_received`](Self::on_received), and run the handler. For each transacted send of the handler, ask [`can_hold`](Self::can_hold) whether the machine can retain the send. Call [`take_turn`](Self::take_turn) before any other use of the session.
-/// 3. Pass the handler's reply to [`on_output`](Self::on_output), and call [`on_finished`](Self::on_finished).
+/// 1. Wait until [`has_room`](Self::has_room) returns `true`. Do not receive a redelivered message
+///    while [`has_earlier`](Self::has_earlier) returns `true`. Receiving such a message records an
+///    attempt, and handling it may crash the process again.
+/// 2. Call [`on_received`](Self::on_received), and run the handler. For each transacted send of the
+///    handler, ask [`can_hold`](Self::can_hold) whether the machine can retain the send. Call
+///    [`take_turn`](Self::take_turn) before any other use of the session.
+/// 3. Pass the handler's reply to [`on_output`](Self::on_output), and call
+///    [`on_finished`](Self::on_finished).
 ///
-/// Close the consumer only while there are no earlier messages, or as a [`Remedy`]. If the consumer were closed, a rejected commit would return all messages of the run to the broker. The machine would then retry the run, and commit the outputs of messages that the session no longer has.
+/// Close the consumer only while there are no earlier messages, or as a [`Remedy`]. If the consumer
+/// were closed, a rejected commit would return all messages of the run to the broker. The machine
+/// would then retry the run, and commit the outputs of messages that the session no longer has.
 #[derive(Debug)]
 pub struct Machine<M, O> {
     setup: Setup,
@@ -480,11 +551,14 @@ pub struct Machine<M, O> {
     /// The size of the window's messages and outputs.
     bytes: usize,
     pending: Option<Pending>,
-    /// Whether each run is limited to one message, after a rejection or because the consumer has been closed. The worker receives nothing while this flag is set.
+    /// Whether each run is limited to one message, after a rejection or because the consumer has
+    /// been closed. The worker receives nothing while this flag is set.
     is_recovering: bool,
-    /// The latest backoff before the oldest message's outputs were resent, or zero if they have needed no backoff.
+    /// The latest backoff before the oldest message's outputs were resent, or zero if they have
+    /// needed no backoff.
     retry_delay: Duration,
-    /// The number of operations that are waiting for their turn to use the session. While any operation waits, the worker cannot move on from the current message.
+    /// The number of operations that are waiting for their turn to use the session. While any
+    /// operation waits, the worker cannot move on from the current message.
     waiters: usize,
     last_yield: Duration,
     /// The reason why the session must be replaced.
@@ -500,7 +574,8 @@ impl<M, O> Machine<M, O> {
         let has_window_of_one = setup.is_batch
             || setup.mode == AckMode::Manual
             || setup.waits_for_acks
-            // With such a small prefetch, the worker waits for each message anyway. It must count as unavailable during that wait, or the pool would not grow.
+            // With such a small prefetch, the worker waits for each message anyway. It must count
+            // as unavailable during that wait, or the pool would not grow.
             || setup.prefetch.is_some_and(|prefetch| prefetch <= 1)
             || !(setup.can_pipeline_outputs || setup.is_non_blocking);
 
@@ -525,13 +600,15 @@ impl<M, O> Machine<M, O> {
         self.window.is_empty()
     }
 
-    /// Returns whether the worker is running a handler, or waiting for a message to be settled before it may receive again (the message is *alone*).
+    /// Returns whether the worker is running a handler, or waiting for a message to be settled
+    /// before it may receive again (the message is *alone*).
     #[must_use]
     pub fn has_current(&self) -> bool {
         self.window.back().is_some_and(Entry::is_current)
     }
 
-    /// Returns whether the window has earlier messages: unsettled messages from which the worker has moved on.
+    /// Returns whether the window has earlier messages: unsettled messages from which the worker
+    /// has moved on.
     #[must_use]
     pub fn has_earlier(&self) -> bool {
         self.window
@@ -545,20 +622,22 @@ impl<M, O> Machine<M, O> {
         self.broken.is_some()
     }
 
-    /// Returns whether the machine is dealing with a failure. If so, the worker must stop waiting for its next message.
+    /// Returns whether the machine is dealing with a failure. If so, the worker must stop waiting
+    /// for its next message.
     #[must_use]
     pub fn is_held_up(&self) -> bool {
         self.is_recovering || self.is_broken()
     }
 
-    /// Returns whether the broker has refused the oldest message's outputs because a destination is full, and they are being
-    /// sent again.
+    /// Returns whether the broker has refused the oldest message's outputs because a destination is
+    /// full, and they are being sent again.
     #[must_use]
     pub fn is_resending(&self) -> bool {
         !self.retry_delay.is_zero()
     }
 
-    /// Returns how long the oldest message has been waiting for the broker to answer its sends or its commit.
+    /// Returns how long the oldest message has been waiting for the broker to answer its sends or
+    /// its commit.
     #[must_use]
     pub fn time_unanswered(&self, now: Duration) -> Duration {
         match (
@@ -572,7 +651,8 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Returns whether the worker may receive a message. `prefetch` is the consumer's present prefetch size.
+    /// Returns whether the worker may receive a message. `prefetch` is the consumer's present
+    /// prefetch size.
     #[must_use]
     pub fn has_room(&self, prefetch: u32, now: Duration) -> bool {
         let is_slow =
@@ -586,7 +666,8 @@ impl<M, O> Machine<M, O> {
 
     /// Returns whether the worker should yield to the runtime now.
     ///
-    /// Steps advance only while the worker is suspended, so a worker whose handlers never wait has to yield regularly.
+    /// Steps advance only while the worker is suspended, so a worker whose handlers never wait has
+    /// to yield regularly.
     pub fn should_yield(&mut self, now: Duration) -> bool {
         let is_due =
             self.has_earlier() && now.saturating_sub(self.last_yield) >= MAX_GATHERING_TIME;
@@ -613,7 +694,8 @@ impl<M, O> Machine<M, O> {
         });
     }
 
-    /// Returns whether a send of `bytes` by the running handler can be retained until its message is committed.
+    /// Returns whether a send of `bytes` by the running handler can be retained until its message
+    /// is committed.
     #[must_use]
     pub fn can_hold(&self, bytes: usize) -> bool {
         let Some(entry) = self.window.back() else {
@@ -647,7 +729,9 @@ impl<M, O> Machine<M, O> {
 
     /// Decides whether an operation may reach the broker now.
     ///
-    /// The operation must wait as long as it could overtake the outputs of earlier messages, or settle their deliveries. If the operation uses the session, the current message becomes *alone*: it must be settled before the worker receives again.
+    /// The operation must wait as long as it could overtake the outputs of earlier messages, or
+    /// settle their deliveries. If the operation uses the session, the current message becomes
+    /// *alone*: it must be settled before the worker receives again.
     pub fn take_turn(&mut self, access: Access) -> Turn<O> {
         if self.has_earlier() {
             return Turn::Wait;
@@ -663,7 +747,8 @@ impl<M, O> Machine<M, O> {
         }
 
         entry.is_alone = true;
-        // Once the handler has succeeded, a step sends its outputs, so the operation must not take them.
+        // Once the handler has succeeded, a step sends its outputs, so the operation must not take
+        // them.
         let held = if entry.has_succeeded {
             Vec::new()
         } else {
@@ -688,7 +773,8 @@ impl<M, O> Machine<M, O> {
 
     /// Records that a handler has blocked the worker's task while it waited for its turn.
     ///
-    /// From now on every message is settled before the next message is received, so that no later handler has to wait for its turn.
+    /// From now on every message is settled before the next message is received, so that no later
+    /// handler has to wait for its turn.
     pub fn on_thread_blocked(&mut self) {
         self.can_overlap = false;
     }
@@ -727,7 +813,8 @@ impl<M, O> Machine<M, O> {
 
     /// Empties the window of an aborted worker, and returns the messages that have no outcome.
     ///
-    /// The caller must requeue these messages, because closing the session would use up one attempt of each message.
+    /// The caller must requeue these messages, because closing the session would use up one attempt
+    /// of each message.
     pub fn on_abandoned(&mut self) -> Vec<Unsettled<M>> {
         self.pending = None;
         self.bytes = 0;
@@ -796,7 +883,9 @@ impl<M, O> Machine<M, O> {
                 self.remove_oldest()
             }
             Stage::Accepted => {
-                // Leave the ack of a redelivered message to `Step::Confirm`, which waits for the broker. Losing that ack would count as a failed attempt, and could dead-letter the message.
+                // Leave the ack of a redelivered message to `Step::Confirm`, which waits for the
+                // broker. Losing that ack would count as a failed attempt, and could dead-letter
+                // the message.
                 if oldest.arrival.is_redelivered || self.setup.waits_for_acks {
                     return None;
                 }
@@ -857,7 +946,8 @@ impl<M, O> Machine<M, O> {
 
     /// Ends [`Step::Send`].
     ///
-    /// `rejections` has at most one entry for each transaction. If the run has no transaction, it has at most one entry for each message.
+    /// `rejections` has at most one entry for each transaction. If the run has no transaction, it
+    /// has at most one entry for each message.
     pub fn on_sent(&mut self, rejections: Vec<Rejection>) {
         let Some(run) = self.end() else { return };
 
@@ -917,7 +1007,8 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Records that the run's [`patience`](SettlementRun::patience) has expired, and returns the remedy to apply.
+    /// Records that the run's [`patience`](SettlementRun::patience) has expired, and returns the
+    /// remedy to apply.
     ///
     /// If the remedy is [`Remedy::GiveUp`], this call also ends the running step.
     pub fn on_blocked(&mut self) -> Option<Remedy> {
@@ -936,7 +1027,8 @@ impl<M, O> Machine<M, O> {
         Some(remedy)
     }
 
-    /// Returns how many of the oldest messages have their outputs sent together. The oldest message is always included.
+    /// Returns how many of the oldest messages have their outputs sent together. The oldest message
+    /// is always included.
     fn gather(&self) -> usize {
         if self.is_recovering {
             return 1;
@@ -970,12 +1062,15 @@ impl<M, O> Machine<M, O> {
         };
 
         let patience = match self.setup.remedy {
-            // No remedy is needed if the message is *alone*. While the worker waits for such a message, it closes its consumer without being told.
+            // No remedy is needed if the message is *alone*. While the worker waits for such a
+            // message, it closes its consumer without being told.
             _ if is_alone || !is_atomic => None,
             Some(Remedy::GiveUp(timeout)) => Some(timeout),
-            // Flow control rejects a run of several messages instead of blocking it. The consumer must stay open so that the run can be retried.
+            // Flow control rejects a run of several messages instead of blocking it. The consumer
+            // must stay open so that the run can be retried.
             Some(Remedy::CloseConsumer) if len > 1 => None,
-            // After a rejection, the messages are sent one at a time. Each wait may be brief, but many waits add up, so apply the remedy at once.
+            // After a rejection, the messages are sent one at a time. Each wait may be brief, but
+            // many waits add up, so apply the remedy at once.
             Some(Remedy::CloseConsumer) if self.is_recovering => Some(Duration::ZERO),
             Some(Remedy::CloseConsumer) => Some(BLOCKED_THRESHOLD),
             None => None,
@@ -1020,7 +1115,8 @@ impl<M, O> Machine<M, O> {
         self.pending = Some(Pending { run, since });
     }
 
-    /// Ends the pending step and returns its run. Returns `None` if the worker has been abandoned during the step.
+    /// Ends the pending step and returns its run. Returns `None` if the worker has been abandoned
+    /// during the step.
     fn end(&mut self) -> Option<SettlementRun> {
         Some(self.pending.take()?.run)
     }
@@ -1032,7 +1128,8 @@ impl<M, O> Machine<M, O> {
 
 /// Methods that settle a failed message.
 impl<M, O> Machine<M, O> {
-    /// Handles the broker's rejection of a send or a commit. Only the responsible message can lose an attempt.
+    /// Handles the broker's rejection of a send or a commit. Only the responsible message can lose
+    /// an attempt.
     fn reject(&mut self, run: SettlementRun, rejection: Rejection) {
         self.is_recovering = true;
 
@@ -1042,14 +1139,17 @@ impl<M, O> Machine<M, O> {
                 entry.stage = Stage::Retained;
             }
             if !self.can_resend(&rejection) {
-                // Either the result of the commit is unknown, or the consumer is gone. In both cases, no particular message can be blamed.
+                // Either the result of the commit is unknown, or the consumer is gone. In both
+                // cases, no particular message can be blamed.
                 self.break_session(rejection.error, 0);
             }
             return;
         }
 
         let position = rejection.position;
-        // A remote broker reports a transacted send to a full destination only at the commit, so treat that rejection as a failed send. The session's own transaction is an exception: the handler's sends were discarded with the transaction, so there is nothing to resend.
+        // A remote broker reports a transacted send to a full destination only at the commit, so
+        // treat that rejection as a failed send. The session's own transaction is an exception: the
+        // handler's sends were discarded with the transaction, so there is nothing to resend.
         let is_full_output =
             rejection.error.is_full() && run.transaction != OutputTransaction::Session;
         if rejection.what != Rejected::Commit || is_full_output {
@@ -1081,7 +1181,8 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Returns whether the same outputs can be sent again without breaking the guarantee of the listener's acknowledge mode.
+    /// Returns whether the same outputs can be sent again without breaking the guarantee of the
+    /// listener's acknowledge mode.
     ///
     /// A listener that is not transacted may duplicate an output, but must not lose an output.
     fn can_resend(&self, rejection: &Rejection) -> bool {
@@ -1091,7 +1192,8 @@ impl<M, O> Machine<M, O> {
             || (is_rolled_back && rejection.is_held)
     }
 
-    /// Returns whether a redelivery of `entry` forces the later messages of its group back to the broker too.
+    /// Returns whether a redelivery of `entry` forces the later messages of its group back to the
+    /// broker too.
     fn keeps_order(&self, entry: &Entry<M, O>) -> bool {
         entry.arrival.group.is_some() || self.setup.orders_ungrouped
     }
@@ -1103,7 +1205,8 @@ impl<M, O> Machine<M, O> {
         }
 
         let oldest = &self.window[0];
-        // If finished messages wait behind this message, prefer resending its outputs. A redelivery would needlessly run their handlers again.
+        // If finished messages wait behind this message, prefer resending its outputs. A redelivery
+        // would needlessly run their handlers again.
         let has_work_to_keep = self.setup.has_atomic_commits
             && (self.keeps_order(oldest) || !self.setup.is_non_blocking)
             && !resolution.is_suspended
@@ -1129,7 +1232,8 @@ impl<M, O> Machine<M, O> {
         }
     }
 
-    /// Decides what to tell the broker about a failure. The [`CauseKind`] determines whether the failure counts towards the redelivery limit.
+    /// Decides what to tell the broker about a failure. The [`CauseKind`] determines whether the
+    /// failure counts towards the redelivery limit.
     fn decide(
         &self,
         entry: &Entry<M, O>,
@@ -1162,7 +1266,8 @@ impl<M, O> Machine<M, O> {
                 (AckKind::Standard, DeliveryOutcome::Stored, false)
             }
             Disposition::Redeliver { delay } => {
-                // If the handler has released the message itself, the attempt may not have been counted. The failure is then not known to be final.
+                // If the handler has released the message itself, the attempt may not have been
+                // counted. The failure is then not known to be final.
                 let is_last =
                     entry.arrival.is_last_attempt && kind == CauseKind::Failure && !is_settled;
                 (
@@ -1172,7 +1277,8 @@ impl<M, O> Machine<M, O> {
                 )
             }
             Disposition::Postpone { delay } | Disposition::RateLimited { delay } => {
-                // Back pressure stays `CauseKind::Resource`, no matter who has chosen the delay, so that the message keeps its place in the queue.
+                // Back pressure stays `CauseKind::Resource`, no matter who has chosen the delay, so
+                // that the message keeps its place in the queue.
                 let cause = if kind == CauseKind::Resource {
                     cause
                 } else {
@@ -1244,7 +1350,8 @@ impl<M, O> Machine<M, O> {
             self.break_session(error, 1);
         } else if holds_back {
             let group = self.window[0].arrival.group;
-            // Do not return a later message whose outputs have already taken effect. That can happen if the broker has no atomic commits.
+            // Do not return a later message whose outputs have already taken effect. That can
+            // happen if the broker has no atomic commits.
             let must_follow = |entry: &&mut Entry<M, O>| {
                 entry.arrival.group == group && !matches!(entry.stage, Stage::Accepted)
             };
@@ -1275,7 +1382,8 @@ impl<M, O> Machine<M, O> {
         Action::Requeue(len)
     }
 
-    /// Makes the worker replace its session. The message at `position` and all later messages return to the broker.
+    /// Makes the worker replace its session. The message at `position` and all later messages
+    /// return to the broker.
     fn break_session(&mut self, error: JmsError, position: usize) {
         self.window
             .iter_mut()
@@ -1296,7 +1404,8 @@ pub fn overtaken() -> Cause {
     Cause::failure("an earlier message must be redelivered first").with_kind(CauseKind::Overtaken)
 }
 
-/// Returns the cause for a message that a graceful stop has interrupted. It has the same effect as [`overtaken`].
+/// Returns the cause for a message that a graceful stop has interrupted. It has the same effect as
+/// [`overtaken`].
 #[must_use]
 pub fn interrupted() -> Cause {
     Cause::failure("the listener stopped").with_kind(CauseKind::Overtaken)
@@ -1311,7 +1420,8 @@ fn decide_for_batch(failure: Failure) -> Stage {
             (CauseKind::Postponed, delay)
         }
         Disposition::RateLimited { .. } => (CauseKind::Resource, Duration::ZERO),
-        // It is not known yet which message has caused the failure, so the worker tries smaller batches.
+        // It is not known yet which message has caused the failure, so the worker tries smaller
+        // batches.
         _ => {
             return recover(
                 Cause::failure("its batch failed").with_kind(CauseKind::Resource),

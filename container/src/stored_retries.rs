@@ -1,6 +1,7 @@
 //! The interface to stored retries.
 //!
-//! A *stored retry* is a message that waits for its next attempt in a data source, because its broker cannot keep the message for such a long delay.
+//! A *stored retry* is a message that waits for its next attempt in a data source, because its
+//! broker cannot keep the message for such a long delay.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -32,7 +33,8 @@ pub trait RetryStore: Debug + Send + Sync {
 
     /// Claims up to `limit` due messages by assigning them to the lease with the id `holder`.
     ///
-    /// The claim expires when that lease ends. If `for_batch` is set, claiming stops after the first message that has previously failed or been claimed.
+    /// The claim expires when that lease ends. If `for_batch` is set, claiming stops after the
+    /// first message that has previously failed or been claimed.
     async fn claim(
         &self,
         owner: &str,
@@ -46,7 +48,8 @@ pub trait RetryStore: Debug + Send + Sync {
 
     /// Releases a claimed message, provided that the lease `holder` still has the claim.
     ///
-    /// With a `wait`, the message becomes due again after the wait's delay. Without a `wait`, the message is left as if it had not been claimed.
+    /// With a `wait`, the message becomes due again after the wait's delay. Without a `wait`, the
+    /// message is left as if it had not been claimed.
     async fn release(&self, holder: &str, retry: &StoredRetry, wait: Option<&Wait>) -> Result<()>;
 
     /// Deletes a message that has been handled or dead-lettered.
@@ -57,14 +60,16 @@ pub trait RetryStore: Debug + Send + Sync {
 
     /// Returns a recent count of the messages of `owner`.
     ///
-    /// One SQL statement serves all owners, so the count can be up to one [`POLL_INTERVAL`] old. In a large table, it can be up to 15 s old.
+    /// One SQL statement serves all owners, so the count can be up to one [`POLL_INTERVAL`] old. In
+    /// a large table, it can be up to 15 s old.
     async fn recent_count(&self, owner: &str) -> Result<u64>;
 
-    /// Returns the owners that have messages and are not in `known`. The answer comes from the same snapshot as `recent_count`.
+    /// Returns the owners that have messages and are not in `known`. The answer comes from the same
+    /// snapshot as `recent_count`.
     async fn other_owners(&self, known: &[String]) -> Result<Vec<String>>;
 
-    /// Returns the messages with ids above `after`, in ascending order. If `ids` is given, only those messages are returned.
-    /// The list ends when it reaches `MAX_PAGE_BYTES`.
+    /// Returns the messages with ids above `after`, in ascending order. If `ids` is given, only
+    /// those messages are returned. The list ends when it reaches `MAX_PAGE_BYTES`.
     async fn list(
         &self,
         owner: &str,
@@ -73,10 +78,12 @@ pub trait RetryStore: Debug + Send + Sync {
         limit: usize,
     ) -> Result<Vec<StoredRetry>>;
 
-    /// Makes the messages with `ids` due immediately, and returns how many were changed. Leased messages are skipped.
+    /// Makes the messages with `ids` due immediately, and returns how many were changed. Leased
+    /// messages are skipped.
     async fn run_now(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 
-    /// Deletes the messages with `ids`, and returns how many were deleted. Leased messages are skipped.
+    /// Deletes the messages with `ids`, and returns how many were deleted. Leased messages are
+    /// skipped.
     async fn delete(&self, owner: &str, ids: &[u64]) -> Result<u64>;
 }
 
@@ -85,8 +92,8 @@ pub trait RetryStore: Debug + Send + Sync {
 pub enum RetryState {
     /// The handler gets the message again.
     Retrying,
-    /// The message is sent to its dead-letter queue again, because the broker did not accept the previous send.
-    /// The handler never gets the message, even if attempts are left.
+    /// The message is sent to its dead-letter queue again, because the broker did not accept the
+    /// previous send. The handler never gets the message, even if attempts are left.
     DeadLettering,
 }
 
@@ -114,7 +121,8 @@ pub struct StoredRetry {
     pub is_damaged: bool,
     /// The failures that count towards the redelivery limit.
     pub failures: u32,
-    /// How often a lease has expired while it had this message claimed, counted since the message's last recorded outcome.
+    /// How often a lease has expired while it had this message claimed, counted since the message's
+    /// last recorded outcome.
     pub crashes: u32,
     /// The latest error.
     pub error: String,
@@ -124,13 +132,15 @@ pub struct StoredRetry {
     pub due_at: Timestamp,
 }
 
-/// Returns whether the listeners of `factory` need a retry store, because their broker does not store delays itself.
+/// Returns whether the listeners of `factory` need a retry store, because their broker does not
+/// store delays itself.
 #[must_use]
 pub fn needs_retry_store(factory: &ConnectionFactory) -> bool {
     !factory.is_embedded() && factory.profile().retry_delays != RetryDelays::StoredByBroker
 }
 
-/// Returns whether `source` accepts new retries. Retries that are already stored in `source` run in either case.
+/// Returns whether `source` accepts new retries. Retries that are already stored in `source` run in
+/// either case.
 #[must_use]
 pub fn stores_retries(source: &DataSourceConfig) -> bool {
     source

@@ -1,6 +1,9 @@
-//! Advisory messages, with which a broker reports its own activity on the `ActiveMQ.Advisory.>` topics.
+//! Advisory messages, with which a broker reports its own activity on the `ActiveMQ.Advisory.>`
+//! topics.
 //!
-//! An advisory is a non-persistent message without a body. The event is described in the message's properties, so that selectors and the clients of every protocol can read it. [`Advisory::from_message`] decodes these properties.
+//! An advisory is a non-persistent message without a body. The event is described in the message's
+//! properties, so that selectors and the clients of every protocol can read it.
+//! [`Advisory::from_message`] decodes these properties.
 
 use std::sync::Arc;
 
@@ -14,7 +17,8 @@ use crate::message::{Message, Properties, Value};
 pub const TOPIC_PREFIX: &str = "ActiveMQ.Advisory.";
 /// The name of the topic that reports opened and closed connections.
 pub const CONNECTION_TOPIC: &str = "ActiveMQ.Advisory.Connection";
-/// The wildcard topic that reports all opened and closed consumers, and all deleted durable subscriptions.
+/// The wildcard topic that reports all opened and closed consumers, and all deleted durable
+/// subscriptions.
 pub const CONSUMER_TOPICS: &str = "ActiveMQ.Advisory.Consumer.>";
 /// The `JMSType` of an advisory message.
 pub const MESSAGE_TYPE: &str = "Advisory";
@@ -36,7 +40,8 @@ pub fn is_advisory_topic(destination: &Destination) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AdvisoryTopic {
-    /// A destination was created or deleted. All destinations of the same kind share one advisory topic.
+    /// A destination was created or deleted. All destinations of the same kind share one advisory
+    /// topic.
     Destination,
     /// A consumer was opened or closed, or a durable subscription was deleted.
     Consumer,
@@ -52,8 +57,8 @@ pub enum AdvisoryTopic {
     Full,
 }
 
-/// The advisory categories that have one topic per destination, each with the name segment that follows
-/// `TOPIC_PREFIX`.
+/// The advisory categories that have one topic per destination, each with the name segment that
+/// follows `TOPIC_PREFIX`.
 const FAMILIES: [(AdvisoryTopic, &str); 6] = [
     (AdvisoryTopic::Consumer, "Consumer"),
     (AdvisoryTopic::Producer, "Producer"),
@@ -70,7 +75,8 @@ impl AdvisoryTopic {
     /// # Errors
     /// Fails if the resulting name exceeds [`Destination::MAXIMUM_NAME_BYTES`].
     pub fn of(self, destination: &Destination) -> Result<Destination, DestinationError> {
-        // For these categories, ActiveMQ omits `Temp` from the topic name even if the destination is temporary.
+        // For these categories, ActiveMQ omits `Temp` from the topic name even if the destination
+        // is temporary.
         let omits_temp = matches!(self, Self::Consumer | Self::Producer | Self::Expired);
         let temp = if destination.is_temporary() && !omits_temp {
             "Temp"
@@ -90,7 +96,8 @@ impl AdvisoryTopic {
         })
     }
 
-    /// Splits the name of an advisory topic into its category and the destination that it reports on.
+    /// Splits the name of an advisory topic into its category and the destination that it reports
+    /// on.
     ///
     /// Returns `None` if the topic does not belong to a particular destination.
     #[must_use]
@@ -123,9 +130,11 @@ pub enum Advisory {
     DestinationCreated(Destination),
     /// A destination was deleted.
     DestinationDeleted(Destination),
-    /// A consumer was opened. The `consumerCount` property holds the destination's new consumer count.
+    /// A consumer was opened. The `consumerCount` property holds the destination's new consumer
+    /// count.
     ConsumerOpened(ConsumerDetails),
-    /// A consumer was closed. The `consumerCount` property holds the destination's new consumer count.
+    /// A consumer was closed. The `consumerCount` property holds the destination's new consumer
+    /// count.
     ConsumerClosed {
         /// The [id](ConsumerDetails::id) of the consumer.
         id: Arc<str>,
@@ -137,14 +146,16 @@ pub enum Advisory {
         /// The subscription name.
         name: Arc<str>,
     },
-    /// A producer was opened. The `producerCount` property holds the destination's new producer count.
+    /// A producer was opened. The `producerCount` property holds the destination's new producer
+    /// count.
     ProducerOpened {
         /// The producer id, in the form `<connection id>:<session>:<producer>`.
         id: Arc<str>,
         /// The producer's destination.
         destination: Destination,
     },
-    /// A producer was closed. The `producerCount` property holds the destination's new producer count.
+    /// A producer was closed. The `producerCount` property holds the destination's new producer
+    /// count.
     ProducerClosed {
         /// The producer id.
         id: Arc<str>,
@@ -153,7 +164,8 @@ pub enum Advisory {
     Expired {
         /// The destination that held the message.
         destination: Destination,
-        /// The message id, or `None` if the broker discarded the message without loading it from disk.
+        /// The message id, or `None` if the broker discarded the message without loading it from
+        /// disk.
         message_id: Option<String>,
     },
     /// A message was moved to a dead-letter queue after failed deliveries.
@@ -248,7 +260,8 @@ pub impl ConsumerDetails {
 impl Advisory {
     /// Decodes an advisory from Corriere or ActiveMQ.
     ///
-    /// Returns `None` for any other message, and for ActiveMQ advisories that have no corresponding variant.
+    /// Returns `None` for any other message, and for ActiveMQ advisories that have no corresponding
+    /// variant.
     #[must_use]
     pub fn from_message(message: &Message) -> Option<Self> {
         message
@@ -352,7 +365,8 @@ impl Advisory {
 #[ext(AdvisoryInternals)]
 #[doc(hidden)]
 pub impl Advisory {
-    /// Encodes this advisory as the properties that [`Advisory::from_message`] reads. Intended for providers.
+    /// Encodes this advisory as the properties that [`Advisory::from_message`] reads. Intended for
+    /// providers.
     fn write_properties(&self, properties: &mut Properties) {
         let mut set = |name: &str, value: Value| {
             if !value.is_null() {

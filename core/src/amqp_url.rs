@@ -2,7 +2,8 @@
 
 /// Rewrites `amqp[s]://USER:PASSWORD@HOST/VHOST?OPTIONS` as a `rabbitmq[+ssl]:` URL.
 ///
-/// The credentials are moved into options, because errors and logs never quote the options that hold credentials. Returns `None` for the URL of another broker.
+/// The credentials are moved into options, because errors and logs never quote the options that
+/// hold credentials. Returns `None` for the URL of another broker.
 pub(crate) fn normalize(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     let scheme = match scheme.to_ascii_lowercase().as_str() {
@@ -35,7 +36,8 @@ pub(crate) fn normalize(url: &str) -> Option<String> {
         });
     }
 
-    // The credentials are already percent-encoded, except for the characters that are special only in a query.
+    // The credentials are already percent-encoded, except for the characters that are special only
+    // in a query.
     let login = login
         .replace('&', "%26")
         .replace('+', "%2B")

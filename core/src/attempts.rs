@@ -1,4 +1,5 @@
-//! Decides which failures count as a delivery attempt. The broker, every provider and the sagas use this one rule.
+//! Decides which failures count as a delivery attempt. The broker, every provider and the sagas use
+//! this one rule.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -8,7 +9,8 @@ use crate::provider::{Cause, CauseKind};
 use crate::redelivery::{RedeliveryPolicy, RetryScope};
 use crate::time::Clock;
 
-/// The memory limit for the messages that wait in a consumer's process because their broker cannot delay them.
+/// The memory limit for the messages that wait in a consumer's process because their broker cannot
+/// delay them.
 pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 /// The minimum size with which a waiting message counts towards the memory limit.
 ///
@@ -17,12 +19,14 @@ pub const MIN_WAITING_MESSAGE_BYTES: usize = 1024;
 
 /// How long a delay continues after its message has expired.
 ///
-/// Without this margin, the message would get another attempt if the timer ran ahead of the wall clock.
+/// Without this margin, the message would get another attempt if the timer ran ahead of the wall
+/// clock.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the longest useful delay for `message`.
 ///
-/// The delay ends shortly after the message expires, so that an expired message does not keep other messages waiting.
+/// The delay ends shortly after the message expires, so that an expired message does not keep other
+/// messages waiting.
 #[must_use]
 pub fn longest_delay(message: &Message) -> Duration {
     match message.headers().expiration {
@@ -33,8 +37,9 @@ pub fn longest_delay(message: &Message) -> Duration {
 
 /// The failed delivery attempts of one message, counted by the rules of [`CauseKind`].
 ///
-/// This type performs no I/O and reads no clock. The caller keeps the message, calls [`Self::record_failure`]
-/// when a consumer releases it, and then redelivers or dead-letters it as the result says.
+/// This type performs no I/O and reads no clock. The caller keeps the message, calls
+/// [`Self::record_failure`] when a consumer releases it, and then redelivers or dead-letters it as
+/// the result says.
 #[derive(Debug)]
 pub struct Attempts {
     failures: u32,
@@ -48,7 +53,8 @@ pub struct Attempts {
 pub enum FailureOutcome {
     /// Redeliver the message after this delay. The failure counts towards the redelivery limit.
     Counted(Duration),
-    /// Redeliver the message after this delay. The failure does not count towards the redelivery limit.
+    /// Redeliver the message after this delay. The failure does not count towards the redelivery
+    /// limit.
     NotCounted(Duration),
     /// Dead-letter the message.
     Exhausted,
@@ -88,7 +94,8 @@ impl Attempts {
 
     /// Returns whether the message has already had a conversion failure.
     ///
-    /// A message's first conversion failure does not count towards the redelivery limit, but every later conversion failure does.
+    /// A message's first conversion failure does not count towards the redelivery limit, but every
+    /// later conversion failure does.
     #[must_use]
     pub fn has_failed_conversion(&self) -> bool {
         self.has_failed_conversion
@@ -100,7 +107,8 @@ impl Attempts {
         self.failures
     }
 
-    /// Returns the [`delivery_count`](crate::provider::Dispatch::delivery_count) of the next delivery.
+    /// Returns the [`delivery_count`](crate::provider::Dispatch::delivery_count) of the next
+    /// delivery.
     #[must_use]
     pub fn delivery_count(&self) -> u32 {
         self.failures
@@ -113,7 +121,8 @@ impl Attempts {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// Records a failed attempt. `delay` replaces the policy's delay, and `seed` determines the jitter.
+    /// Records a failed attempt. `delay` replaces the policy's delay, and `seed` determines the
+    /// jitter.
     pub fn record_failure(
         &mut self,
         kind: CauseKind,
@@ -160,14 +169,17 @@ impl RedeliveryPolicy {
 
     /// Returns whether a message that waits for its redelivery blocks its whole consumer.
     ///
-    /// A blocked consumer receives no other messages. If the result is `false`, a listener's message holds back only its own group. Every provider follows this rule.
+    /// A blocked consumer receives no other messages. If the result is `false`, a listener's
+    /// message holds back only its own group. Every provider follows this rule.
     #[must_use]
     pub fn blocks_consumer(&self, cause: CauseKind, is_grouped: bool) -> bool {
         if self.non_blocking {
             return false;
         }
 
-        // Back pressure blocks the worker, because the next message would run into the same back pressure. A saga also relies on this rule to keep the messages of a saga instance in order while its database is unavailable.
+        // Back pressure blocks the worker, because the next message would run into the same back
+        // pressure. A saga also relies on this rule to keep the messages of a saga instance in
+        // order while its database is unavailable.
         if cause == CauseKind::Resource {
             return true;
         }
@@ -176,13 +188,15 @@ impl RedeliveryPolicy {
             RetryScope::Consumer => true,
             _ if is_grouped => false,
             RetryScope::Exclusive => true,
-            // A handler often postpones a message until a later message in the same queue has been handled. Blocking the consumer would keep that later message from arriving.
+            // A handler often postpones a message until a later message in the same queue has been
+            // handled. Blocking the consumer would keep that later message from arriving.
             RetryScope::GroupOrConsumer => self.is_blocking_chosen || cause != CauseKind::Postponed,
             RetryScope::Group => self.is_blocking_chosen || cause == CauseKind::Overtaken,
         }
     }
 
-    /// Returns whether the consumer is a listener that is guaranteed to get its ungrouped messages in order.
+    /// Returns whether the consumer is a listener that is guaranteed to get its ungrouped messages
+    /// in order.
     #[must_use]
     pub fn orders_ungrouped(&self) -> bool {
         matches!(
@@ -193,7 +207,11 @@ impl RedeliveryPolicy {
 
     /// Returns the policy that determines the retry delays of one message.
     ///
-    /// Some listeners continue with other messages while a failed message waits. If a service that the handler needs is down, every message in such a listener's backlog fails in turn. ActiveMQ's default retries last only six seconds, so the whole backlog would be dead-lettered. Such a listener therefore gets the default exponential backoff, unless `delay` or `backoff_multiplier` is set.
+    /// Some listeners continue with other messages while a failed message waits. If a service that
+    /// the handler needs is down, every message in such a listener's backlog fails in turn.
+    /// ActiveMQ's default retries last only six seconds, so the whole backlog would be
+    /// dead-lettered. Such a listener therefore gets the default exponential backoff, unless
+    /// `delay` or `backoff_multiplier` is set.
     #[must_use]
     pub fn for_message(&self, is_grouped: bool) -> Cow<'_, Self> {
         if self.scope == RetryScope::Consumer

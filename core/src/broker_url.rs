@@ -8,7 +8,8 @@ const MAX_HOST_BYTES: usize = 253;
 
 /// Splits a URL into its address and its options.
 ///
-/// The agent in `discovery:(AGENT)` and the brokers in `failover:(URL,URL)` can have options of their own. Options inside the parentheses count as part of the address.
+/// The agent in `discovery:(AGENT)` and the brokers in `failover:(URL,URL)` can have options of
+/// their own. Options inside the parentheses count as part of the address.
 #[must_use]
 pub fn split_options(url: &str) -> (&str, &str) {
     let nested_end = if is_discovery(url) {
@@ -36,7 +37,8 @@ pub(crate) fn failover_list(url: &str) -> Option<Range<usize>> {
     Some(start..start + rest.find(')')?)
 }
 
-/// Returns the scheme of `url` or of its first broker, in lower case and without a suffix such as `+ssl`.
+/// Returns the scheme of `url` or of its first broker, in lower case and without a suffix such as
+/// `+ssl`.
 fn transport(url: &str) -> String {
     let url = url.to_ascii_lowercase();
     let broker = url
@@ -63,7 +65,9 @@ pub(crate) fn has_implicit_destinations(url: &str) -> bool {
 
 /// Splits the options of `url` into the client's options and the provider's options.
 ///
-/// A provider's options are named after its scheme, such as `kafka.*` for `kafka:` and `kafka+ssl:`. Corriere's own transports have no provider options. A database URL keeps its usual option names, so its provider gets every option that does not belong to the client.
+/// A provider's options are named after its scheme, such as `kafka.*` for `kafka:` and
+/// `kafka+ssl:`. Corriere's own transports have no provider options. A database URL keeps its usual
+/// option names, so its provider gets every option that does not belong to the client.
 #[must_use]
 pub fn partition_options(url: &str) -> (String, String) {
     let normalized = crate::amqp_url::normalize(url);
@@ -100,8 +104,8 @@ fn is_database(url: &str) -> bool {
     scheme.eq_ignore_ascii_case("postgres") || scheme.eq_ignore_ascii_case("postgresql")
 }
 
-/// Moves the `user:password@` of a database URL into the options `user` and `password`, which errors and logs never
-/// quote. Returns `None` for any other URL.
+/// Moves the `user:password@` of a database URL into the options `user` and `password`, which
+/// errors and logs never quote. Returns `None` for any other URL.
 pub(crate) fn without_database_login(url: &str) -> Option<String> {
     if !is_database(url) {
         return None;
@@ -113,7 +117,8 @@ pub(crate) fn without_database_login(url: &str) -> Option<String> {
     let rest = &rest[authority.rfind('@')? + 1..];
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
 
-    // The credentials are already percent-encoded, except for the characters that are special only in a query.
+    // The credentials are already percent-encoded, except for the characters that are special only
+    // in a query.
     let login = login
         .replace('&', "%26")
         .replace('+', "%2B")
@@ -138,7 +143,8 @@ pub fn is_discovery(url: &str) -> bool {
 
 /// Reduces an untrusted URL to `tcp://HOST:PORT` or `ssl://HOST:PORT`.
 ///
-/// Returns `None` unless it is the address of an OpenWire broker. Options are dropped, so the result cannot change a client's settings.
+/// Returns `None` unless it is the address of an OpenWire broker. Options are dropped, so the
+/// result cannot change a client's settings.
 #[must_use]
 pub fn openwire_url(url: &str) -> Option<String> {
     let (scheme, target) = url.trim().split('?').next()?.split_once("://")?;
@@ -163,7 +169,8 @@ pub fn openwire_url(url: &str) -> Option<String> {
     is_valid.then(|| format!("{scheme}://{host}:{port}"))
 }
 
-/// Returns what to use instead, if `scheme` is a transport of ActiveMQ that Corriere replaces with discovery.
+/// Returns what to use instead, if `scheme` is a transport of ActiveMQ that Corriere replaces with
+/// discovery.
 #[must_use]
 pub fn replacement_for(scheme: &str) -> Option<&'static str> {
     let is_replaced = ["jgroups", "jxta", "multicast"]

@@ -2,7 +2,8 @@
 
 /// Returns the part of an error message that says that `feature` is required.
 ///
-/// The text includes the line to add to `Cargo.toml`. The caller supplies the subject of the sentence.
+/// The text includes the line to add to `Cargo.toml`. The caller supplies the subject of the
+/// sentence.
 #[must_use]
 pub fn required(feature: &str) -> String {
     format!(
@@ -11,7 +12,8 @@ pub fn required(feature: &str) -> String {
     )
 }
 
-/// Returns the feature that adds the provider for the URL scheme `scheme`, which must be in lower case.
+/// Returns the feature that adds the provider for the URL scheme `scheme`, which must be in lower
+/// case.
 pub(crate) fn of_scheme(scheme: &str) -> Option<&'static str> {
     Some(match scheme {
         "vm" => "embedded",

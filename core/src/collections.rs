@@ -1,12 +1,15 @@
 //! A map and a set for lookups by key, where the order of the keys does not matter.
 //!
-//! Each instantiation of a B-tree generates several times as much code as these types do. Use a B-tree only for keys that need ordering or range queries. Unlike the standard hash tables, these types also suit the broker's state machine:
+//! Each instantiation of a B-tree generates several times as much code as these types do. Use a
+//! B-tree only for keys that need ordering or range queries. Unlike the standard hash tables, these
+//! types also suit the broker's state machine:
 //!
-//! - The order of iteration depends only on the insertions and removals, so a replay gives the same result. It is
-//!   the order of insertion until something is removed.
+//! - The order of iteration depends only on the insertions and removals, so a replay gives the same
+//!   result. It is the order of insertion until something is removed.
 //! - They give their memory back after a burst.
 //!
-//! Keys are hashed with the standard library's randomly keyed function, so a client cannot choose keys that collide.
+//! Keys are hashed with the standard library's randomly keyed function, so a client cannot choose
+//! keys that collide.
 
 use std::hash::Hash;
 use std::ops::{Deref, DerefMut};
@@ -18,7 +21,8 @@ const IDLE_CAPACITY: usize = 16;
 
 /// Returns the capacity to which a mostly empty collection should shrink.
 ///
-/// Without this, one entry that is never removed would keep the memory of the largest burst allocated.
+/// Without this, one entry that is never removed would keep the memory of the largest burst
+/// allocated.
 #[inline]
 pub fn reduced_capacity(len: usize, capacity: usize) -> Option<usize> {
     let reduced = IDLE_CAPACITY.max(2 * len);
@@ -107,7 +111,8 @@ impl<T> LookupSet<T> {
         Self(IndexSet::new())
     }
 
-    /// Removes `value` in amortized constant time, and returns whether it was present. The last value takes its place.
+    /// Removes `value` in amortized constant time, and returns whether it was present. The last
+    /// value takes its place.
     pub fn remove<Q: Hash + Equivalent<T> + ?Sized>(&mut self, value: &Q) -> bool {
         if !self.0.swap_remove(value) {
             return false;

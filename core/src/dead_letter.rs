@@ -1,8 +1,11 @@
 //! Builds and reads dead letters.
 //!
-//! A *dead letter* is the copy of a failed message that goes to a dead-letter queue, with properties that describe the failure. The broker and every provider use this module, so a dead letter looks the same everywhere.
+//! A *dead letter* is the copy of a failed message that goes to a dead-letter queue, with
+//! properties that describe the failure. The broker and every provider use this module, so a dead
+//! letter looks the same everywhere.
 //!
-//! An operator can have dead letters processed again. In this module, a *retry* is one such operation. Each retry has an id, and can make several attempts at the same dead letter.
+//! An operator can have dead letters processed again. In this module, a *retry* is one such
+//! operation. Each retry has an id, and can make several attempts at the same dead letter.
 
 use std::str::FromStr;
 
@@ -24,7 +27,8 @@ const MAX_GROUP_CHARS: usize = 200;
 pub const CAUSE: &str = "dlqDeliveryFailureCause";
 /// Name of the property that holds the URI of the destination in which a message has failed.
 pub const ORIGINAL_DESTINATION: &str = "dlqOriginalDestination";
-/// Names of the properties that hold the original expiration time: Corriere's name and ActiveMQ's name.
+/// Names of the properties that hold the original expiration time: Corriere's name and ActiveMQ's
+/// name.
 const ORIGINAL_EXPIRATION: [&str; 2] = ["dlqOriginalExpiration", "originalExpiration"];
 const ORIGINAL_TOPIC: &str = "dlqOriginalTopic";
 const ORIGINAL_PARTITION: &str = "dlqOriginalPartition";
@@ -32,7 +36,8 @@ const ORIGINAL_OFFSET: &str = "dlqOriginalOffset";
 const ORIGINAL_TIMESTAMP: &str = "dlqOriginalTimestamp";
 /// Name of the property that holds the id of the listener that has given up on a message.
 pub const LISTENER: &str = "dlqListener";
-/// Name of the property that holds the name of the topic subscription in which a message has failed.
+/// Name of the property that holds the name of the topic subscription in which a message has
+/// failed.
 pub const SUBSCRIPTION: &str = "dlqSubscription";
 /// Name of the property that holds the client id of the subscription in which a message has failed.
 ///
@@ -41,14 +46,18 @@ pub const CLIENT_ID: &str = "dlqClientId";
 const CONSUMER_GROUP: &str = "dlqConsumerGroup";
 /// Name of the property that holds the time of the failure, in milliseconds since the Unix epoch.
 pub const TIME: &str = "dlqTime";
-/// Name of the property that holds the name of the dead-letter queue for which a dead letter was created.
+/// Name of the property that holds the name of the dead-letter queue for which a dead letter was
+/// created.
 ///
-/// On some brokers, other tools copy a dead letter's headers to messages in other queues. Such a message looks like a dead letter, but it is not in the queue that this property names.
+/// On some brokers, other tools copy a dead letter's headers to messages in other queues. Such a
+/// message looks like a dead letter, but it is not in the queue that this property names.
 pub const QUEUE: &str = "dlqQueue";
 const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
-/// Name of the property that holds the id of the latest retry operation that failed to process a dead letter.
+/// Name of the property that holds the id of the latest retry operation that failed to process a
+/// dead letter.
 const RETRY: &str = "dlqRetry";
-/// Name of the property that holds the number of failed attempts during the retry operation that `RETRY` identifies.
+/// Name of the property that holds the number of failed attempts during the retry operation that
+/// `RETRY` identifies.
 ///
 /// `JMSXDeliveryCount` cannot hold this number, because a send removes that property.
 const ATTEMPTS: &str = "dlqAttempts";
@@ -122,9 +131,11 @@ pub fn check_queue(queue: &Destination) -> Result<(), ProviderError> {
     })
 }
 
-/// Returns whether dead-lettering `message` would put it back into `source`, the queue that it was received from.
+/// Returns whether dead-lettering `message` would put it back into `source`, the queue that it was
+/// received from.
 ///
-/// This happens if `message` is already a dead letter, and `cause` names `source` as the dead-letter queue.
+/// This happens if `message` is already a dead letter, and `cause` names `source` as the
+/// dead-letter queue.
 #[must_use]
 pub fn is_returning(message: &Message, source: &Destination, cause: &Cause) -> bool {
     cause.dead_letter_queue.as_deref() == Some(source) && message.original_destination().is_some()
@@ -132,7 +143,8 @@ pub fn is_returning(message: &Message, source: &Destination, cause: &Cause) -> b
 
 /// Builds the dead letter for `message`, which has failed `failures` times in `source`.
 ///
-/// The dead letter never expires. The caller must set its destination. A dead letter that [returns to the same queue](is_returning) keeps its recorded origin.
+/// The dead letter never expires. The caller must set its destination. A dead letter that
+/// [returns to the same queue](is_returning) keeps its recorded origin.
 #[must_use]
 pub fn build(
     message: &Message,
@@ -145,7 +157,8 @@ pub fn build(
     let expiration = letter.headers_mut().expiration.take();
 
     if !is_returning(message, source, cause) {
-        // The message may be an earlier dead letter that was resent. Remove the description of that earlier failure.
+        // The message may be an earlier dead letter that was resent. Remove the description of that
+        // earlier failure.
         remove_failure(&mut letter);
         set_origin(&mut letter, source, message.native_record());
     }
@@ -165,7 +178,8 @@ pub fn build(
     letter
 }
 
-/// Records that the retry operation with the id `retry` has made `failures` failed attempts to process `letter`.
+/// Records that the retry operation with the id `retry` has made `failures` failed attempts to
+/// process `letter`.
 ///
 /// The recorded origin of the dead letter does not change.
 pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u32, now: Timestamp) {
@@ -178,12 +192,14 @@ pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u3
 
 /// Prepares `letter` to be sent back, intact, to the dead-letter queue that it was read from.
 pub fn prepare_return(letter: &mut Message) {
-    // A dead letter that ActiveMQ has created keeps properties such as its original delay. Remove them, so that the broker does not act on them a second time.
+    // A dead letter that ActiveMQ has created keeps properties such as its original delay. Remove
+    // them, so that the broker does not act on them a second time.
     remove_send_instructions(letter);
     letter.mark_returning();
 }
 
-/// Returns whether `letter` has [failed again](record_retry) during the retry operation with the id `retry`.
+/// Returns whether `letter` has [failed again](record_retry) during the retry operation with the id
+/// `retry`.
 #[must_use]
 pub fn is_from(letter: &Message, retry: &str) -> bool {
     text(letter, RETRY) == Some(retry)
@@ -254,14 +270,16 @@ fn failure_properties() -> impl Iterator<Item = &'static str> {
 
 /// Turns the dead letter `letter` back into the message that failed.
 ///
-/// The result looks like the message that the consumer originally received from `origin`, except that it never expires.
+/// The result looks like the message that the consumer originally received from `origin`, except
+/// that it never expires.
 #[must_use]
 pub fn restore(letter: &Message, origin: &Destination) -> Message {
     let mut message = letter.clone();
     remove_failure(&mut message);
     message.properties_mut_unchecked().remove(GROUP_FIRST);
     if text(letter, RETRY).is_some() {
-        // After a failed retry, this service sent the dead letter back to its queue. The broker may then have replaced the original sender's user name with the service's user name.
+        // After a failed retry, this service sent the dead letter back to its queue. The broker may
+        // then have replaced the original sender's user name with the service's user name.
         message.properties_mut_unchecked().remove("JMSXUserID");
     }
 
@@ -278,7 +296,8 @@ pub fn restore(letter: &Message, origin: &Destination) -> Message {
     message
 }
 
-/// Reconstructs the native record of the original message. `copy` is the native record of the dead letter.
+/// Reconstructs the native record of the original message. `copy` is the native record of the dead
+/// letter.
 fn original_record(letter: &Message, copy: &NativeRecord) -> Option<NativeRecord> {
     let mut record = NativeRecord::new(
         text(letter, ORIGINAL_TOPIC)?.into(),
@@ -302,7 +321,8 @@ pub fn cause(letter: &Message) -> &str {
     text(letter, CAUSE).unwrap_or("no cause recorded")
 }
 
-/// Returns the first line of the [`cause`] with its ids masked. Similar failures produce the same text.
+/// Returns the first line of the [`cause`] with its ids masked. Similar failures produce the same
+/// text.
 #[must_use]
 pub fn cause_group(letter: &Message) -> String {
     mask_ids(cause(letter))
@@ -331,8 +351,8 @@ fn number<T: FromStr>(letter: &Message, name: &str) -> Option<T> {
 
 /// Masks the ids in a failure cause, so that causes that differ only in an id are grouped together.
 ///
-/// Each word that contains a digit or `@` is replaced with `#`. Status codes such as `HTTP 503` are kept, because
-/// they distinguish temporary from permanent failures.
+/// Each word that contains a digit or `@` is replaced with `#`. Status codes such as `HTTP 503` are
+/// kept, because they distinguish temporary from permanent failures.
 #[must_use]
 pub fn mask_ids(cause: &str) -> String {
     const BEFORE_STATUS: [&str; 10] = [
@@ -377,7 +397,8 @@ pub fn mask_ids(cause: &str) -> String {
 
 /// Removes the properties that a broker already acted on when `message` was first sent.
 ///
-/// If a copy of the message kept these properties, the broker would delay the copy again, drop it as a duplicate, or let it replace another message.
+/// If a copy of the message kept these properties, the broker would delay the copy again, drop it
+/// as a duplicate, or let it replace another message.
 pub fn remove_send_instructions(message: &mut Message) {
     for name in [
         DUPLICATE_ID,

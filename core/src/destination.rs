@@ -71,17 +71,20 @@ impl DestinationKind {
 
 /// A queue or topic, with its destination options.
 ///
-/// The string form is `queue://orders` or `topic://prices`. A bare name denotes a queue. Equality compares
-/// the kind and the name, byte by byte, and ignores options.
+/// The string form is `queue://orders` or `topic://prices`. A bare name denotes a queue. Equality
+/// compares the kind and the name, byte by byte, and ignores options.
 ///
-/// The *physical name* is the name without its scheme and options. It is never normalised. A name is rejected if it exceeds [`Destination::MAXIMUM_NAME_BYTES`], has leading or trailing whitespace, or contains a control character or `://`.
+/// The *physical name* is the name without its scheme and options. It is never normalised. A name
+/// is rejected if it exceeds [`Destination::MAXIMUM_NAME_BYTES`], has leading or trailing
+/// whitespace, or contains a control character or `://`.
 ///
 /// A destination can also refer to several queues or topics:
 ///
-/// - A *composite* destination lists its [members](Destination::members), as in `a,b,topic://c`. It has the
-///   kind of its first member. Repeated members and whitespace around the commas are removed.
-/// - A *wildcard* destination is for consumers only. `*` matches one dot-separated segment, and a trailing `>`
-///   matches zero or more segments.
+/// - A *composite* destination lists its [members](Destination::members), as in `a,b,topic://c`. It
+///   has the kind of its first member. Repeated members and whitespace around the commas are
+///   removed.
+/// - A *wildcard* destination is for consumers only. `*` matches one dot-separated segment, and a
+///   trailing `>` matches zero or more segments.
 ///
 /// ```
 /// use corriere::core::{Destination, DestinationKind};
@@ -106,10 +109,12 @@ pub struct Destination {
 impl Destination {
     /// Maximum length of a destination name in UTF-8 bytes.
     ///
-    /// A `DLQ.` or `DLQ.topic.` prefix does not count towards the limit, so that every destination can have its own dead-letter queue.
+    /// A `DLQ.` or `DLQ.topic.` prefix does not count towards the limit, so that every destination
+    /// can have its own dead-letter queue.
     pub const MAXIMUM_NAME_BYTES: usize = 1_024;
 
-    /// Creates a queue destination. `name` may include options, as in `orders?consumer.prefetchSize=10`.
+    /// Creates a queue destination. `name` may include options, as in
+    /// `orders?consumer.prefetchSize=10`.
     ///
     /// # Errors
     /// Fails if the name or an option is invalid.
@@ -127,7 +132,8 @@ impl Destination {
 
     /// Creates a temporary destination with the given name.
     ///
-    /// Intended for providers: applications use [`Session::create_temporary_queue`](crate::Session::create_temporary_queue).
+    /// Intended for providers: applications use
+    /// [`Session::create_temporary_queue`](crate::Session::create_temporary_queue).
     ///
     /// # Errors
     /// Fails if the name or an option is invalid.
@@ -143,7 +149,8 @@ impl Destination {
         Self::new(kind, name)
     }
 
-    /// Parses a name with an optional scheme (`queue://`, `topic://`, `temp-queue://` or `temp-topic://`).
+    /// Parses a name with an optional scheme (`queue://`, `topic://`, `temp-queue://` or
+    /// `temp-topic://`).
     ///
     /// If there is no scheme, `default` determines the destination kind.
     ///
@@ -222,7 +229,8 @@ pub impl Destination {
         Arc::clone(&self.name)
     }
 
-    /// Returns `true` if this destination is the `JMSReplyTo` of a received message, or a clone of that header.
+    /// Returns `true` if this destination is the `JMSReplyTo` of a received message, or a clone of
+    /// that header.
     ///
     /// A send to a reply address never creates the destination.
     fn is_reply_address(&self) -> bool {
@@ -242,20 +250,22 @@ pub impl Destination {
 
     /// Returns the `consumer.exclusive` option.
     ///
-    /// An exclusive consumer receives all of a queue's messages while the other consumers stand by. Default: `false`.
+    /// An exclusive consumer receives all of a queue's messages while the other consumers stand by.
+    /// Default: `false`.
     fn consumer_exclusive(&self) -> bool {
         self.options.consumer_exclusive.unwrap_or(false)
     }
 
-    /// Returns the `consumer.priority` option. A queue dispatches to higher-priority consumers first.
-    /// Default: 0.
+    /// Returns the `consumer.priority` option. A queue dispatches to higher-priority consumers
+    /// first. Default: 0.
     fn consumer_priority(&self) -> i8 {
         self.options.consumer_priority.unwrap_or(0)
     }
 
     /// Returns the `consumer.retroactive` option.
     ///
-    /// A retroactive consumer that creates a subscription first receives the messages that the topic has retained. Default: `false`.
+    /// A retroactive consumer that creates a subscription first receives the messages that the
+    /// topic has retained. Default: `false`.
     fn consumer_retroactive(&self) -> bool {
         self.options.consumer_retroactive.unwrap_or(false)
     }
@@ -273,7 +283,8 @@ impl FromStr for Destination {
 impl PartialEq for Destination {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
-        // Compare the pointers first, because `Arc<str>` compares the bytes even if both sides are clones.
+        // Compare the pointers first, because `Arc<str>` compares the bytes even if both sides are
+        // clones.
         self.kind == other.kind && (Arc::ptr_eq(&self.name, &other.name) || self.name == other.name)
     }
 }

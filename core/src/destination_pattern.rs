@@ -9,8 +9,8 @@ use crate::internal::DestinationRoutingInternals;
 
 /// A queue or topic name with ActiveMQ-style wildcards.
 ///
-/// `*` matches exactly one dot-separated segment. A trailing `>` matches zero or more segments, so `orders.>`
-/// also matches `orders`.
+/// `*` matches exactly one dot-separated segment. A trailing `>` matches zero or more segments, so
+/// `orders.>` also matches `orders`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DestinationPattern(Destination);
 
@@ -69,7 +69,8 @@ impl DestinationPattern {
             .map_err(PatternError::Name)
     }
 
-    /// Returns the pattern as a destination, which is a wildcard unless the pattern is a plain name.
+    /// Returns the pattern as a destination, which is a wildcard unless the pattern is a plain
+    /// name.
     #[must_use]
     pub fn as_destination(&self) -> &Destination {
         &self.0
@@ -77,7 +78,8 @@ impl DestinationPattern {
 
     /// Returns `true` if the pattern matches `destination`.
     ///
-    /// A wildcard or composite destination matches only if every queue or topic that it refers to matches. Temporary destinations never match.
+    /// A wildcard or composite destination matches only if every queue or topic that it refers to
+    /// matches. Temporary destinations never match.
     #[must_use]
     pub fn matches(&self, destination: &Destination) -> bool {
         if destination.is_composite() {
@@ -86,7 +88,8 @@ impl DestinationPattern {
         destination.kind() == self.0.kind() && covers(self.0.name(), destination.name())
     }
 
-    /// Returns `true` if the pattern matches at least one queue or topic that `destination` refers to.
+    /// Returns `true` if the pattern matches at least one queue or topic that `destination` refers
+    /// to.
     #[must_use]
     pub fn overlaps(&self, destination: &Destination) -> bool {
         self.0.overlaps(destination)
@@ -94,7 +97,8 @@ impl DestinationPattern {
 
     /// Returns `true` if this pattern is more specific than `other`.
     ///
-    /// Segments are compared from left to right. From most to least specific, the order is: literal, end of pattern, `*`, `>`.
+    /// Segments are compared from left to right. From most to least specific, the order is:
+    /// literal, end of pattern, `*`, `>`.
     #[must_use]
     pub fn is_more_specific_than(&self, other: &Self) -> bool {
         let rank = |segment: Option<&str>| match segment {

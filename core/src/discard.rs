@@ -1,6 +1,7 @@
 //! Counts and logs the messages that are dropped without being consumed or dead-lettered.
 //!
-//! The broker, its protocols, bridges and clients all report here, so the counters cover the whole process.
+//! The broker, its protocols, bridges and clients all report here, so the counters cover the whole
+//! process.
 
 use std::fmt::{self, Display};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,7 +44,8 @@ macro_rules! discard_reasons {
     };
 }
 
-// Routine cases log at debug level. `evicted` also logs at debug level, because flow control already logs a more detailed warning.
+// Routine cases log at debug level. `evicted` also logs at debug level, because flow control
+// already logs a more detailed warning.
 discard_reasons! {
     NoSubscriber, "no_subscriber", DEBUG, "no subscription of the topic matched";
     Unroutable, "unroutable", WARN, "no queue is bound to the exchange with this routing key";
@@ -85,12 +87,14 @@ impl DiscardReason {
         TOTALS[self as usize].load(Ordering::Relaxed)
     }
 
-    /// Counts `count` discarded messages without logging them. The caller must log a line of its own.
+    /// Counts `count` discarded messages without logging them. The caller must log a line of its
+    /// own.
     pub fn count(self, count: u64) {
         TOTALS[self as usize].fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Counts `count` messages that were discarded from `destination`, and logs them with the target `corriere::discard`.
+    /// Counts `count` messages that were discarded from `destination`, and logs them with the
+    /// target `corriere::discard`.
     ///
     /// Each combination of a reason and a destination is logged at most once per minute.
     pub fn record(self, destination: impl Display, count: u64) {

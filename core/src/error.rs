@@ -14,7 +14,8 @@ use crate::xa::XaCode;
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JmsError {
-    /// The call is not allowed in the current state, for example after a close (`IllegalStateException`).
+    /// The call is not allowed in the current state, for example after a close
+    /// (`IllegalStateException`).
     #[error("{operation} failed: {reason}")]
     #[non_exhaustive]
     IllegalState {
@@ -29,7 +30,8 @@ pub enum JmsError {
     TransactionRolledBack {
         /// The failure that caused the rollback.
         reason: String,
-        /// Whether the cause of the rollback was a full destination, a full broker or a quota. If so, a retry may succeed.
+        /// Whether the cause of the rollback was a full destination, a full broker or a quota. If
+        /// so, a retry may succeed.
         is_full: bool,
     },
     /// The provider does not support a required capability.
@@ -80,7 +82,8 @@ impl From<ProviderError> for JmsError {
 impl JmsError {
     /// Returns `true` if a destination or the broker is full, or if a quota is used up.
     ///
-    /// The result is the same whether the error comes from the send or from the commit of the send's transaction.
+    /// The result is the same whether the error comes from the send or from the commit of the
+    /// send's transaction.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -90,16 +93,18 @@ impl JmsError {
         }
     }
 
-    /// Returns `true` if the broker is [full](Self::is_full) or unavailable, so that the operation may succeed later.
+    /// Returns `true` if the broker is [full](Self::is_full) or unavailable, so that the operation
+    /// may succeed later.
     ///
-    /// In a listener, such an error does not count as a delivery attempt for the message that is being handled.
+    /// In a listener, such an error does not count as a delivery attempt for the message that is
+    /// being handled.
     #[must_use]
     pub fn is_back_pressure(&self) -> bool {
         self.is_full() || matches!(self, Self::Provider(error) if error.is_outage())
     }
 
-    /// Returns the code to report to a transaction manager if an [`XaSession`](crate::XaSession) returns this
-    /// error.
+    /// Returns the code to report to a transaction manager if an [`XaSession`](crate::XaSession)
+    /// returns this error.
     #[must_use]
     pub fn xa_code(&self) -> XaCode {
         match self {
@@ -110,8 +115,8 @@ impl JmsError {
         }
     }
 
-    /// Converts a provider error into a client error. A missing client id is reported as `IllegalState` for
-    /// `operation`.
+    /// Converts a provider error into a client error. A missing client id is reported as
+    /// `IllegalState` for `operation`.
     pub(crate) fn from_provider(operation: &'static str, error: ProviderError) -> Self {
         match error {
             error @ ProviderError::NoClientId { .. } => Self::IllegalState {
@@ -142,7 +147,8 @@ pub enum UrlError {
         /// The URL.
         url: String,
     },
-    /// The URL uses the `user:password@host` form, which is rejected to keep credentials out of logs.
+    /// The URL uses the `user:password@host` form, which is rejected to keep credentials out of
+    /// logs.
     #[error(
         "`{url}`: credentials before the host are not supported; use the options `jms.userName` and \
          `jms.password`, as in `tcp://HOST:PORT?jms.userName=USER&jms.password=PASSWORD`"
@@ -159,8 +165,8 @@ pub enum UrlError {
         /// The URL, without its options.
         url: String,
     },
-    /// The `jms.password` option is preceded by the wrong separator. The error omits the URL to keep the
-    /// password out of logs.
+    /// The `jms.password` option is preceded by the wrong separator. The error omits the URL to
+    /// keep the password out of logs.
     #[error(
         "option `jms.password` is misplaced; put `?` before the first option of the URL and `&` before the others"
     )]

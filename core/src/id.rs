@@ -24,7 +24,8 @@ impl ConnectionId {
         static NUMBER: AtomicU64 = AtomicU64::new(1);
         static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        // The operating system supplies the key of the hash, so one id reveals nothing about the next.
+        // The operating system supplies the key of the hash, so one id reveals nothing about the
+        // next.
         Self(
             format!(
                 "ID:{}-{:016x}-{number}",
@@ -94,10 +95,12 @@ pub const AMQP_NO_PREFIX: &str = "ID:AMQP_NO_PREFIX:";
 
 /// The id of one send, consisting of a producer id and a sequence number.
 ///
-/// It is also the `JMSMessageID`, unless the message has a [preserved id](crate::Headers::preserved_id).
+/// It is also the `JMSMessageID`, unless the message has a
+/// [preserved id](crate::Headers::preserved_id).
 ///
-/// The string form follows ActiveMQ: `ID:<process>-<random>-<connection>:<session>:<producer>:<sequence>`.
-/// Everything before the last colon identifies the producer.
+/// The string form follows ActiveMQ:
+/// `ID:<process>-<random>-<connection>:<session>:<producer>:<sequence>`. Everything before the last
+/// colon identifies the producer.
 ///
 /// ```
 /// use corriere::core::MessageId;
@@ -121,9 +124,13 @@ pub struct MessageId {
 impl MessageId {
     /// The bit in a session number that marks a resend.
     ///
-    /// In a marked session number, bits 0 to 31 hold the session number of the first send, and bits 32 to 61 hold the salt that was passed to `resend_id`. Clients count their sessions from 1, so a real session number is never large enough to set this bit.
+    /// In a marked session number, bits 0 to 31 hold the session number of the first send, and bits
+    /// 32 to 61 hold the salt that was passed to `resend_id`. Clients count their sessions from 1,
+    /// so a real session number is never large enough to set this bit.
     ///
-    /// The mark is part of the id rather than a property for two reasons. First, a sender cannot forge the mark if the broker assigns that sender's ids. Second, the mark cannot be copied to another message.
+    /// The mark is part of the id rather than a property for two reasons. First, a sender cannot
+    /// forge the mark if the broker assigns that sender's ids. Second, the mark cannot be copied to
+    /// another message.
     const RESEND_BIT: u64 = 1 << 62;
 
     /// Creates the id of a producer's send with the number `sequence`.
@@ -156,7 +163,8 @@ impl MessageId {
 
 /// Returns a new id for repeating the send `id` to a broker that must not see the same id twice.
 ///
-/// The low 30 bits of `salt` must differ for each repetition. If `id` has the usual form, both sends have the same [original id](crate::Message::original_id). Intended for providers.
+/// The low 30 bits of `salt` must differ for each repetition. If `id` has the usual form, both
+/// sends have the same [original id](crate::Message::original_id). Intended for providers.
 #[must_use]
 pub fn resend_id(id: &MessageId, salt: u64) -> MessageId {
     let mark = MessageId::RESEND_BIT | ((salt << 32) % MessageId::RESEND_BIT);
@@ -216,7 +224,8 @@ pub struct MessageIdError {
     pub text: String,
 }
 
-/// The id of an XA transaction branch, assigned by the transaction manager (X/Open XA, section 4.2).
+/// The id of an XA transaction branch, assigned by the transaction manager (X/Open XA, section
+/// 4.2).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Xid {
     /// The XA format identifier.

@@ -1,10 +1,17 @@
-//! Decides whether two deliveries are the same message. The inbox, the idempotent listener and sagas share this rule.
+//! Decides whether two deliveries are the same message. The inbox, the idempotent listener and
+//! sagas share this rule.
 //!
-//! Equal ids do not prove that two messages are the same. Stream processors and replication tools, such as RabbitMQ's shovels, copy a message's headers to every message that they derive from it. If a message is skipped because it only looks like a duplicate, that message is lost. In case of doubt, two messages therefore count as different:
+//! Equal ids do not prove that two messages are the same. Stream processors and replication tools,
+//! such as RabbitMQ's shovels, copy a message's headers to every message that they derive from it.
+//! If a message is skipped because it only looks like a duplicate, that message is lost. In case of
+//! doubt, two messages therefore count as different:
 //!
-//! 1. An id is valid only in the destination to which its message was originally sent ([`disown_if_copied`]).
-//! 2. Two messages with the same id must also have the same ordering key and the same body ([`of`]).
-//! 3. Forwarding a received message creates a new message, unless the sender asks to keep the message's identity ([`keep`]).
+//! 1. An id is valid only in the destination to which its message was originally sent
+//!    ([`disown_if_copied`]).
+//! 2. Two messages with the same id must also have the same ordering key and the same body
+//!    ([`of`]).
+//! 3. Forwarding a received message creates a new message, unless the sender asks to keep the
+//!    message's identity ([`keep`]).
 
 use std::hash::Hasher;
 
@@ -34,7 +41,8 @@ pub fn of(message: &Message) -> Option<String> {
     let mut identity = at(message, &destination)?;
 
     if message.original_destination().is_some() {
-        // One message can have several dead letters: one for each listener in which it fails, and one for each time that it fails. These dead letters must not count as duplicates.
+        // One message can have several dead letters: one for each listener in which it fails, and
+        // one for each time that it fails. These dead letters must not count as duplicates.
         for name in [
             dead_letter::LISTENER,
             dead_letter::SUBSCRIPTION,
@@ -49,7 +57,8 @@ pub fn of(message: &Message) -> Option<String> {
     Some(identity)
 }
 
-/// Returns the identity of a message that first arrived at `destination`, and has since come back through another destination.
+/// Returns the identity of a message that first arrived at `destination`, and has since come back
+/// through another destination.
 #[must_use]
 pub fn at(message: &Message, destination: &str) -> Option<String> {
     Some(format!(
@@ -70,7 +79,8 @@ pub fn sender_key(message: &Message) -> Option<String> {
     }
 }
 
-/// Lets a received message keep its identity when it is sent again, although the send gives it a new `JMSMessageID`.
+/// Lets a received message keep its identity when it is sent again, although the send gives it a
+/// new `JMSMessageID`.
 pub fn keep(message: &mut Message) {
     if let Some(key) = sender_key(message) {
         message
@@ -80,9 +90,11 @@ pub fn keep(message: &mut Message) {
     }
 }
 
-/// Removes the previous sender's [`MESSAGE_KEY`] from a received message that is being forwarded to `target`.
+/// Removes the previous sender's [`MESSAGE_KEY`] from a received message that is being forwarded to
+/// `target`.
 ///
-/// A dead letter that returns to its source keeps the key, because it is still the same message that failed in the source.
+/// A dead letter that returns to its source keeps the key, because it is still the same message
+/// that failed in the source.
 #[inline]
 pub fn renew_if_forwarded(message: &mut Message, target: &Destination) {
     if !message.has_received_properties() || message.properties().get(MESSAGE_KEY).is_none() {
@@ -97,16 +109,19 @@ pub fn renew_if_forwarded(message: &mut Message, target: &Destination) {
 
 /// Removes the ids from a received message that was copied from another destination.
 ///
-/// `written_for` names the destination to which the message was originally sent. The message counts as a copy if it has arrived at a destination with a different name.
+/// `written_for` names the destination to which the message was originally sent. The message counts
+/// as a copy if it has arrived at a destination with a different name.
 ///
-/// Returns `true` if the ids were removed. The provider must then give the message a new id. The application still sees the sender's `JMSMessageID`, because a reply needs that id.
+/// Returns `true` if the ids were removed. The provider must then give the message a new id. The
+/// application still sees the sender's `JMSMessageID`, because a reply needs that id.
 pub fn disown_if_copied(message: &mut Message, written_for: &str) -> bool {
     let here = message
         .headers()
         .destination
         .as_ref()
         .map(Destination::name);
-    // A dead letter still has the ids from the destination in which it failed. Keep these ids, so that a retried dead letter is recognised as the same message.
+    // A dead letter still has the ids from the destination in which it failed. Keep these ids, so
+    // that a retried dead letter is recognised as the same message.
     let is_own_letter = message
         .properties()
         .get(dead_letter::QUEUE)
@@ -127,7 +142,8 @@ pub fn disown_if_copied(message: &mut Message, written_for: &str) -> bool {
 
 /// Hashes the ordering key and the content of the body.
 ///
-/// The hash is stored, so it must be the same in every version and on every platform. It does not need to resist an attacker, who could simply copy the body.
+/// The hash is stored, so it must be the same in every version and on every platform. It does not
+/// need to resist an attacker, who could simply copy the body.
 fn digest(message: &Message) -> u128 {
     let mut hasher = SipHasher24::new();
     let mut add = |part: &[u8]| {

@@ -1,6 +1,7 @@
 //! The methods of exported types that only Corriere's own crates call.
 //!
-//! The `corriere` crate does not export these traits, so an application cannot name them, and they are exempt from semver.
+//! The `corriere` crate does not export these traits, so an application cannot name them, and they
+//! are exempt from semver.
 
 pub use crate::advisory::AdvisoryInternals;
 pub use crate::advisory::ConnectionDetailsInternals;

@@ -1,5 +1,5 @@
-//! Corriere's core: the messaging model ([`message`], [`destination`], [`id`], [`time`]), the [`provider`]
-//! SPI and the JMS-style [`client`].
+//! Corriere's core: the messaging model ([`message`], [`destination`], [`id`], [`time`]), the
+//! [`provider`] SPI and the JMS-style [`client`].
 //!
 //! The client uses only the provider SPI and does not depend on any broker or wire protocol.
 

@@ -5,8 +5,8 @@ use std::fmt::Display;
 /// A name is suggested only if its Jaro-Winkler similarity to the input exceeds this threshold.
 const SIMILARITY_THRESHOLD: f64 = 0.8;
 
-/// Names longer than this many bytes get no suggestion, so that untrusted input cannot make the comparison
-/// expensive.
+/// Names longer than this many bytes get no suggestion, so that untrusted input cannot make the
+/// comparison expensive.
 const MAX_NAME_BYTES: usize = 128;
 
 /// Returns the candidate most similar to `name`, or `None` if no candidate is close enough.
@@ -49,7 +49,8 @@ fn similarity(mut name: &str, mut candidate: &str) -> f64 {
     }
 
     let similarity = strsim::jaro_winkler(name, candidate);
-    // Treat a single typo as the best match. In a short name, even one typo would otherwise result in a low similarity score.
+    // Treat a single typo as the best match. In a short name, even one typo would otherwise result
+    // in a low similarity score.
     if name.len() > 2 && strsim::osa_distance(name, candidate) <= 1 {
         return 1.0 + similarity;
     }

@@ -8,7 +8,8 @@ use std::task::Poll;
 
 /// Calls `create` and awaits the returned future.
 ///
-/// Catches any panic from creating, polling or dropping the future. This is unwind safe because the future is dropped before this function returns.
+/// Catches any panic from creating, polling or dropping the future. This is unwind safe because the
+/// future is dropped before this function returns.
 ///
 /// # Errors
 /// Returns the panic message if a panic was caught.

@@ -13,7 +13,8 @@ use crate::time::Timestamp;
 const DEFAULT_DELAY: Duration = Duration::from_secs(1);
 /// The multiplier of the default exponential backoff.
 ///
-/// The six resulting delays add up to about six minutes, which is long enough for another service to restart.
+/// The six resulting delays add up to about six minutes, which is long enough for another service
+/// to restart.
 const BACKOFF_MULTIPLIER: f64 = 3.0;
 const BACKOFF_MAXIMUM_DELAY: Duration = Duration::from_mins(5);
 const BACKOFF_JITTER_PERCENT: u8 = 10;
@@ -22,16 +23,19 @@ const BACKOFF_JITTER_PERCENT: u8 = 10;
 ///
 /// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart.
 ///
-/// Some listeners continue with other messages while the failed message waits. Such a listener defaults to exponential backoff instead: the delay starts at `initial_delay` and triples each time, up to five minutes. Setting `delay` or `backoff_multiplier` replaces this default backoff.
+/// Some listeners continue with other messages while the failed message waits. Such a listener
+/// defaults to exponential backoff instead: the delay starts at `initial_delay` and triples each
+/// time, up to five minutes. Setting `delay` or `backoff_multiplier` replaces this default backoff.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct RedeliveryPolicy {
-    /// Number of redeliveries before a message is dead-lettered, or `None` for no limit. Default: 6.
+    /// Number of redeliveries before a message is dead-lettered, or `None` for no limit.
+    /// Default: 6.
     pub maximum_redeliveries: Option<u32>,
     /// Delay before the first redelivery. Default: 1 s.
     pub initial_delay: Duration,
-    /// Delay before the second and subsequent redeliveries. Ignored if `backoff_multiplier` is set. Default:
-    /// 1 s.
+    /// Delay before the second and subsequent redeliveries. Ignored if `backoff_multiplier` is set.
+    /// Default: 1 s.
     pub delay: Duration,
     /// Multiplier for exponential backoff, starting from `initial_delay`.
     ///
@@ -41,13 +45,17 @@ pub struct RedeliveryPolicy {
     pub maximum_delay: Option<Duration>,
     /// Maximum variation of each delay in percent, from 0 to 100.
     ///
-    /// Spreads out the redelivery of messages that failed together (ActiveMQ's collision avoidance). Default: 0.
+    /// Spreads out the redelivery of messages that failed together (ActiveMQ's collision
+    /// avoidance). Default: 0.
     pub jitter_percent: u8,
-    /// Whether later messages may overtake a message that is waiting for redelivery. Default: `false`.
+    /// Whether later messages may overtake a message that is waiting for redelivery. Default:
+    /// `false`.
     ///
-    /// In a listener, a message group always keeps its order, so this setting applies only to messages without a group.
+    /// In a listener, a message group always keeps its order, so this setting applies only to
+    /// messages without a group.
     pub non_blocking: bool,
-    /// Determines which messages wait behind a failed message, and thus which ordering guarantee the consumer has.
+    /// Determines which messages wait behind a failed message, and thus which ordering guarantee
+    /// the consumer has.
     pub scope: RetryScope,
     /// Whether `non_blocking` was explicitly set to `false`.
     ///
@@ -65,17 +73,22 @@ pub struct RedeliveryPolicy {
 
 /// Determines which messages wait behind a failed message.
 ///
-/// The variants are ordered from the widest scope to the narrowest. A listener container chooses the scope.
+/// The variants are ordered from the widest scope to the narrowest. A listener container chooses
+/// the scope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RetryScope {
-    /// All messages of the consumer wait, as in ActiveMQ's client. This scope applies to every consumer that is not a listener.
+    /// All messages of the consumer wait, as in ActiveMQ's client. This scope applies to every
+    /// consumer that is not a listener.
     #[default]
     Consumer,
-    /// The messages of the same group wait. A message without a group holds back the whole consumer, even if the message is only postponed.
+    /// The messages of the same group wait. A message without a group holds back the whole
+    /// consumer, even if the message is only postponed.
     Exclusive,
-    /// The messages of the same group wait. A message without a group holds back the whole consumer if the message has failed.
+    /// The messages of the same group wait. A message without a group holds back the whole consumer
+    /// if the message has failed.
     GroupOrConsumer,
-    /// The messages of the same group wait. A message without a group holds back nothing, unless blocking was chosen explicitly.
+    /// The messages of the same group wait. A message without a group holds back nothing, unless
+    /// blocking was chosen explicitly.
     Group,
 }
 
@@ -86,7 +99,8 @@ pub enum DelayOrigin {
     Unset,
     /// An override has set `delay` or `backoff_multiplier`, possibly to its default.
     Chosen,
-    /// The delays come from the default exponential backoff. See [`RedeliveryPolicy::with_default_backoff`].
+    /// The delays come from the default exponential backoff. See
+    /// [`RedeliveryPolicy::with_default_backoff`].
     DefaultBackoff,
 }
 
@@ -124,13 +138,17 @@ pub struct RedeliveryOverrides {
     pub initial_delay: Option<Duration>,
     /// The delay before the second and subsequent redeliveries. See [`RedeliveryPolicy::delay`].
     pub delay: Option<Duration>,
-    /// The multiplier for exponential backoff. `Some(None)` selects a fixed delay. See [`RedeliveryPolicy::backoff_multiplier`].
+    /// The multiplier for exponential backoff. `Some(None)` selects a fixed delay. See
+    /// [`RedeliveryPolicy::backoff_multiplier`].
     pub backoff_multiplier: Option<Option<f64>>,
-    /// The upper limit for the delay. `Some(None)` removes the limit. See [`RedeliveryPolicy::maximum_delay`].
+    /// The upper limit for the delay. `Some(None)` removes the limit. See
+    /// [`RedeliveryPolicy::maximum_delay`].
     pub maximum_delay: Option<Option<Duration>>,
-    /// The maximum variation of each delay in percent, from 0 to 100. See [`RedeliveryPolicy::jitter_percent`].
+    /// The maximum variation of each delay in percent, from 0 to 100. See
+    /// [`RedeliveryPolicy::jitter_percent`].
     pub jitter_percent: Option<u8>,
-    /// Whether later messages may overtake a message that is waiting for redelivery. See [`RedeliveryPolicy::non_blocking`].
+    /// Whether later messages may overtake a message that is waiting for redelivery. See
+    /// [`RedeliveryPolicy::non_blocking`].
     pub non_blocking: Option<bool>,
     /// Narrows the scope of the base policy.
     #[doc(hidden)]
@@ -156,7 +174,8 @@ impl RedeliveryOverrides {
 
     /// Sets the dead-letter queue, which receives the messages that the consumer gives up on.
     ///
-    /// By default, such a message goes to the broker's dead-letter queue for the message's destination.
+    /// By default, such a message goes to the broker's dead-letter queue for the message's
+    /// destination.
     ///
     /// `queue` must be a single queue that is not temporary. Otherwise, opening the consumer fails.
     #[must_use]
@@ -266,7 +285,8 @@ impl RedeliveryPolicy {
             return Cow::Borrowed(self);
         }
 
-        // The default jitter and the default maximum must not shorten an initial delay that the user has chosen.
+        // The default jitter and the default maximum must not shorten an initial delay that the
+        // user has chosen.
         let keeps_jitter =
             self.is_jitter_chosen || self.jitter_percent > 0 || self.initial_delay != DEFAULT_DELAY;
         let default_maximum = BACKOFF_MAXIMUM_DELAY.max(self.initial_delay);
@@ -291,11 +311,11 @@ impl RedeliveryPolicy {
             .is_some_and(|maximum| failed_deliveries > maximum)
     }
 
-    /// Returns the redelivery delay, without jitter, for a message that has failed `failed_deliveries` times
-    /// (at least once).
+    /// Returns the redelivery delay, without jitter, for a message that has failed
+    /// `failed_deliveries` times (at least once).
     ///
-    /// Backoff is computed per message, so a poison message does not increase the delay for other messages
-    /// (see AMQ-8617).
+    /// Backoff is computed per message, so a poison message does not increase the delay for other
+    /// messages (see AMQ-8617).
     #[must_use]
     pub fn delay_after(&self, failed_deliveries: u32) -> Duration {
         let repeats = failed_deliveries.saturating_sub(1);
@@ -305,7 +325,8 @@ impl RedeliveryPolicy {
             Some(factor) if !self.initial_delay.is_zero() => {
                 multiply(self.initial_delay, factor, repeats)
             }
-            // An initial delay of zero cannot grow by multiplication. After the immediate first retry, the default backoff therefore starts from `delay`.
+            // An initial delay of zero cannot grow by multiplication. After the immediate first
+            // retry, the default backoff therefore starts from `delay`.
             Some(factor) if self.delay_origin == DelayOrigin::DefaultBackoff => {
                 multiply(self.delay, factor, repeats - 1)
             }
@@ -318,7 +339,8 @@ impl RedeliveryPolicy {
 
     /// Returns the redelivery delay with jitter applied, capped at `maximum_delay`.
     ///
-    /// The jitter is derived deterministically from `seed`, so pass a different seed for each message.
+    /// The jitter is derived deterministically from `seed`, so pass a different seed for each
+    /// message.
     #[must_use]
     pub fn delay_with_jitter(&self, failed_deliveries: u32, seed: u64) -> Duration {
         let delay = self.delay_after(failed_deliveries);
@@ -328,7 +350,8 @@ impl RedeliveryPolicy {
         }
 
         let maximum = match self.delay_origin {
-            // Jitter may only shorten a default delay, because a test that advances its clock by the documented delay must get the retry.
+            // Jitter may only shorten a default delay, because a test that advances its clock by
+            // the documented delay must get the retry.
             DelayOrigin::DefaultBackoff => delay,
             DelayOrigin::Unset | DelayOrigin::Chosen => self.maximum_delay.unwrap_or(Duration::MAX),
         };
@@ -336,8 +359,8 @@ impl RedeliveryPolicy {
         let spread = max_spread * (2.0 * hash_to_fraction(seed, failed_deliveries) - 1.0);
         let delay = Duration::try_from_secs_f64(delay.as_secs_f64() * (1.0 + spread))
             .unwrap_or(Duration::MAX);
-        // If the delay exceeds the maximum, subtract the excess from the maximum. Clamping would give half of
-        // the messages the same delay.
+        // If the delay exceeds the maximum, subtract the excess from the maximum. Clamping would
+        // give half of the messages the same delay.
         delay.min(maximum.saturating_sub(delay.saturating_sub(maximum)))
     }
 

@@ -1,7 +1,8 @@
-//! Setters for `#[non_exhaustive]` options, which other crates cannot build with a struct expression.
+//! Setters for `#[non_exhaustive]` options, which other crates cannot build with a struct
+//! expression.
 
-/// Defines a chainable method for each `method(field: Type)`. The argument is converted with [`Into`], so a `T` can
-/// set an `Option<T>`.
+/// Defines a chainable method for each `method(field: Type)`. The argument is converted with
+/// [`Into`], so a `T` can set an `Option<T>`.
 macro_rules! setters {
     ($($method:ident($field:ident: $type:ty);)*) => {$(
         #[doc = concat!("Sets [`", stringify!($field), "`](Self::", stringify!($field), ").")]

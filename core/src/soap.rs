@@ -124,7 +124,8 @@ pub struct Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
-    /// Parses an envelope in UTF-8, and keeps `levels` levels of the elements inside its header and its body.
+    /// Parses an envelope in UTF-8, and keeps `levels` levels of the elements inside its header and
+    /// its body.
     ///
     /// # Errors
     /// Returns the fault for the sender if `document` is not an envelope.
@@ -154,11 +155,12 @@ impl<'a> Envelope<'a> {
         }
     }
 
-    /// Returns the element in the body, if any. `understood` lists the namespaces of the headers that the caller
-    /// implements.
+    /// Returns the element in the body, if any. `understood` lists the namespaces of the headers
+    /// that the caller implements.
     ///
     /// # Errors
-    /// Returns the fault for the sender if a mandatory header is not understood, or if the body is missing or has several elements.
+    /// Returns the fault for the sender if a mandatory header is not understood, or if the body is
+    /// missing or has several elements.
     pub fn payload(&self, understood: &[&str]) -> Result<Option<&Element<'a>>, Fault> {
         let soap = self.version.namespace();
         for header in self.headers() {

@@ -4,7 +4,8 @@ use std::fmt::{self, Display, Write};
 
 /// Displays a value with its control characters escaped, so that it cannot forge a line of a log.
 ///
-/// `tracing` escapes string fields by itself. However, it does not escape the message, or a field that is written as `%value`.
+/// `tracing` escapes string fields by itself. However, it does not escape the message, or a field
+/// that is written as `%value`.
 #[derive(Clone, Copy, Debug)]
 pub struct Escaped<T>(pub T);
 

@@ -11,7 +11,8 @@ use tokio::sync::watch;
 
 /// How often a task that depends on the wall clock checks whether that clock has been adjusted.
 const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The smallest change of the wall clock that `Clock` follows. A smaller change may be a measurement error.
+/// The smallest change of the wall clock that `Clock` follows. A smaller change may be a
+/// measurement error.
 const MIN_STEP_MILLIS: u64 = 5;
 /// The smallest change of the wall clock that is logged and counted.
 const MIN_REPORTED_STEP_MILLIS: u64 = 1_000;
@@ -20,9 +21,11 @@ static SYSTEM: LazyLock<SystemClock> =
     LazyLock::new(|| SystemClock::new(Instant::now(), system_time()));
 
 thread_local! {
-    /// This thread's latest reading of the system clock, and the instant at which the reading's millisecond ends.
+    /// This thread's latest reading of the system clock, and the instant at which the reading's
+    /// millisecond ends.
     ///
-    /// The reading is cached because converting an `Instant` costs twice as much as reading an `Instant`.
+    /// The reading is cached because converting an `Instant` costs twice as much as reading an
+    /// `Instant`.
     static LATEST: Cell<Option<(Moment, Instant)>> = const { Cell::new(None) };
 }
 
@@ -43,7 +46,8 @@ thread_local! {
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// Returns the milliseconds since 1970 as the signed integer that SQL and Java use, saturating on overflow.
+    /// Returns the milliseconds since 1970 as the signed integer that SQL and Java use, saturating
+    /// on overflow.
     #[must_use]
     pub fn as_millis(self) -> i64 {
         i64::try_from(self.0).unwrap_or(i64::MAX)
@@ -87,12 +91,14 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// A reading of a [`Clock`]. Use it to convert between the clock's steady time and its wall-clock time.
+/// A reading of a [`Clock`]. Use it to convert between the clock's steady time and its wall-clock
+/// time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moment {
     /// The time of [`Clock::steady`].
     pub steady: Timestamp,
-    /// How far the wall clock is ahead of the steady time. It changes only when the wall clock is adjusted.
+    /// How far the wall clock is ahead of the steady time. It changes only when the wall clock is
+    /// adjusted.
     pub skew_millis: i64,
 }
 
@@ -141,9 +147,11 @@ fn shift(time: Timestamp, millis: i64) -> Timestamp {
 
 /// The time source for brokers, clients and listener containers. Clones share the same clock.
 ///
-/// Use [`Clock::now`] for timestamps that are stored or sent, and [`Clock::steady`] to measure durations. Both methods return the same time until the machine's clock is adjusted.
+/// Use [`Clock::now`] for timestamps that are stored or sent, and [`Clock::steady`] to measure
+/// durations. Both methods return the same time until the machine's clock is adjusted.
 ///
-/// A clock from [`Clock::manual`] moves only when you call [`Clock::advance`]. Tests can therefore skip redelivery delays without pausing tokio's clock.
+/// A clock from [`Clock::manual`] moves only when you call [`Clock::advance`]. Tests can therefore
+/// skip redelivery delays without pausing tokio's clock.
 #[derive(Clone, Debug)]
 pub struct Clock(Source);
 
@@ -154,7 +162,8 @@ enum Source {
 }
 
 impl Clock {
-    /// Returns the system clock. It logs a warning when the machine's clock jumps by a second or more.
+    /// Returns the system clock. It logs a warning when the machine's clock jumps by a second or
+    /// more.
     #[must_use]
     pub fn system() -> Self {
         Self(Source::System)
@@ -166,7 +175,8 @@ impl Clock {
         Self(Source::Manual(Arc::new(watch::Sender::new(start.into()))))
     }
 
-    /// Returns the wall-clock time. When the machine's clock is corrected, this time jumps with it, forwards or backwards.
+    /// Returns the wall-clock time. When the machine's clock is corrected, this time jumps with it,
+    /// forwards or backwards.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.moment().wall()
@@ -183,7 +193,8 @@ impl Clock {
         manual.send_modify(|now| now.steady = now.steady.saturating_add(by));
     }
 
-    /// Sets the wall-clock time of a manual clock, as an operator or NTP would. No time passes, so [`Clock::steady`] does not change.
+    /// Sets the wall-clock time of a manual clock, as an operator or NTP would. No time passes, so
+    /// [`Clock::steady`] does not change.
     ///
     /// # Panics
     /// Panics if called on the system clock.
@@ -196,13 +207,15 @@ impl Clock {
 
     /// Waits until [`Clock::now`] reaches `until`.
     ///
-    /// If the machine's clock jumps, the wait notices the jump within a second. This method is cancel safe.
+    /// If the machine's clock jumps, the wait notices the jump within a second. This method is
+    /// cancel safe.
     pub async fn sleep_until(&self, until: Timestamp) {
         self.wait(STEP_CHECK_INTERVAL, |now| until.since(now.wall()))
             .await;
     }
 
-    /// Waits until `duration` has elapsed on this clock. Setting the wall-clock time does not affect the wait. This method is cancel safe.
+    /// Waits until `duration` has elapsed on this clock. Setting the wall-clock time does not
+    /// affect the wait. This method is cancel safe.
     pub async fn sleep(&self, duration: Duration) {
         self.sleep_until_steady(self.steady().saturating_add(duration))
             .await;
@@ -228,7 +241,9 @@ impl Clock {
 
     /// Returns a monotonic time for measuring durations.
     ///
-    /// This is the time that the wall clock would show if it had not been adjusted since this process started. The steady time never goes backwards, and has no meaning in another process.
+    /// This is the time that the wall clock would show if it had not been adjusted since this
+    /// process started. The steady time never goes backwards, and has no meaning in another
+    /// process.
     #[must_use]
     pub fn steady(&self) -> Timestamp {
         self.moment().steady
@@ -250,8 +265,8 @@ pub impl Clock {
         }
     }
 
-    /// Returns the time since an arbitrary origin. For measuring intervals, this is cheaper and more precise
-    /// than [`Clock::steady`].
+    /// Returns the time since an arbitrary origin. For measuring intervals, this is cheaper and
+    /// more precise than [`Clock::steady`].
     #[inline]
     fn monotonic(&self) -> Duration {
         match &self.0 {
@@ -260,7 +275,8 @@ pub impl Clock {
         }
     }
 
-    /// Returns the current point in time. For checking a deadline, this is cheaper than [`Clock::monotonic`].
+    /// Returns the current point in time. For checking a deadline, this is cheaper than
+    /// [`Clock::monotonic`].
     #[inline]
     fn instant(&self) -> Instant {
         match &self.0 {
@@ -283,7 +299,8 @@ pub impl Clock {
             .await;
     }
 
-    /// Waits until the steady time reaches `until`, or until the wall clock is adjusted after the reading `since`. Cancel safe.
+    /// Waits until the steady time reaches `until`, or until the wall clock is adjusted after the
+    /// reading `since`. Cancel safe.
     async fn sleep_until_steady_or_set(&self, until: Timestamp, since: Moment) {
         let remaining = |now: Moment| {
             if now.skew_millis == since.skew_millis {
@@ -338,7 +355,8 @@ impl SystemClock {
         if steady > self.checked_at.load(Ordering::Relaxed) {
             self.checked_at.store(steady, Ordering::Relaxed);
             let known = self.skew_millis.load(Ordering::Relaxed);
-            // Read the wall clock between two readings of the steady time. Otherwise, a preempted thread would mistake its pause for a jump of the clock.
+            // Read the wall clock between two readings of the steady time. Otherwise, a preempted
+            // thread would mistake its pause for a jump of the clock.
             let wall = milliseconds(wall());
             let after = milliseconds(self.origin + elapsed()).max(steady);
             self.follow(

@@ -165,8 +165,8 @@ pub fn flag(value: &str) -> Result<bool, &'static str> {
     value.parse().map_err(|_| "`true` or `false`")
 }
 
-/// Percent-decodes `value`. Returns `None` if an escape is malformed, because lenient decoding could silently
-/// alter a password.
+/// Percent-decodes `value`. Returns `None` if an escape is malformed, because lenient decoding
+/// could silently alter a password.
 fn decode(value: &str) -> Option<Cow<'_, str>> {
     let is_escape =
         |rest: &str| rest.len() >= 2 && rest.bytes().take(2).all(|byte| byte.is_ascii_hexdigit());

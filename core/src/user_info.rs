@@ -2,14 +2,17 @@
 //!
 //! Corriere rejects such URLs, and the error message must not leak the password.
 
-/// Replaces the user info in `url` with `***` and removes the query. Returns `None` if there is no user info.
+/// Replaces the user info in `url` with `***` and removes the query. Returns `None` if there is no
+/// user info.
 ///
-/// `url` may be malformed, because this function is used to report invalid URLs. Everything between the
-/// scheme and the last `@` is treated as user info, because a password may contain URL delimiters.
+/// `url` may be malformed, because this function is used to report invalid URLs. Everything between
+/// the scheme and the last `@` is treated as user info, because a password may contain URL
+/// delimiters.
 #[must_use]
 pub fn redact_user_info(url: &str) -> Option<String> {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    // Option names never contain `@`. If the first option name does, the `?` was part of a password.
+    // Option names never contain `@`. If the first option name does, the `?` was part of a
+    // password.
     let split_in_password = query
         .split(['=', '&'])
         .next()

@@ -13,7 +13,8 @@ pub struct VirtualTopics {
     pub topics: DestinationPattern,
     /// The segments that precede the topic in the name of a consumer queue, such as `Consumer.*.`.
     pub prefix: String,
-    /// Whether a consumer queue gets only the messages that match the selector of at least one of its consumers.
+    /// Whether a consumer queue gets only the messages that match the selector of at least one of
+    /// its consumers.
     pub is_selector_aware: bool,
 }
 
@@ -28,8 +29,8 @@ impl VirtualTopics {
             && DestinationPattern::queue(segments).is_ok()
     }
 
-    /// Returns the topic whose messages are copied to `queue`. For a wildcard, the result covers the topics of all
-    /// matching queues.
+    /// Returns the topic whose messages are copied to `queue`. For a wildcard, the result covers
+    /// the topics of all matching queues.
     #[must_use]
     pub fn topic_of(&self, queue: &Destination) -> Option<Destination> {
         if queue.is_topic() || queue.is_temporary() || queue.is_composite() {
@@ -51,7 +52,8 @@ impl VirtualTopics {
         Destination::topic(&intersection(rest, self.topics.as_destination().name())?).ok()
     }
 
-    /// Returns the prefix of a consumer queue's name, such as `Consumer.billing.`. Returns `None` if the prefix contains a wildcard.
+    /// Returns the prefix of a consumer queue's name, such as `Consumer.billing.`. Returns `None`
+    /// if the prefix contains a wildcard.
     #[must_use]
     pub fn group_of<'a>(&self, queue: &'a Destination) -> Option<&'a str> {
         self.topic_of(queue)?;
@@ -68,7 +70,8 @@ impl VirtualTopics {
     }
 }
 
-/// Returns the most specific of the `configured` virtual topics that `queue` belongs to, and its topic.
+/// Returns the most specific of the `configured` virtual topics that `queue` belongs to, and its
+/// topic.
 #[must_use]
 pub fn most_specific<'a>(
     configured: &'a [VirtualTopics],
@@ -95,7 +98,8 @@ pub fn topic_of(configured: &[VirtualTopics], queue: &Destination) -> Option<Des
     }
 }
 
-/// Returns the patterns of the consumer queues that `topic` can have, under the `configured` and the default names.
+/// Returns the patterns of the consumer queues that `topic` can have, under the `configured` and
+/// the default names.
 #[must_use]
 pub fn consumer_queues(configured: &[VirtualTopics], topic: &Destination) -> Vec<Destination> {
     if topic.kind() != DestinationKind::Topic {
@@ -117,7 +121,8 @@ pub fn consumer_queues(configured: &[VirtualTopics], topic: &Destination) -> Vec
         .collect()
 }
 
-/// Returns the pattern for the names that match both patterns, or `None` if there are no such names.
+/// Returns the pattern for the names that match both patterns, or `None` if there are no such
+/// names.
 #[must_use]
 pub fn intersection(left: &str, right: &str) -> Option<String> {
     let mut left = left.split('.');

@@ -1,4 +1,5 @@
-//! The results and error codes of distributed transactions, as defined by the X/Open XA specification.
+//! The results and error codes of distributed transactions, as defined by the X/Open XA
+//! specification.
 //!
 //! Applications take part in a distributed transaction through an [`XaSession`](crate::XaSession).
 
@@ -7,7 +8,8 @@
 pub enum Vote {
     /// `XA_OK`: the branch is prepared, and waits for a commit or a rollback.
     Prepared,
-    /// `XA_RDONLY`: no messages were sent or received in the branch. It is complete and needs no commit.
+    /// `XA_RDONLY`: no messages were sent or received in the branch. It is complete and needs no
+    /// commit.
     ReadOnly,
 }
 
@@ -24,7 +26,8 @@ pub enum XaCode {
     HeuristicCommit = 7,
     /// `XA_HEURRB`: an operator has heuristically rolled back the branch.
     HeuristicRollback = 6,
-    /// `XAER_RMERR`: the broker rejected the request, for example because the user lacks a permission.
+    /// `XAER_RMERR`: the broker rejected the request, for example because the user lacks a
+    /// permission.
     Rejected = -3,
     /// `XAER_NOTA`: the broker does not know the branch.
     UnknownBranch = -4,
@@ -32,7 +35,8 @@ pub enum XaCode {
     InvalidId = -5,
     /// `XAER_PROTO`: the state of the branch does not allow the request.
     Protocol = -6,
-    /// `XAER_RMFAIL`: the outcome is unknown, for example because the connection was lost. Retry later.
+    /// `XAER_RMFAIL`: the outcome is unknown, for example because the connection was lost. Retry
+    /// later.
     Unavailable = -7,
     /// `XAER_DUPID`: a branch with the same id is already prepared.
     DuplicateId = -8,

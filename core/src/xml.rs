@@ -1,7 +1,7 @@
 //! A reader for XML from untrusted peers.
 //!
-//! [`parse`] checks a whole document, but builds a tree of only its outer levels. The memory that it needs
-//! therefore does not depend on the shape of the payload inside them.
+//! [`parse`] checks a whole document, but builds a tree of only its outer levels. The memory that
+//! it needs therefore does not depend on the shape of the payload inside them.
 
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ pub struct Element<'a> {
     pub name: &'a str,
     /// The child elements. Empty on the last level that [`parse`] keeps.
     pub children: Vec<Element<'a>>,
-    /// The unescaped text directly inside the element. Empty on the last level that [`parse`] keeps.
+    /// The unescaped text directly inside the element. Empty on the last level that [`parse`]
+    /// keeps.
     pub text: String,
     /// The namespace, name and unescaped value of each attribute.
     attributes: Vec<(Arc<str>, String, String)>,
@@ -52,7 +53,8 @@ pub struct Element<'a> {
     source: &'a str,
     /// The offset in `source` at which the name ends.
     name_end: usize,
-    /// The namespace declarations that apply to the element. The declarations from the index `inherited` onwards are the element's own.
+    /// The namespace declarations that apply to the element. The declarations from the index
+    /// `inherited` onwards are the element's own.
     scope: Scope,
     inherited: usize,
 }
@@ -80,7 +82,8 @@ impl<'a> Element<'a> {
         Some(value)
     }
 
-    /// Returns the element as a document of its own, which declares the namespaces that it inherited.
+    /// Returns the element as a document of its own, which declares the namespaces that it
+    /// inherited.
     #[must_use]
     pub fn to_document(&self) -> String {
         let (start, rest) = self.source.split_at(self.name_end);
@@ -132,7 +135,8 @@ impl<'a> Element<'a> {
             } else {
                 resolve(&scope, prefix)?
             };
-            // quick-xml compares only the prefixes, but two different prefixes can stand for the same namespace.
+            // quick-xml compares only the prefixes, but two different prefixes can stand for the
+            // same namespace.
             if attributes
                 .iter()
                 .any(|(other, known, _)| known == name && *other == namespace)
@@ -257,8 +261,8 @@ pub fn is_text(text: &str) -> bool {
     text.chars().all(is_character)
 }
 
-/// Escapes the content of an element or the value of an attribute. Characters that XML cannot represent become
-/// U+FFFD.
+/// Escapes the content of an element or the value of an attribute. Characters that XML cannot
+/// represent become U+FFFD.
 #[must_use]
 pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
@@ -278,11 +282,12 @@ pub fn escape(text: &str) -> String {
     escaped
 }
 
-/// Checks that `document` is well-formed, and returns its first `levels` levels of elements. The root is always
-/// returned.
+/// Checks that `document` is well-formed, and returns its first `levels` levels of elements. The
+/// root is always returned.
 ///
 /// # Errors
-/// Fails if the document is malformed, has a DTD or a processing instruction, or exceeds a limit on size or depth.
+/// Fails if the document is malformed, has a DTD or a processing instruction, or exceeds a limit on
+/// size or depth.
 pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
     if document.len() > MAX_BYTES {
         return Err(invalid(format!(

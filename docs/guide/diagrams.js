@@ -1,5 +1,5 @@
-// Draws the `mermaid` blocks of a page in the book's current theme. `cargo xtask book` puts Mermaid into the book, so
-// reading it needs no network.
+// Draws the `mermaid` blocks of a page in the book's current theme. `cargo xtask book` puts Mermaid
+// into the book, so reading it needs no network.
 
 (() => {
   const DARK_THEMES = ["ayu", "coal", "navy"];

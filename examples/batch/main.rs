@@ -1,5 +1,5 @@
-//! A batch listener that stores meter readings in bulk. One of the 250 readings is invalid, and only that
-//! reading reaches the dead-letter queue. Press Ctrl-C to stop the example.
+//! A batch listener that stores meter readings in bulk. One of the 250 readings is invalid, and
+//! only that reading reaches the dead-letter queue. Press Ctrl-C to stop the example.
 use corriere::prelude::*;
 
 #[derive(Serialize, Deserialize)]
@@ -10,7 +10,8 @@ struct Reading {
 
 #[jms_listener(queue = "readings", batch(size = 100, linger = "200ms"))]
 async fn store_readings(readings: Batch<Reading>) -> Result<(), ListenerError> {
-    // Like a bulk `INSERT`, this handler rejects the whole batch without identifying the invalid row.
+    // Like a bulk `INSERT`, this handler rejects the whole batch without identifying the invalid
+    // row.
     if readings.iter().any(|reading| reading.watts < 0) {
         return Err(ListenerError::dead_letter(
             "constraint violated: watts >= 0",

@@ -1,14 +1,16 @@
-//! A chat room built on a topic. A durable subscription retains the messages that arrive while a user is
-//! offline, and a selector filters out the user's own messages.
+//! A chat room built on a topic. A durable subscription retains the messages that arrive while a
+//! user is offline, and a selector filters out the user's own messages.
 //!
-//! Start `corriere broker`. Then run `CHAT_USER=alice cargo run --example chat --features activemq` and
-//! `CHAT_USER=bob cargo run --example chat --features activemq` in two terminals. Press Ctrl-D to leave.
+//! Start `corriere broker`. Then run `CHAT_USER=alice cargo run --example chat --features activemq`
+//! and `CHAT_USER=bob cargo run --example chat --features activemq` in two terminals. Press Ctrl-D
+//! to leave.
 
 use std::{env, io};
 
 use corriere::prelude::*;
 
-// Placeholders are replaced as plain text. A user name such as O'Neil makes the selector invalid, so startup fails.
+// Placeholders are replaced as plain text. A user name such as O'Neil makes the selector invalid,
+// so startup fails.
 #[jms_listener(
     topic = "${env:CHAT_ROOM:-lobby}",
     selector = "user <> '${env:CHAT_USER}'",

@@ -1,4 +1,5 @@
-//! An order workflow written as a saga. If an order is cancelled, the saga compensates by undoing the earlier steps.
+//! An order workflow written as a saga. If an order is cancelled, the saga compensates by undoing
+//! the earlier steps.
 //!
 //! Read `saga.rs` first, and see `README.md`.
 

@@ -24,7 +24,8 @@ pub(crate) struct Order {
     pub(crate) order_id: i64,
     pub(crate) email: String,
     pub(crate) cents: i64,
-    /// The quantity of each product. The order of the keys is also the order in which the warehouse locks its rows.
+    /// The quantity of each product. The order of the keys is also the order in which the warehouse
+    /// locks its rows.
     pub(crate) products: BTreeMap<String, i64>,
 }
 

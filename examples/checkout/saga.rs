@@ -77,7 +77,8 @@ impl Checkout {
 
     /// Cancels the order and undoes the steps so far, unless the order has been paid.
     ///
-    /// A reservation or a payment may still be in progress. `reserved` or `paid` undoes that step when its reply arrives.
+    /// A reservation or a payment may still be in progress. `reserved` or `paid` undoes that step
+    /// when its reply arrives.
     fn cancel(&mut self, reason: &str, saga: &mut Saga<Self>) {
         if let Self::Paying(order) = self {
             saga.send(RELEASES, order);

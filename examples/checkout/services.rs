@@ -1,4 +1,5 @@
-//! Stand-ins for the warehouse, the bank, the carrier and the mail server. Each service records its actions in the `ledger` table.
+//! Stand-ins for the warehouse, the bank, the carrier and the mail server. Each service records its
+//! actions in the `ledger` table.
 
 use corriere::prelude::*;
 use corriere::sql::sqlx;
@@ -34,7 +35,8 @@ async fn release(order: Order, mut inbox: Inbox) -> sqlx::Result<()> {
     record(&mut inbox, order.order_id, "release", 0).await
 }
 
-/// Simulates the bank. It declines the payment if the order id ends in 3, and answers too late if the order id ends in 7.
+/// Simulates the bank. It declines the payment if the order id ends in 3, and answers too late if
+/// the order id ends in 7.
 #[jms_listener(queue = CHARGES)]
 async fn charge(order: Order, mut inbox: Inbox, template: Bean<JmsTemplate>) -> anyhow::Result<()> {
     let payment = Payment {
@@ -73,7 +75,8 @@ async fn mail(email: Email, mut inbox: Inbox) -> sqlx::Result<()> {
     record(&mut inbox, email.order_id, "mail", 0).await
 }
 
-/// Adds the order's products to the stock, or removes them if `sign` is -1. Returns `false` if there is not enough stock of a product.
+/// Adds the order's products to the stock, or removes them if `sign` is -1. Returns `false` if
+/// there is not enough stock of a product.
 async fn change_stock(inbox: &mut Inbox, order: &Order, sign: i64) -> sqlx::Result<bool> {
     let upsert = "INSERT INTO stock VALUES ($1, $2) \
                   ON CONFLICT (product) DO UPDATE SET quantity = stock.quantity + $3 RETURNING quantity";

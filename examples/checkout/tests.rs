@@ -1,4 +1,5 @@
-//! Tests of the saga. Each test plays the warehouse, the bank and the carrier, and moves the clock itself.
+//! Tests of the saga. Each test plays the warehouse, the bank and the carrier, and moves the clock
+//! itself.
 
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;

@@ -1,7 +1,7 @@
 //! Demonstrates one broker feature at a time with the JMS client API.
 //!
-//! Run `cargo run --example features -- wildcard`. Add `--url tcp://localhost:61616` to use a running Corriere or
-//! ActiveMQ broker instead of an embedded broker.
+//! Run `cargo run --example features -- wildcard`. Add `--url tcp://localhost:61616` to use a
+//! running Corriere or ActiveMQ broker instead of an embedded broker.
 
 mod demos;
 

@@ -1,5 +1,5 @@
-//! A port of the sample application from Spring's "Messaging with JMS" guide. It sends one e-mail to a queue
-//! as JSON with a Jackson type id. A listener prints the e-mail, and the program exits.
+//! A port of the sample application from Spring's "Messaging with JMS" guide. It sends one e-mail
+//! to a queue as JSON with a Jackson type id. A listener prints the e-mail, and the program exits.
 
 use corriere::prelude::*;
 use tokio::sync::Notify;

@@ -1,8 +1,8 @@
 //! A crash-safe pipeline that turns orders from CSV files into confirmation e-mails.
 //!
-//! When run without arguments, the program processes 320 sample orders, 20 of which are deliberately invalid.
-//! Invalid orders go to a dead-letter queue. The exit code is 0 only if the number of orders equals the
-//! number of e-mails plus the number of dead-lettered messages.
+//! When run without arguments, the program processes 320 sample orders, 20 of which are
+//! deliberately invalid. Invalid orders go to a dead-letter queue. The exit code is 0 only if the
+//! number of orders equals the number of e-mails plus the number of dead-lettered messages.
 //!
 //! This file and `config.toml` declare the pipeline. The modules do the rest:
 //!
@@ -42,7 +42,8 @@ async fn on_order(entry: RawOrder) -> Result<Email, ListenerError> {
 
 /// Sends an e-mail. The message is acknowledged only after the send succeeds.
 ///
-/// Transient failures are retried indefinitely with exponential backoff. Permanent failures are dead-lettered.
+/// Transient failures are retried indefinitely with exponential backoff. Permanent failures are
+/// dead-lettered.
 #[jms_listener(
     queue = "emails",
     ack = "client",

@@ -8,8 +8,8 @@ use thiserror::Error;
 
 use crate::input::{LineRecord, OrderRecord, RawOrder};
 
-/// Maximum field length in characters. Long enough for any e-mail address, and short enough for a mail header
-/// line.
+/// Maximum field length in characters. Long enough for any e-mail address, and short enough for a
+/// mail header line.
 const MAX_FIELD_LENGTH: usize = 320;
 const MAX_ID_LENGTH: usize = 40;
 const MAX_QUANTITY: i64 = 1_000_000;
@@ -49,8 +49,8 @@ pub(crate) struct InvalidOrder {
     pub reason: ValidationError,
 }
 
-/// The validation rule that an order violates. Displayed as `category: detail`. The run summary groups errors
-/// by category.
+/// The validation rule that an order violates. Displayed as `category: detail`. The run summary
+/// groups errors by category.
 #[derive(Clone, Debug, Error, PartialEq)]
 pub(crate) enum ValidationError {
     #[error("invalid order ID: expected 1 to {MAX_ID_LENGTH} letters, digits, `-` or `_`")]
@@ -215,8 +215,8 @@ impl Line {
     }
 }
 
-/// Returns the order ID after checking that it is safe to use in a file name. With `--repeat`, every round
-/// after the first appends its number to keep IDs unique, as in `5001.2`.
+/// Returns the order ID after checking that it is safe to use in a file name. With `--repeat`,
+/// every round after the first appends its number to keep IDs unique, as in `5001.2`.
 fn id(entry: &RawOrder) -> Result<String, ValidationError> {
     let id = &entry.order_id;
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -268,8 +268,8 @@ fn required(field: &'static str, value: &str) -> Result<String, ValidationError>
 
 /// Parses an e-mail address.
 ///
-/// Rejects non-ASCII addresses, which require SMTPUTF8, and addresses that lettre cannot use in a header, such
-/// as `jo@[127.0.0.1]`.
+/// Rejects non-ASCII addresses, which require SMTPUTF8, and addresses that lettre cannot use in a
+/// header, such as `jo@[127.0.0.1]`.
 fn address(value: &str) -> Result<Address, ValidationError> {
     let value = check_length("email", value)?;
     let address = value.parse::<Address>().ok().filter(|_| value.is_ascii());
@@ -284,7 +284,8 @@ fn address(value: &str) -> Result<Address, ValidationError> {
 }
 
 fn date(field: &'static str, value: &str) -> Result<Date, ValidationError> {
-    // jiff also accepts other ISO 8601 forms, such as `20250101` and date-times. None of them has this length.
+    // jiff also accepts other ISO 8601 forms, such as `20250101` and date-times. None of them has
+    // this length.
     let date = check_length(field, value)?
         .parse()
         .ok()
@@ -314,7 +315,8 @@ fn not_a_number(field: &'static str, value: &str, expected: &'static str) -> Val
     }
 }
 
-/// Returns whether `amount` is non-negative, below one billion and has at most `decimals` decimal places.
+/// Returns whether `amount` is non-negative, below one billion and has at most `decimals` decimal
+/// places.
 fn is_amount(amount: Decimal, decimals: u32) -> bool {
     (Decimal::ZERO..Decimal::from(1_000_000_000)).contains(&amount)
         && amount.normalize().scale() <= decimals

@@ -1,8 +1,8 @@
-//! A small order service with two listeners, a bean and a template. E-mails are written to files, so no mail
-//! server is needed.
+//! A small order service with two listeners, a bean and a template. E-mails are written to files,
+//! so no mail server is needed.
 //!
-//! The service runs until you press Ctrl-C. With `--once`, it exits after sending the first confirmation
-//! e-mail.
+//! The service runs until you press Ctrl-C. With `--once`, it exits after sending the first
+//! confirmation e-mail.
 
 #[cfg(test)]
 mod tests;
@@ -91,7 +91,8 @@ impl Mailer {
         })
     }
 
-    /// Writes the e-mail to a file named after its subject, so that a redelivery overwrites the same file.
+    /// Writes the e-mail to a file named after its subject, so that a redelivery overwrites the
+    /// same file.
     async fn send(&self, email: &Email) -> io::Result<()> {
         let name = email.subject.replace(|c: char| !c.is_alphanumeric(), "-") + ".eml";
         let text = format!(

@@ -11,7 +11,8 @@ use crate::{Order, on_email, on_order};
 
 const CONFIRMATION: &str = "Your-order-7.eml";
 
-/// Starts the service with its real configuration, and returns it with the directory of its e-mails.
+/// Starts the service with its real configuration, and returns it with the directory of its
+/// e-mails.
 async fn start(app: TestApp) -> (RunningTestApp, TempDir) {
     let outbox = TempDir::new().expect("cannot create a temporary directory");
     let app = app
@@ -69,7 +70,8 @@ async fn malformed_order_is_dead_lettered(app: TestApp) {
 
 #[corriere::test(faults)]
 async fn failed_email_is_sent_after_a_crash(app: TestApp) {
-    // Do not inject crashes. A restart repairs the mailer, which must keep failing until this test calls `crash`.
+    // Do not inject crashes. A restart repairs the mailer, which must keep failing until this test
+    // calls `crash`.
     let (app, outbox) = start(app.without_fault("crash")).await;
 
     // Without its directory, the mailer fails. It creates the directory again when it restarts.

@@ -2,8 +2,8 @@
 
 use corriere::prelude::*;
 
-// `priority` is a message property here, not the `JMSPriority` header. A comparison with a missing property is
-// never true, so the last selector needs `IS NULL`.
+// `priority` is a message property here, not the `JMSPriority` header. A comparison with a missing
+// property is never true, so the last selector needs `IS NULL`.
 #[jms_listener(queue = "orders", ack = "transacted", selector = "priority = 'high'")]
 pub(crate) async fn high_lane(
     order: u32,
@@ -30,8 +30,8 @@ pub(crate) async fn catch_all_lane(
     publish_status(&template, order, "catch-all").await
 }
 
-/// Sends an order's status to the queues `status1` and `status2`. The two sends are atomic, because the
-/// template joins the listener's transaction.
+/// Sends an order's status to the queues `status1` and `status2`. The two sends are atomic, because
+/// the template joins the listener's transaction.
 async fn publish_status(
     template: &JmsTemplate,
     order: u32,

@@ -1,5 +1,5 @@
-//! Uses message selectors to divide the orders on one queue among several listeners, called lanes. For each
-//! order, the listener sends a status message to two queues in one transaction.
+//! Uses message selectors to divide the orders on one queue among several listeners, called lanes.
+//! For each order, the listener sends a status message to two queues in one transaction.
 
 mod listeners;
 
@@ -21,7 +21,8 @@ async fn main() -> Result<(), Error> {
 
     print_statuses(&template, 150).await?;
 
-    // The orders that match neither the high nor the low lane have waited in the queue, in their original order.
+    // The orders that match neither the high nor the low lane have waited in the queue, in their
+    // original order.
     app.listener_registry().start("catch_all_lane").await?;
     print_statuses(&template, 150).await?;
 

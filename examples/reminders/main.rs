@@ -26,7 +26,8 @@ impl prost::Name for Invoice {
 
 /// Sends an invoice for each tenant.
 ///
-/// The `Inbox` argument puts the sends in one database transaction. Each run of the job therefore sends either all of its invoices or none, even if the process is killed.
+/// The `Inbox` argument puts the sends in one database transaction. Each run of the job therefore
+/// sends either all of its invoices or none, even if the process is killed.
 #[corriere::scheduled(every = "10s")]
 async fn bill(
     occurrence: Occurrence,
@@ -50,7 +51,8 @@ async fn bill(
 
 /// Schedules the reminder for an invoice.
 ///
-/// The `propagate_headers` setting copies the `tenant` property from the invoice to the reminder. If the broker cannot delay messages, the outbox keeps the reminder until it is due.
+/// The `propagate_headers` setting copies the `tenant` property from the invoice to the reminder.
+/// If the broker cannot delay messages, the outbox keeps the reminder until it is due.
 #[jms_listener(queue = INVOICES)]
 async fn on_invoice(
     invoice: Proto<Invoice>,

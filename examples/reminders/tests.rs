@@ -1,4 +1,5 @@
-//! Tests that advance a manual clock, first to trigger the billing job and then to make the reminders due.
+//! Tests that advance a manual clock, first to trigger the billing job and then to make the
+//! reminders due.
 
 use corriere::prelude::*;
 

@@ -1,6 +1,8 @@
-//! Request/reply over a typed queue: a pricing listener, concurrent callers and a call that times out.
+//! Request/reply over a typed queue: a pricing listener, concurrent callers and a call that times
+//! out.
 //!
-//! Replies arrive on a temporary queue. To use a fixed queue, set the template's `reply_destination`.
+//! Replies arrive on a temporary queue. To use a fixed queue, set the template's
+//! `reply_destination`.
 
 use corriere::prelude::*;
 
@@ -16,8 +18,8 @@ struct Quote {
     total_cents: u64,
 }
 
-/// Handles a price request. The returned quote is sent to the requester as the reply. Returning `None` sends
-/// no reply.
+/// Handles a price request. The returned quote is sent to the requester as the reply. Returning
+/// `None` sends no reply.
 #[jms_listener(queue = QUOTES, concurrency = "4")]
 async fn quote(request: QuoteRequest) -> Option<Quote> {
     (request.quantity > 0).then(|| Quote {

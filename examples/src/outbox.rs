@@ -68,8 +68,8 @@ impl Outbox {
         }
     }
 
-    /// Sets whether several writers may store the same e-mail at once. If so, each write uses a uniquely
-    /// named temporary file. Such files are not cleaned up after a crash.
+    /// Sets whether several writers may store the same e-mail at once. If so, each write uses a
+    /// uniquely named temporary file. Such files are not cleaned up after a crash.
     #[must_use]
     pub fn shared(self, is_shared: bool) -> Self {
         Self { is_shared, ..self }
@@ -99,7 +99,8 @@ impl Outbox {
         })
     }
 
-    /// Waits until a write fails on this outbox or one of its clones, and returns the error. Cancel-safe.
+    /// Waits until a write fails on this outbox or one of its clones, and returns the error.
+    /// Cancel-safe.
     pub async fn failed(&self) -> Arc<OutboxError> {
         let mut failure = self.failure.subscribe();
         match failure.wait_for(Option::is_some).await.as_deref() {
@@ -133,7 +134,8 @@ fn write_or_remove(
     })
 }
 
-/// Removes a file. A missing file is not an error, because another process may have removed it first.
+/// Removes a file. A missing file is not an error, because another process may have removed it
+/// first.
 fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -143,7 +145,8 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
 
 /// Fsyncs a directory to make a rename durable.
 fn sync_directory(directory: &Path) -> io::Result<()> {
-    // `File::open` cannot open a directory on Windows. On Windows, a power cut can therefore undo the latest renames.
+    // `File::open` cannot open a directory on Windows. On Windows, a power cut can therefore undo
+    // the latest renames.
     if cfg!(unix) {
         File::open(directory)?.sync_data()
     } else {

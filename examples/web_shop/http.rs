@@ -54,7 +54,8 @@ pub(crate) fn router(app: &Application) -> Result<Router, Error> {
         }))
 }
 
-/// Responds with `202 Accepted` once the order is committed, or with `409 Conflict` if its id is taken.
+/// Responds with `202 Accepted` once the order is committed, or with `409 Conflict` if its id is
+/// taken.
 async fn place_order(
     State(shop): State<Shop>,
     headers: HeaderMap,

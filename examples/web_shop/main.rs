@@ -30,8 +30,8 @@ struct Email {
     body: String,
 }
 
-/// Confirms an order. The status update and the outgoing e-mail message are committed in one database
-/// transaction, exactly once per order.
+/// Confirms an order. The status update and the outgoing e-mail message are committed in one
+/// database transaction, exactly once per order.
 #[jms_listener(queue = ORDERS, concurrency = "1-4", send_to = "emails")]
 async fn on_order(order: Order, mut inbox: Inbox) -> Result<Email, ListenerError> {
     if !order.email.contains('@') || order.email.contains(char::is_whitespace) {
@@ -60,10 +60,11 @@ struct Mailer {
 
 #[jms_listeners]
 impl Mailer {
-    /// Writes the e-mail to a file. This handler is not `async`, so it runs on the blocking thread pool.
+    /// Writes the e-mail to a file. This handler is not `async`, so it runs on the blocking thread
+    /// pool.
     ///
-    /// If the handler fails, the message is delivered again. The retry overwrites the same file, so the
-    /// e-mail is never duplicated.
+    /// If the handler fails, the message is delivered again. The retry overwrites the same file, so
+    /// the e-mail is never duplicated.
     #[jms_listener(queue = "emails")]
     fn on_email(&self, email: Email) -> anyhow::Result<()> {
         let Email { order_id, to, body } = email;
@@ -90,7 +91,8 @@ async fn main() -> anyhow::Result<()> {
         .bean(mailer)
         .before_listeners(async |beans| {
             let pool = beans.get::<AnyPool>()?;
-            // If two instances create the table at the same moment, one instance fails. Its second attempt then finds that the table exists.
+            // If two instances create the table at the same moment, one instance fails. Its second
+            // attempt then finds that the table exists.
             if sqlx::query(CREATE_TABLE).execute(&*pool).await.is_err() {
                 sqlx::query(CREATE_TABLE).execute(&*pool).await?;
             }

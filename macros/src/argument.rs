@@ -40,7 +40,8 @@ pub(crate) fn take_bean_names(inputs: &mut Punctuated<FnArg, Token![,]>) -> Bean
     }
 }
 
-/// The bean name that each argument specifies explicitly (if any), and the errors from parsing those names.
+/// The bean name that each argument specifies explicitly (if any), and the errors from parsing
+/// those names.
 pub(crate) struct BeanNames {
     pub(crate) names: Vec<Option<LitStr>>,
     pub(crate) errors: Result<()>,
@@ -55,8 +56,8 @@ impl Argument {
         }
     }
 
-    /// Generates the `BeanArgument` metadata for this argument. `requests` is an expression that lists the
-    /// beans that the argument needs.
+    /// Generates the `BeanArgument` metadata for this argument. `requests` is an expression that
+    /// lists the beans that the argument needs.
     pub(crate) fn emit(&self, requests: &TokenStream) -> TokenStream {
         let option = |text: Option<TokenStream>| match text {
             Some(text) => quote!(::core::option::Option::Some(#text)),

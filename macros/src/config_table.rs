@@ -1,4 +1,5 @@
-//! Implements `#[derive(Table)]`. The attributes are documented on the `Table` trait of `corriere-config`.
+//! Implements `#[derive(Table)]`. The attributes are documented on the `Table` trait of
+//! `corriere-config`.
 
 use proc_macro2::TokenStream;
 use quote::{ToTokens, format_ident, quote};
@@ -193,7 +194,8 @@ fn description(attributes: &[Attribute], item: &impl ToTokens) -> Result<String>
     }
 }
 
-/// The arguments of the `#[table(…)]` or `#[key(…)]` attributes of an item that have not been used yet.
+/// The arguments of the `#[table(…)]` or `#[key(…)]` attributes of an item that have not been used
+/// yet.
 struct Options(Vec<Meta>);
 
 impl Options {

@@ -1,11 +1,11 @@
 //! Corriere's attribute macros.
 //!
-//! Generated code uses only paths under `::corriere::__private`, so users need no dependency other than
-//! `corriere`. Listeners and beans are registered through the `inventory` crate, which works even under
-//! `#![forbid(unsafe_code)]`.
+//! Generated code uses only paths under `::corriere::__private`, so users need no dependency other
+//! than `corriere`. Listeners and beans are registered through the `inventory` crate, which works
+//! even under `#![forbid(unsafe_code)]`.
 //!
-//! The examples need `corriere`, which depends on this crate. They are therefore in `src/examples`, and run as
-//! doctests of `corriere`.
+//! The examples need `corriere`, which depends on this crate. They are therefore in `src/examples`,
+//! and run as doctests of `corriere`.
 
 mod argument;
 mod bean;
@@ -20,9 +20,12 @@ use proc_macro::TokenStream;
 ///
 /// A *queue* gives each message to one listener, and a *topic* gives a copy to each subscriber.
 ///
-/// The function is called the *handler*. If the handler succeeds, its message is *acknowledged*, which means that the broker does not deliver the message again. If the handler fails, the message is retried. A message that keeps failing moves to a *dead-letter queue*.
+/// The function is called the *handler*. If the handler succeeds, its message is *acknowledged*,
+/// which means that the broker does not deliver the message again. If the handler fails, the
+/// message is retried. A message that keeps failing moves to a *dead-letter queue*.
 ///
-/// The listener's *container* is the part of Corriere that connects to the broker, decodes the payload, calls the handler and retries failed messages.
+/// The listener's *container* is the part of Corriere that connects to the broker, decodes the
+/// payload, calls the handler and retries failed messages.
 #[cfg_attr(not(doctest), doc = include_str!("examples/jms_listener.md"))]
 ///
 /// # Keys
@@ -61,13 +64,18 @@ use proc_macro::TokenStream;
 /// | `id` | The listener's name in the configuration and logs. Default: the function name. |
 /// | `container` | The `[listener_containers.NAME]` table to use. Default: `"default"`. |
 ///
-/// The attribute also accepts the other keys of `[listener_containers.NAME]`, such as `auto_start` and `shutdown_timeout`. The only exception is `reply.topic`. These keys are described in the configuration reference, `docs/configuration.md` in Corriere's repository.
+/// The attribute also accepts the other keys of `[listener_containers.NAME]`, such as `auto_start`
+/// and `shutdown_timeout`. The only exception is `reply.topic`. These keys are described in the
+/// configuration reference, `docs/configuration.md` in Corriere's repository.
 ///
-/// Every key except `id` only sets a default, which the same key in the configuration's `[listeners.ID]` table overrides. The values of these keys can contain placeholders such as `${env:QUEUE:-orders}`.
+/// Every key except `id` only sets a default, which the same key in the configuration's
+/// `[listeners.ID]` table overrides. The values of these keys can contain placeholders such as
+/// `${env:QUEUE:-orders}`.
 ///
 /// # The handler
 ///
-/// An `async fn` runs on the container's worker tasks. A plain `fn` runs on the blocking thread pool.
+/// An `async fn` runs on the container's worker tasks. A plain `fn` runs on the blocking thread
+/// pool.
 ///
 /// Each argument must implement `FromDelivery`. A handler can take:
 ///
@@ -76,28 +84,38 @@ use proc_macro::TokenStream;
 /// - `Bean<T>`, which is a shared value. See [`bean`](macro@bean).
 /// - Your own extractor.
 ///
-/// An argument with `#[header("name")]` receives a message property or a JMS header. Without a name, `#[header]`
-/// uses the name of the argument. The header is required unless the argument is an `Option`.
+/// An argument with `#[header("name")]` receives a message property or a JMS header. Without a
+/// name, `#[header]` uses the name of the argument. The header is required unless the argument is
+/// an `Option`.
 ///
-/// The handler returns `()`, a reply, or a `Result` of either. A reply is any `Serialize` type, an `Option` of such a type, or a `Reply<T>`. If the handler returns an error, the error determines whether the message is redelivered, dead-lettered or discarded.
+/// The handler returns `()`, a reply, or a `Result` of either. A reply is any `Serialize` type, an
+/// `Option` of such a type, or a `Reply<T>`. If the handler returns an error, the error determines
+/// whether the message is redelivered, dead-lettered or discarded.
 ///
 /// # Acknowledgement
 ///
-/// The `ack` key selects one of the following modes. In every mode, an acknowledgement covers only its own message.
+/// The `ack` key selects one of the following modes. In every mode, an acknowledgement covers only
+/// its own message.
 ///
 /// - `"auto"` (default) acknowledges the message when the handler returns `Ok`.
-/// - `"client"` and `"individual"` also let the handler acknowledge earlier, by calling `Delivery::acknowledge`.
+/// - `"client"` and `"individual"` also let the handler acknowledge earlier, by calling
+///   `Delivery::acknowledge`.
 /// - `"dups_ok"` acknowledges the messages of a topic in batches.
-/// - `"transacted"` commits the acknowledgement together with the messages that were sent on the listener's session.
+/// - `"transacted"` commits the acknowledgement together with the messages that were sent on the
+///   listener's session.
 /// - `"manual"` requires a call to `Delivery::acknowledge`.
 ///
 /// # Retries
 ///
-/// By default, a failed message is retried six times. If later messages have to wait for the retries, as they do in a listener with one worker, the retries are one second apart. Otherwise the retries use exponential backoff, with delays of about 1, 3, 9, 27, 81 and 243 seconds.
+/// By default, a failed message is retried six times. If later messages have to wait for the
+/// retries, as they do in a listener with one worker, the retries are one second apart. Otherwise
+/// the retries use exponential backoff, with delays of about 1, 3, 9, 27, 81 and 243 seconds.
 ///
 /// # Routing by message type
 ///
-/// On an `impl` block, the attribute declares a single listener, `Type::DEF`. This listener chooses a method for each message by the message's *type id*, a property that names the type of the payload.
+/// On an `impl` block, the attribute declares a single listener, `Type::DEF`. This listener chooses
+/// a method for each message by the message's *type id*, a property that names the type of the
+/// payload.
 ///
 /// - A `#[jms_handler]` method receives the messages of its payload type.
 /// - A `#[jms_handler(type_id = "…")]` method receives the messages that have the given type id.
@@ -107,18 +125,22 @@ use proc_macro::TokenStream;
 ///
 /// # Generated code
 ///
-/// The macro leaves the function unchanged, so unit tests can call it directly. It adds a type with the same name as the function, so no other type or module in that scope can use the name. The type holds the listener definition, such as `on_order::DEF`.
+/// The macro leaves the function unchanged, so unit tests can call it directly. It adds a type with
+/// the same name as the function, so no other type or module in that scope can use the name. The
+/// type holds the listener definition, such as `on_order::DEF`.
 ///
-/// To register several listeners for one function, repeat the attribute. Each listener then needs an `id`, and gets its own upper-case constant. The constant `DEFS` lists all of the function's listeners:
+/// To register several listeners for one function, repeat the attribute. Each listener then needs
+/// an `id`, and gets its own upper-case constant. The constant `DEFS` lists all of the function's
+/// listeners:
 #[cfg_attr(not(doctest), doc = include_str!("examples/repeated_listener.md"))]
 ///
-/// The generated code compiles without warnings and works with `#![forbid(unsafe_code)]`. With stricter lint
-/// settings, note the following:
+/// The generated code compiles without warnings and works with `#![forbid(unsafe_code)]`. With
+/// stricter lint settings, note the following:
 ///
-/// - Use `deny` rather than `forbid` for `non_upper_case_globals`, because `inventory` emits an `#[allow]`
-///   for that lint.
-/// - Clippy's pedantic `needless_pass_by_value` may fire on a blocking handler. Handlers must take their
-///   arguments by value, so silence the lint with `#[expect]`.
+/// - Use `deny` rather than `forbid` for `non_upper_case_globals`, because `inventory` emits an
+///   `#[allow]` for that lint.
+/// - Clippy's pedantic `needless_pass_by_value` may fire on a blocking handler. Handlers must take
+///   their arguments by value, so silence the lint with `#[expect]`.
 #[proc_macro_attribute]
 pub fn jms_listener(arguments: TokenStream, item: TokenStream) -> TokenStream {
     listener::expand(arguments.into(), &item.into()).into()
@@ -126,9 +148,9 @@ pub fn jms_listener(arguments: TokenStream, item: TokenStream) -> TokenStream {
 
 /// Enables [`jms_listener`](macro@jms_listener) on the methods of an `impl` block.
 ///
-/// For a method that takes `&self`, the receiver is the application's bean of type `Self`. If there are
-/// several such beans, select one with `#[bean("name")] &self`. The macro generates a `ListenerDef` constant
-/// named after each listener method.
+/// For a method that takes `&self`, the receiver is the application's bean of type `Self`. If there
+/// are several such beans, select one with `#[bean("name")] &self`. The macro generates a
+/// `ListenerDef` constant named after each listener method.
 #[cfg_attr(not(doctest), doc = include_str!("examples/jms_listeners.md"))]
 #[proc_macro_attribute]
 pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
@@ -140,7 +162,10 @@ pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// Requires the feature `sqlite`, `postgres` or `mysql`.
 #[cfg_attr(not(doctest), doc = include_str!("examples/saga.md"))]
 ///
-/// Each run of the process, such as the checkout of one order, is an *instance* of the saga. The type of the `impl` block holds the state of an instance, and must implement `Serialize` and `Deserialize`. After a method has run, one transaction stores the new state together with the messages that the method sent and the timeouts that it set.
+/// Each run of the process, such as the checkout of one order, is an *instance* of the saga. The
+/// type of the `impl` block holds the state of an instance, and must implement `Serialize` and
+/// `Deserialize`. After a method has run, one transaction stores the new state together with the
+/// messages that the method sent and the timeouts that it set.
 ///
 /// # Keys
 ///
@@ -162,13 +187,18 @@ pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// | `#[missing]` | Processes a message whose instance has not started or has ended. The method does not take `self`. |
 /// | `#[timeout]` | Runs when the method's timeout is due. The timeout has the method's name in upper case, such as `Self::OVERDUE` for the method `overdue`. |
 ///
-/// Each method is async, and can return a `Result`. The payload must be the first argument after `self`. To send messages, set timeouts or complete the instance, add an argument of type `&mut Saga<Self>`.
+/// Each method is async, and can return a `Result`. The payload must be the first argument after
+/// `self`. To send messages, set timeouts or complete the instance, add an argument of type
+/// `&mut Saga<Self>`.
 ///
-/// If the payload is an enum, each method names the variant that it handles, as in `#[on(Event::Paid)]`. The method then receives the variant's value.
+/// If the payload is an enum, each method names the variant that it handles, as in
+/// `#[on(Event::Paid)]`. The method then receives the variant's value.
 ///
-/// A method's attribute can set its own `key` or `header`. It can also set its own `queue` or `topic`, together with the other keys of a listener.
+/// A method's attribute can set its own `key` or `header`. It can also set its own `queue` or
+/// `topic`, together with the other keys of a listener.
 ///
-/// A message that arrives too late for its method moves to the dead-letter queue. With the flag `ignore_late` on the method, the message is logged and dropped instead.
+/// A message that arrives too late for its method moves to the dead-letter queue. With the flag
+/// `ignore_late` on the method, the message is logged and dropped instead.
 ///
 /// The generated constant `DEFS` contains all of the saga's listeners.
 #[proc_macro_attribute]
@@ -184,7 +214,8 @@ pub fn saga_without_database(arguments: TokenStream, item: TokenStream) -> Token
 
 /// Registers an async function as a recurring job.
 ///
-/// Each time at which the job is due is called an *occurrence*. One instance of the application handles each occurrence.
+/// Each time at which the job is due is called an *occurrence*. One instance of the application
+/// handles each occurrence.
 #[cfg_attr(not(doctest), doc = include_str!("examples/scheduled.md"))]
 ///
 /// | Key | Description |
@@ -195,9 +226,12 @@ pub fn saga_without_database(arguments: TokenStream, item: TokenStream) -> Token
 /// | `allow_overlap` | Lets a run start while an earlier run is still in progress. By default, all occurrences that become due during a run are merged into one occurrence. |
 /// | `data_source` | The database (`[data_sources.NAME]`) through which the application's instances coordinate. Set it if there are several data sources. |
 ///
-/// A job is a listener on the queue `jobs.CRATE.ID`, so it accepts the same keys and arguments as [`jms_listener`](macro@jms_listener). Instead of a payload, the function can take an `Occurrence`. The configuration's `[listeners.ID]` table overrides the keys of the attribute.
+/// A job is a listener on the queue `jobs.CRATE.ID`, so it accepts the same keys and arguments as
+/// [`jms_listener`](macro@jms_listener). Instead of a payload, the function can take an
+/// `Occurrence`. The configuration's `[listeners.ID]` table overrides the keys of the attribute.
 ///
-/// Startup fails if the schedule is invalid, or if the application has neither a data source nor an embedded broker.
+/// Startup fails if the schedule is invalid, or if the application has neither a data source nor an
+/// embedded broker.
 #[proc_macro_attribute]
 pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
     listener::expand_job(arguments.into(), &item.into()).into()
@@ -205,10 +239,12 @@ pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
 
 /// Registers a bean type for use in the configuration: `[beans.NAME] type = "…"`.
 ///
-/// A *bean* is a shared value, such as a mailer, that listeners take as a `Bean<T>` argument. The application creates one bean for each `[beans.NAME]` table. If you create a value yourself, you do not need this attribute. Pass the value to `ApplicationBuilder::bean` instead.
+/// A *bean* is a shared value, such as a mailer, that listeners take as a `Bean<T>` argument. The
+/// application creates one bean for each `[beans.NAME]` table. If you create a value yourself, you
+/// do not need this attribute. Pass the value to `ApplicationBuilder::bean` instead.
 ///
-/// Apply the attribute to an `impl` block with a `new` constructor, or to a function that returns the bean.
-/// The constructor may be async and may return a `Result`. An error aborts startup.
+/// Apply the attribute to an `impl` block with a `new` constructor, or to a function that returns
+/// the bean. The constructor may be async and may return a `Result`. An error aborts startup.
 #[cfg_attr(not(doctest), doc = include_str!("examples/bean.md"))]
 ///
 /// | Key | Description |
@@ -218,16 +254,25 @@ pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
 ///
 /// The constructor takes these arguments, in any order:
 ///
-/// - At most one configuration, whose type implements `DeserializeOwned`. It is read from the other keys of the bean's table. Startup fails if the table has a key that the type does not read. This check does not apply to a map, a tagged or untagged enum, or a type with a `#[serde(flatten)]` field.
-/// - Any number of `Bean<T>` dependencies. A dependency is resolved by its type. If several beans have that type, the name of the argument selects the bean. You can also select a bean explicitly with `#[bean("name")]`. `Bean<JmsTemplate>`, `Bean<ConnectionFactory>` and `Bean<dyn MessageConverter>` are also available.
+/// - At most one configuration, whose type implements `DeserializeOwned`. It is read from the other
+///   keys of the bean's table. Startup fails if the table has a key that the type does not read.
+///   This check does not apply to a map, a tagged or untagged enum, or a type with a
+///   `#[serde(flatten)]` field.
+/// - Any number of `Bean<T>` dependencies. A dependency is resolved by its type. If several beans
+///   have that type, the name of the argument selects the bean. You can also select a bean
+///   explicitly with `#[bean("name")]`. `Bean<JmsTemplate>`, `Bean<ConnectionFactory>` and
+///   `Bean<dyn MessageConverter>` are also available.
 ///
-/// The same rules apply to `Bean<T>` arguments of listeners. Each bean is created once, in dependency order.
-/// Missing, ambiguous and cyclic dependencies are reported before any constructor runs.
+/// The same rules apply to `Bean<T>` arguments of listeners. Each bean is created once, in
+/// dependency order. Missing, ambiguous and cyclic dependencies are reported before any constructor
+/// runs.
 ///
-/// A bean that implements `MessageConverter` can also be defined in a `[message_converters.NAME]` table. Select the converter with `message_converter = "NAME"`. If the converter needs no configuration, you can omit the table and use the bean's `type` as the name.
+/// A bean that implements `MessageConverter` can also be defined in a `[message_converters.NAME]`
+/// table. Select the converter with `message_converter = "NAME"`. If the converter needs no
+/// configuration, you can omit the table and use the bean's `type` as the name.
 ///
-/// A sync constructor runs on the task that starts the application and should not block for long. Clippy's
-/// pedantic `needless_pass_by_value` may fire on it, as on blocking handlers.
+/// A sync constructor runs on the task that starts the application and should not block for long.
+/// Clippy's pedantic `needless_pass_by_value` may fire on it, as on blocking handlers.
 #[proc_macro_attribute]
 pub fn bean(arguments: TokenStream, item: TokenStream) -> TokenStream {
     bean::expand(arguments.into(), &item.into()).into()
@@ -237,10 +282,10 @@ pub fn bean(arguments: TokenStream, item: TokenStream) -> TokenStream {
 ///
 /// This attribute is optional: you can create your own runtime instead.
 ///
-/// `RUST_LOG` sets the log level: `error`, `warn`, `info` (default), `debug`, `trace` or `off`. Levels can be
-/// set per module, as in `warn,corriere_broker=debug`. With the `opentelemetry` feature, setting
-/// `OTEL_EXPORTER_OTLP_ENDPOINT` also exports traces. To use your own `tracing` subscriber instead, install it
-/// before the first `.await` in `main`.
+/// `RUST_LOG` sets the log level: `error`, `warn`, `info` (default), `debug`, `trace` or `off`.
+/// Levels can be set per module, as in `warn,corriere_broker=debug`. With the `opentelemetry`
+/// feature, setting `OTEL_EXPORTER_OTLP_ENDPOINT` also exports traces. To use your own `tracing`
+/// subscriber instead, install it before the first `.await` in `main`.
 #[cfg_attr(not(doctest), doc = include_str!("examples/main.md"))]
 #[proc_macro_attribute]
 pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
@@ -251,7 +296,8 @@ pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
 ///
 /// Requires the `testing` feature.
 ///
-/// `#[corriere::test(faults)]` adds fault injection. It runs the test again for each fault that can occur in the test's application:
+/// `#[corriere::test(faults)]` adds fault injection. It runs the test again for each fault that can
+/// occur in the test's application:
 ///
 /// - The connection is lost, or the process crashes, at a send, an acknowledgement or a commit.
 /// - The process crashes inside a handler.
@@ -259,16 +305,20 @@ pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// - A retry is delayed.
 /// - A request is repeated.
 ///
-/// The first failure is reported together with the calls that led to it. Because the test runs many times, it must create all of its state itself.
+/// The first failure is reported together with the calls that led to it. Because the test runs many
+/// times, it must create all of its state itself.
 ///
-/// The test runs at most 100 times for each kind of fault. To lift this limit, set the environment variable `CORRIERE_FAULT` to `all`. To select a single run, set the variable to the name of its case, such as `on_email:crash-after-ack-1`.
+/// The test runs at most 100 times for each kind of fault. To lift this limit, set the environment
+/// variable `CORRIERE_FAULT` to `all`. To select a single run, set the variable to the name of its
+/// case, such as `on_email:crash-after-ack-1`.
 #[cfg_attr(not(doctest), doc = include_str!("examples/test.md"))]
 #[proc_macro_attribute]
 pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
     test_attribute::expand(arguments.into(), &item.into()).into()
 }
 
-/// Declares a test with its own application. It needs the feature `testing`, which this build lacks.
+/// Declares a test with its own application. It needs the feature `testing`, which this build
+/// lacks.
 #[proc_macro_attribute]
 pub fn test_without_kit(_arguments: TokenStream, _item: TokenStream) -> TokenStream {
     test_attribute::expand_without_kit().into()

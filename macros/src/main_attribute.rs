@@ -4,8 +4,8 @@ use proc_macro2::TokenStream;
 use quote::quote;
 use syn::{Error, ItemFn};
 
-/// Generates a `main` that runs the async function on a tokio runtime. Invalid input expands to a compile
-/// error.
+/// Generates a `main` that runs the async function on a tokio runtime. Invalid input expands to a
+/// compile error.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
     match parse(arguments, item) {
         Ok(function) => {
@@ -27,8 +27,8 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream 
         }
         Err(error) => {
             let error = error.to_compile_error();
-            // Keep the item in an anonymous scope so that it is still type-checked. Add an empty `main` to
-            // avoid a misleading "main function not found" error.
+            // Keep the item in an anonymous scope so that it is still type-checked. Add an empty
+            // `main` to avoid a misleading "main function not found" error.
             quote! {
                 #error
                 #[allow(dead_code)]

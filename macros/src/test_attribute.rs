@@ -5,7 +5,8 @@ use quote::quote;
 use syn::ext::IdentExt;
 use syn::{Error, FnArg, Ident, ItemFn};
 
-/// Generates a test that calls the function with a new `TestApp`. Invalid input expands to a compile error.
+/// Generates a test that calls the function with a new `TestApp`. Invalid input expands to a
+/// compile error.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
     match has_faults(arguments).and_then(|has_faults| Ok((has_faults, parse(item)?))) {
         Ok((
@@ -48,8 +49,8 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream 
     }
 }
 
-/// Generates the error for a build without the test kit. Omits the function, which would cause further errors about the
-/// missing `TestApp`.
+/// Generates the error for a build without the test kit. Omits the function, which would cause
+/// further errors about the missing `TestApp`.
 pub(crate) fn expand_without_kit() -> TokenStream {
     let message = "`#[corriere::test]` requires the `testing` feature; add `corriere` with \
                    `features = [\"testing\"]` to `[dev-dependencies]`";

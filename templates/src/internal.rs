@@ -1,4 +1,5 @@
-//! The methods of exported types that only Corriere's own crates call. The `corriere` crate does not export these traits, so an application cannot name them, and they are exempt from semver.
+//! The methods of exported types that only Corriere's own crates call. The `corriere` crate does
+//! not export these traits, so an application cannot name them, and they are exempt from semver.
 
 pub use crate::template::JmsTemplateInternals;
 pub use crate::template::destination::DestinationRefInternals;

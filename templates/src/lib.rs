@@ -1,5 +1,5 @@
-//! [`JmsTemplate`] for sending and receiving in a single call, and [message converters](converter) for
-//! mapping between message bodies and application types.
+//! [`JmsTemplate`] for sending and receiving in a single call, and [message converters](converter)
+//! for mapping between message bodies and application types.
 
 pub mod converter;
 #[doc(hidden)]

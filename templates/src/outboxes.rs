@@ -1,7 +1,8 @@
 //! The outboxes that run in this process.
 //!
-//! A scheduled message that was sent through an outbox is not known to the broker until the relay has published it.
-//! [`JmsTemplate::cancel_scheduled`](crate::JmsTemplate::cancel_scheduled) therefore asks the outboxes first.
+//! A scheduled message that was sent through an outbox is not known to the broker until the relay
+//! has published it. [`JmsTemplate::cancel_scheduled`](crate::JmsTemplate::cancel_scheduled)
+//! therefore asks the outboxes first.
 
 use std::error::Error as StdError;
 use std::pin::Pin;
@@ -30,10 +31,13 @@ pub trait RunningOutbox: Send + Sync {
     /// Returns whether the outbox is running and publishes to the broker of `factory`.
     fn publishes_to(&self, factory: &ConnectionFactory) -> bool;
 
-    /// Deletes the scheduled message `id` from the outbox, and returns whether it was there. After the future has completed, the outbox will not publish the message. However, it may have published the message before.
+    /// Deletes the scheduled message `id` from the outbox, and returns whether it was there. After
+    /// the future has completed, the outbox will not publish the message. However, it may have
+    /// published the message before.
     fn withdraw<'a>(&'a self, destination: &'a Destination, id: &'a str) -> Withdrawal<'a>;
 
-    /// Returns up to `limit` messages that are scheduled for `destination`, starting with the earliest. The outbox keeps scheduled messages itself when the broker has no scheduler.
+    /// Returns up to `limit` messages that are scheduled for `destination`, starting with the
+    /// earliest. The outbox keeps scheduled messages itself when the broker has no scheduler.
     fn list<'a>(&'a self, destination: &'a Destination, limit: u32) -> Listing<'a>;
 }
 

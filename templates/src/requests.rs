@@ -1,6 +1,7 @@
 //! Request/reply support that templates share with listener containers.
 //!
-//! A container uses this module to tell a caller that the responder has failed, and to find out which handlers of this process are waiting for a reply.
+//! A container uses this module to tell a caller that the responder has failed, and to find out
+//! which handlers of this process are waiting for a reply.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use parking_lot::Mutex;
 
 /// The start of each correlation id that a template generates.
 pub(crate) const CORRELATION_PREFIX: &str = "corriere-request:";
-/// The property that marks a reply as a failure. Its value is the reason that is reported to the caller.
+/// The property that marks a reply as a failure. Its value is the reason that is reported to the
+/// caller.
 const FAILURE: &str = "corriereFailure";
 const MAX_REASON_CHARS: usize = 1_000;
 
@@ -29,7 +31,8 @@ struct AwaitedRequest {
 pub(crate) struct AwaitGuard(Arc<str>);
 
 impl AwaitGuard {
-    /// Records that the calling handler is waiting for the reply to `request`. Returns `None` if the caller is not a handler.
+    /// Records that the calling handler is waiting for the reply to `request`. Returns `None` if
+    /// the caller is not a handler.
     pub(crate) fn register(destination: &Destination, request: &Message) -> Option<Self> {
         let session = Session::current()?;
         let correlation_id = request.headers().correlation_id.clone()?;
@@ -45,7 +48,8 @@ impl AwaitGuard {
 
 impl Drop for AwaitGuard {
     fn drop(&mut self) {
-        // The entry is dropped after the lock is released, because it may hold the last handle of its session.
+        // The entry is dropped after the lock is released, because it may hold the last handle of
+        // its session.
         let _entry = AWAITED
             .lock()
             .extract_if(.., |request| request.correlation_id == self.0)
@@ -76,7 +80,8 @@ pub fn is_request(message: &Message) -> bool {
 
 /// Creates a reply that tells the sender of `request` that the responder has failed.
 ///
-/// Other clients would mistake such a reply for a result, so this function returns `None` unless a template sent the request.
+/// Other clients would mistake such a reply for a result, so this function returns `None` unless a
+/// template sent the request.
 #[must_use]
 pub fn failure_reply(request: &Message, reason: &str) -> Option<Message> {
     if !is_request(request) {

@@ -22,7 +22,8 @@ fn topic() -> Destination {
     Destination::topic("t").unwrap()
 }
 
-/// A consumer that has messages ready to receive. Its connection records every command sent to the broker.
+/// A consumer that has messages ready to receive. Its connection records every command sent to the
+/// broker.
 struct Fixture {
     broker: TestBroker,
     connection: Connection,
@@ -51,8 +52,8 @@ impl Fixture {
         }
     }
 
-    /// Starts a `DupsOk` topic consumer with a prefetch of 10. `messages` is the number of messages to
-    /// publish.
+    /// Starts a `DupsOk` topic consumer with a prefetch of 10. `messages` is the number of messages
+    /// to publish.
     async fn dups_ok(messages: usize) -> Self {
         Self::start("jms.prefetchPolicy.all=10", DupsOk, topic(), messages).await
     }
@@ -170,8 +171,9 @@ async fn consumer_sends_only_one_batched_ack_if_no_message_is_redelivered() {
     }
 }
 
-/// A redelivered message must be acknowledged immediately. If its ack were batched and a later message
-/// crashed the consumer, the ack would be lost and the message's delivery count would be incremented again.
+/// A redelivered message must be acknowledged immediately. If its ack were batched and a later
+/// message crashed the consumer, the ack would be lost and the message's delivery count would be
+/// incremented again.
 #[tokio::test]
 async fn non_durable_subscriber_acks_a_redelivered_message_without_batching() {
     let fixture = Fixture::dups_ok(7).await;

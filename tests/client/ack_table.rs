@@ -1,5 +1,5 @@
-//! Runs every row of the table in `docs/acknowledgement.md` and compares the documented acks and redeliveries
-//! with the actual ones.
+//! Runs every row of the table in `docs/acknowledgement.md` and compares the documented acks and
+//! redeliveries with the actual ones.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -32,7 +32,8 @@ struct Case {
     destination: &'static str,
 }
 
-/// The results of one case, with one field per result column of the table in `docs/acknowledgement.md`.
+/// The results of one case, with one field per result column of the table in
+/// `docs/acknowledgement.md`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Cells {
     automatic_acks: String,
@@ -73,8 +74,8 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-/// Parses the table in `docs/acknowledgement.md`. A row that lists several consumer styles or destination
-/// types yields one case per combination.
+/// Parses the table in `docs/acknowledgement.md`. A row that lists several consumer styles or
+/// destination types yields one case per combination.
 fn rows() -> BTreeMap<Case, Cells> {
     let known = cases();
     let mut rows = BTreeMap::new();
@@ -312,8 +313,8 @@ impl Fixture {
         }
     }
 
-    /// Sends ten messages and waits until nine have been handled. If the case uses a listener, the listener
-    /// is left blocked on the tenth message.
+    /// Sends ten messages and waits until nine have been handled. If the case uses a listener, the
+    /// listener is left blocked on the tenth message.
     async fn handle_nine(&self) {
         self.send(10).await;
         match &self.source {
@@ -376,8 +377,9 @@ fn ack_mode(case: Case) -> AckMode {
     }
 }
 
-/// Consumes nine messages and returns two summaries of the acks that the client sent. The first lists the
-/// automatic acks. The second lists the acks triggered by an explicit `acknowledge` or `commit` call.
+/// Consumes nine messages and returns two summaries of the acks that the client sent. The first
+/// lists the automatic acks. The second lists the acks triggered by an explicit `acknowledge` or
+/// `commit` call.
 async fn observe_acks(case: Case) -> (String, String) {
     let fixture = Fixture::start(case, false).await;
     fixture.handle_nine().await;
@@ -408,7 +410,8 @@ async fn observe_acks(case: Case) -> (String, String) {
 }
 
 /// Formats the acks that a test case sent for its nine messages, in the notation of
-/// `docs/acknowledgement.md`. A pattern that repeats for every message is abbreviated, as in `STANDARD each`.
+/// `docs/acknowledgement.md`. A pattern that repeats for every message is abbreviated, as in
+/// `STANDARD each`.
 fn summarize(acks: &[String]) -> String {
     let each = |commands: &dyn Fn(usize) -> Vec<String>| {
         (1..=9).flat_map(commands).eq(acks.iter().cloned())
@@ -467,8 +470,8 @@ async fn observe_failure(case: Case) -> String {
     outcome.to_owned()
 }
 
-/// Handles nine messages, then either crashes the broker or closes the consumer. Returns the number of
-/// redelivered messages, formatted as a table cell.
+/// Handles nine messages, then either crashes the broker or closes the consumer. Returns the number
+/// of redelivered messages, formatted as a table cell.
 async fn observe_redeliveries(case: Case, crash: bool) -> String {
     let fixture = Fixture::start(case, false).await;
     fixture.handle_nine().await;

@@ -1,5 +1,5 @@
-//! Tests the `Client` ack mode and `recover`. Also tests that messages returned by `receive_unacked` can be
-//! acknowledged or released manually.
+//! Tests the `Client` ack mode and `recover`. Also tests that messages returned by
+//! `receive_unacked` can be acknowledged or released manually.
 
 use corriere_core::AcknowledgeMode::{Auto, Client};
 use corriere_core::internal::DeliveryInternals;

@@ -1,4 +1,5 @@
-//! Tests exponential redelivery backoff. A message's delay depends only on how often that message has failed.
+//! Tests exponential redelivery backoff. A message's delay depends only on how often that message
+//! has failed.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ fn milliseconds(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// Simulates a processing failure: receives the next available message and releases it for redelivery.
-/// Returns a summary of the delivery.
+/// Simulates a processing failure: receives the next available message and releases it for
+/// redelivery. Returns a summary of the delivery.
 async fn fail_next(consumer: &Consumer) -> Option<DeliverySummary> {
     let delivery = or_timeout(consumer.receive_unacked_timeout(Duration::ZERO))
         .await
@@ -31,8 +32,9 @@ async fn fail_next(consumer: &Consumer) -> Option<DeliverySummary> {
     Some(DeliverySummary::of(&delivery))
 }
 
-/// Starts a broker whose queue `q` holds 100 poison messages followed by a good one. The arguments set the
-/// redelivery policy: `maximum` redeliveries, the backoff `factor` and a `cap` on the delay.
+/// Starts a broker whose queue `q` holds 100 poison messages followed by a good one. The arguments
+/// set the redelivery policy: `maximum` redeliveries, the backoff `factor` and a `cap` on the
+/// delay.
 async fn broker_with_poison(
     maximum: u32,
     factor: f64,

@@ -95,8 +95,8 @@ async fn browser_prefetch_is_bounded() {
     for _ in 0..40 {
         or_timeout(consumer.receive()).await.unwrap().unwrap();
     }
-    // The browser returns the four messages that it had prefetched, followed by the messages that were not
-    // consumed.
+    // The browser returns the four messages that it had prefetched, followed by the messages that
+    // were not consumed.
     let mut expected = numbered(1..=4);
     expected.extend(numbered(41..=50));
     assert_eq!(browse_all(&mut browser).await, expected);

@@ -14,8 +14,8 @@ use crate::support::{
     TestBroker, eventually, first_deliveries, nth, or_timeout, queue, run_other_tasks, send_text,
 };
 
-/// Two consumers on one connection. One reads from queue `q`. The other reads from queue `busy`, and its
-/// listener blocks until the test releases it.
+/// Two consumers on one connection. One reads from queue `q`. The other reads from queue `busy`,
+/// and its listener blocks until the test releases it.
 struct Fixture {
     broker: TestBroker,
     connection: Option<Connection>,
@@ -73,7 +73,8 @@ impl Fixture {
         self.session.connection()
     }
 
-    /// Sends three messages to a listener that runs `action`. Waits for the first listener call to return.
+    /// Sends three messages to a listener that runs `action`. Waits for the first listener call to
+    /// return.
     async fn run<F, R>(&self, action: F)
     where
         F: Fn() -> R + Send + Sync + 'static,
@@ -94,8 +95,8 @@ impl Fixture {
         or_timeout(result_rx.recv()).await.unwrap().unwrap();
     }
 
-    /// Asserts that the first message was acknowledged, and that the other two were requeued with their
-    /// delivery counts unchanged.
+    /// Asserts that the first message was acknowledged, and that the other two were requeued with
+    /// their delivery counts unchanged.
     async fn assert_only_first_consumed(&self) {
         let q = queue("q");
         self.broker
@@ -210,7 +211,8 @@ async fn listener_can_drop_the_last_handles_to_its_consumer_and_session() {
     let mut fixture = Fixture::start().await;
     let q = queue("q");
     let (done_tx, mut done_rx) = mpsc::unbounded_channel();
-    // The listener takes these handles and drops them. The busy consumer keeps the connection alive.
+    // The listener takes these handles and drops them. The busy consumer keeps the connection
+    // alive.
     let handles = std::sync::Mutex::new(None);
     let handles = Arc::new(handles);
     let in_listener = Arc::clone(&handles);

@@ -27,7 +27,8 @@ async fn send_with_ttl(
         .unwrap();
 }
 
-/// The prefetch buffer holds 100 messages that expire, followed by one message without a time to live.
+/// The prefetch buffer holds 100 messages that expire, followed by one message without a time to
+/// live.
 #[tokio::test]
 async fn expiry_of_prefetched_messages_frees_the_prefetch_window() {
     for mode in [Client, Transacted] {
@@ -43,8 +44,8 @@ async fn expired_messages_release_their_credit_even_if_interleaved_with_unexpire
     }
 }
 
-/// Prefetches a mix of expiring and non-expiring messages and lets 100 of them expire. Then checks that the
-/// consumer skips the expired messages and can still receive 200 new ones.
+/// Prefetches a mix of expiring and non-expiring messages and lets 100 of them expire. Then checks
+/// that the consumer skips the expired messages and can still receive 200 new ones.
 async fn check_expiry_in_buffer(mode: AcknowledgeMode, never_expires: impl Fn(usize) -> bool) {
     let broker = TestBroker::start();
     let q = queue("q");

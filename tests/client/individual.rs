@@ -1,4 +1,5 @@
-//! Tests the `Individual` ack mode and the `acknowledge` methods of a delivery, a consumer and a session.
+//! Tests the `Individual` ack mode and the `acknowledge` methods of a delivery, a consumer and a
+//! session.
 
 use corriere_core::AcknowledgeMode::{self, Auto, Client, DupsOk, Individual, Transacted};
 use corriere_core::internal::DeliveryInternals;
@@ -49,11 +50,11 @@ async fn individual_ack_fails_after_connection_loss() {
     or_timeout(late).await.unwrap().unwrap_err();
 }
 
-/// Receives messages on two consumers of one session, calls `acknowledge` once, and returns the messages that
-/// were acknowledged.
+/// Receives messages on two consumers of one session, calls `acknowledge` once, and returns the
+/// messages that were acknowledged.
 ///
-/// `scope` selects the object on which `acknowledge` is called: the second message, the first consumer or the
-/// session.
+/// `scope` selects the object on which `acknowledge` is called: the second message, the first
+/// consumer or the session.
 async fn settled_by(mode: AcknowledgeMode, scope: &str) -> Vec<String> {
     let broker = TestBroker::start();
     let (q, other) = (queue("q"), queue("other"));
@@ -147,8 +148,8 @@ async fn session_recover_does_not_redeliver_individually_acked_messages() {
     );
 }
 
-/// When a listener fails, only the failed message is redelivered. ActiveMQ instead redelivers all of the
-/// consumer's unacknowledged messages.
+/// When a listener fails, only the failed message is redelivered. ActiveMQ instead redelivers all
+/// of the consumer's unacknowledged messages.
 #[tokio::test]
 async fn listener_failure_redelivers_only_failed_message() {
     let broker = TestBroker::start();

@@ -13,8 +13,8 @@ use crate::support::{
     text,
 };
 
-/// Installs a listener that records each delivery. The listener fails whenever `failure_for` returns an error
-/// message for the delivery.
+/// Installs a listener that records each delivery. The listener fails whenever `failure_for`
+/// returns an error message for the delivery.
 fn record_deliveries(
     consumer: &Consumer,
     failure_for: impl Fn(&DeliverySummary) -> Option<&'static str> + Send + Sync + 'static,
@@ -149,7 +149,8 @@ async fn listeners_of_one_session_run_one_at_a_time() {
     assert!(!overlapped.load(Ordering::SeqCst));
 }
 
-/// Two client-ack sessions consume from one queue, and the second message is acknowledged before the first.
+/// Two client-ack sessions consume from one queue, and the second message is acknowledged before
+/// the first.
 #[tokio::test]
 async fn sessions_sharing_a_queue_can_ack_out_of_dispatch_order() {
     let broker = TestBroker::start();
@@ -289,8 +290,8 @@ async fn dropping_a_consumer_stops_its_listener_and_requeues_prefetched_messages
     .await;
 }
 
-/// Two listeners that share a session. Each has one pending message. The first listener blocks on `gate`, so
-/// the second must wait.
+/// Two listeners that share a session. Each has one pending message. The first listener blocks on
+/// `gate`, so the second must wait.
 struct BlockedListeners {
     connection: Connection,
     first: Consumer,

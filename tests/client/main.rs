@@ -1,5 +1,5 @@
-//! Tests for the client API that need the embedded broker's manual clock, its statistics or an intercepted
-//! provider. Behaviour that any broker can show belongs in the `providers` suite.
+//! Tests for the client API that need the embedded broker's manual clock, its statistics or an
+//! intercepted provider. Behaviour that any broker can show belongs in the `providers` suite.
 
 #![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 

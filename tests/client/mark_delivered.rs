@@ -15,8 +15,8 @@ fn record_marker(broker: &str, entry: String) {
     recorder::record(broker, Entry::Marker(entry));
 }
 
-/// Returns the recorded commands as strings: `+n` means that message `n` was marked as delivered, and `-n`
-/// that it was acknowledged. Markers inserted by the test appear unchanged.
+/// Returns the recorded commands as strings: `+n` means that message `n` was marked as delivered,
+/// and `-n` that it was acknowledged. Markers inserted by the test appear unchanged.
 fn trace(broker: &TestBroker) -> Vec<String> {
     let entries = recorder::take(broker)
         .into_iter()
@@ -30,8 +30,8 @@ fn trace(broker: &TestBroker) -> Vec<String> {
     entries.collect()
 }
 
-/// Sends `count` messages and receives them without acknowledging them, so that the next consumer gets them
-/// as redeliveries.
+/// Sends `count` messages and receives them without acknowledging them, so that the next consumer
+/// gets them as redeliveries.
 async fn send_redelivered(broker: &TestBroker, destination: &Destination, count: usize) {
     broker.send_numbered(destination, count).await;
     let session = broker.session(Client).await;

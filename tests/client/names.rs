@@ -68,7 +68,8 @@ async fn queues_with_unusual_names_support_send_receive_and_dead_lettering() {
     }
     for name in &names {
         let dead: Destination = format!("queue://DLQ.{name}").parse().unwrap_or_else(|_| {
-            // The prefix does not count towards the length limit, so the longest name also has a DLQ.
+            // The prefix does not count towards the length limit, so the longest name also has a
+            // DLQ.
             let dead = broker.broker.destinations();
             dead.into_iter()
                 .find(|dead| dead.name() == format!("DLQ.{name}"))

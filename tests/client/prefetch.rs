@@ -1,4 +1,5 @@
-//! Tests for prefetch settings: their order of precedence, and changes to the prefetch size at run time.
+//! Tests for prefetch settings: their order of precedence, and changes to the prefetch size at run
+//! time.
 
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::AcknowledgeMode::{Auto, Client, Individual, Transacted};
@@ -142,8 +143,8 @@ async fn broker_policy_overrides_prefetch_only_if_client_did_not_set_it() {
             .create_consumer_with(&destination(name), &explicit)
             .await
             .unwrap();
-        // Once a consumer created later has received the policy's prefetch, any prefetch update for the first
-        // consumer has arrived too.
+        // Once a consumer created later has received the policy's prefetch, any prefetch update for
+        // the first consumer has arrived too.
         let later = default_session
             .create_consumer(&queue("shop.orders"))
             .await
@@ -197,7 +198,8 @@ async fn prefetch_set_through_admin_api_applies_to_existing_and_new_consumers() 
     admin.set_prefetch(9);
     let later = session.create_consumer(&orders).await.unwrap();
     wait_for_prefetch(&later, 9).await;
-    // The consumer `later` is notified last, so any prefetch updates for the other consumers have arrived.
+    // The consumer `later` is notified last, so any prefetch updates for the other consumers have
+    // arrived.
     assert_eq!(
         (consumer.prefetch(), explicit.prefetch()),
         (5, 2),
@@ -273,8 +275,8 @@ async fn reducing_prefetch_does_not_stall_a_consumer_with_unacked_messages() {
         for _ in 0..4 {
             next(&consumer).await;
         }
-        // The client has not yet reported the four deliveries to the broker, because it only does so after
-        // five (half the prefetch).
+        // The client has not yet reported the four deliveries to the broker, because it only does
+        // so after five (half the prefetch).
         consumer.set_prefetch(4).await.unwrap();
         for _ in 0..2 {
             send().await;

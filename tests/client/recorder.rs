@@ -23,8 +23,8 @@ static RECORDED: Mutex<BTreeMap<String, Vec<Entry>>> = Mutex::new(BTreeMap::new(
 /// An entry in the recording: either a command sent by the client or a marker inserted by the test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
-    /// A `MarkDelivered` command with its delivery number. The command is cumulative, so it also covers all
-    /// earlier deliveries.
+    /// A `MarkDelivered` command with its delivery number. The command is cumulative, so it also
+    /// covers all earlier deliveries.
     Delivered(u64),
     /// An ack for a range of deliveries.
     Acknowledged {
@@ -104,8 +104,8 @@ pub(crate) fn take_acks(broker: &TestBroker) -> Vec<String> {
     entries.map(|entry| entry.to_string()).collect()
 }
 
-/// Returns a factory whose connections record the commands they send. `options` is the query string of the
-/// connection URL.
+/// Returns a factory whose connections record the commands they send. `options` is the query string
+/// of the connection URL.
 pub(crate) fn factory(broker: &TestBroker, options: &str) -> ConnectionFactory {
     ConnectionFactory::from_url(&format!("recorded://{}?{options}", broker.broker.name())).unwrap()
 }
@@ -127,8 +127,8 @@ pub(crate) async fn connect_with(
     (connection, session)
 }
 
-/// Simulates a client crash by cutting every recording connection to `broker`. No further commands reach the
-/// broker.
+/// Simulates a client crash by cutting every recording connection to `broker`. No further commands
+/// reach the broker.
 pub(crate) fn crash(broker: &TestBroker) {
     let connections = CONNECTIONS
         .lock()

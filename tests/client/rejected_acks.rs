@@ -1,7 +1,7 @@
 //! Tests how the client handles an ack that the broker rejects.
 //!
-//! The tests connect to the embedded broker `NAME` through `misaddressing://NAME`. This provider forces a
-//! rejection by addressing the first ack of each transaction to an unknown subscription.
+//! The tests connect to the embedded broker `NAME` through `misaddressing://NAME`. This provider
+//! forces a rejection by addressing the first ack of each transaction to an unknown subscription.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;

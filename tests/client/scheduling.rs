@@ -18,8 +18,8 @@ use crate::support::{
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Waits until all scheduled messages that are due have been enqueued, then asserts that `destination` has
-/// `count` pending messages.
+/// Waits until all scheduled messages that are due have been enqueued, then asserts that
+/// `destination` has `count` pending messages.
 async fn expect_pending(broker: &TestBroker, destination: &Destination, count: u64) {
     wait_until("the due messages have fired", || {
         !broker.broker.fire_scheduled(destination)
@@ -75,8 +75,9 @@ async fn invalid_schedule_fails_the_send() {
     assert_eq!(broker.broker.schedules(), []);
 }
 
-/// With a JMS delivery delay, the recipients are chosen and the time to live starts when the message is sent.
-/// With ActiveMQ's `AMQ_SCHEDULED_DELAY`, both happen when the message becomes due.
+/// With a JMS delivery delay, the recipients are chosen and the time to live starts when the
+/// message is sent. With ActiveMQ's `AMQ_SCHEDULED_DELAY`, both happen when the message becomes
+/// due.
 #[tokio::test]
 async fn delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_rules() {
     let (q, topic) = (queue("q"), Destination::topic("t").unwrap());

@@ -8,8 +8,8 @@ use corriere_core::SlowConsumer;
 
 use crate::support::{TestBroker, eventually, next, or_timeout, queue};
 
-/// Registers a slow-consumer callback on the session's connection. Returns the list in which the callback
-/// stores the events.
+/// Registers a slow-consumer callback on the session's connection. Returns the list in which the
+/// callback stores the events.
 fn collect_events(session: &Session) -> Arc<Mutex<Vec<SlowConsumer>>> {
     let events = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&events);

@@ -13,8 +13,8 @@ use crate::support::{
     receive_summaries, run_other_tasks, send_text, try_receive_text,
 };
 
-/// Returns send options with a zero timeout, so that a send fails instead of blocking when the broker's
-/// memory is full.
+/// Returns send options with a zero timeout, so that a send fails instead of blocking when the
+/// broker's memory is full.
 fn no_wait() -> SendOptions {
     SendOptions::default().with_timeout(Duration::ZERO)
 }
@@ -175,9 +175,9 @@ async fn messages_received_during_a_failing_commit_belong_to_the_next_transactio
         let (q, out) = (queue("q"), queue("out"));
         broker.send_numbered(&q, 4).await;
         let session = broker.session(Transacted).await;
-        // The send blocks at the memory limit, and the commit waits for the send while the session keeps
-        // receiving. The send must come before the first receive, because the broker does not block a session
-        // whose commit would free memory.
+        // The send blocks at the memory limit, and the commit waits for the send while the session
+        // keeps receiving. The send must come before the first receive, because the broker does not
+        // block a session whose commit would free memory.
         let send = tokio::spawn({
             let (session, out) = (session.clone(), out.clone());
             let options = SendOptions::default().with_timeout(Duration::from_secs(1));

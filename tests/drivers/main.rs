@@ -1,4 +1,5 @@
-//! Runs the guide's recipes for sending in the transactions of other database drivers. Needs PostgreSQL and `libpq`.
+//! Runs the guide's recipes for sending in the transactions of other database drivers. Needs
+//! PostgreSQL and `libpq`.
 
 #[allow(dead_code, reason = "the other tests use the rest")]
 #[path = "../src/databases.rs"]

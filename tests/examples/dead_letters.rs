@@ -1,4 +1,5 @@
-//! Reads dead-lettered messages from an example program's data directory after the program has exited.
+//! Reads dead-lettered messages from an example program's data directory after the program has
+//! exited.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,8 +10,8 @@ use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_store::fs::Disk;
 use corriere_core::{Clock, Destination, Message};
 
-/// Opens the broker journal in the data directory `data` and returns all messages on `queue`. The example
-/// that owns the directory must have exited.
+/// Opens the broker journal in the data directory `data` and returns all messages on `queue`. The
+/// example that owns the directory must have exited.
 pub(crate) fn on_queue(data: &Path, queue: &str) -> Vec<Arc<Message>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,5 +1,5 @@
-//! Tests how the order pipeline handles malformed input, an unusable outbox directory, stalled processing and
-//! termination signals.
+//! Tests how the order pipeline handles malformed input, an unusable outbox directory, stalled
+//! processing and termination signals.
 
 use std::fs;
 use std::path::Path;
@@ -10,8 +10,8 @@ use tempfile::TempDir;
 use crate::expected::sample_dir;
 use crate::program::{EXAMPLES_DIR, Output, Program};
 
-/// Copies the sample CSV files to a temporary directory, lets `change` modify them, and runs the pipeline on
-/// the result.
+/// Copies the sample CSV files to a temporary directory, lets `change` modify them, and runs the
+/// pipeline on the result.
 fn run_with_modified_sample(change: impl FnOnce(&Path)) -> Output {
     let directory = tempfile::tempdir().unwrap();
     for file in ["orders.csv", "order_lines.csv"] {
@@ -203,7 +203,8 @@ fn stalled_run_times_out_and_reports_pending_messages() {
     assert!(json.emails < 300, "{json:?}");
 }
 
-/// Starts the pipeline, sends it `signal` while it is processing orders, and waits for the process to exit.
+/// Starts the pipeline, sends it `signal` while it is processing orders, and waits for the process
+/// to exit.
 fn interrupt(signal: &str) -> Output {
     let mut program = Program::start(
         "order_pipeline",
@@ -228,7 +229,8 @@ fn signal_makes_the_pipeline_stop_gracefully_and_print_a_summary() {
         );
         let json = output.json();
         assert!(json.orders >= json.emails + json.dead_letters, "{json:?}");
-        // In-flight deliveries completed, so every file is an acknowledged e-mail and no temporary files remain.
+        // In-flight deliveries completed, so every file is an acknowledged e-mail and no temporary
+        // files remain.
         assert_eq!(output.files("outbox").len() as u64, json.emails);
     }
 }

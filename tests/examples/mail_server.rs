@@ -65,7 +65,8 @@ impl MailServer {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Sets how the server responds to clients. The valid values of `mode` are listed in `mail_server.py`.
+    /// Sets how the server responds to clients. The valid values of `mode` are listed in
+    /// `mail_server.py`.
     pub(crate) fn set_mode(&mut self, mode: &str) {
         writeln!(self.process.0.stdin.as_mut().unwrap(), "{mode}").unwrap();
         assert_eq!(self.read_line(), "ok");
@@ -94,8 +95,8 @@ fn log_path(directory: &Path) -> PathBuf {
     directory.join("accepted.jsonl")
 }
 
-/// Finds a Python interpreter that can import `aiosmtpd`. Debian installs the module only for the system
-/// Python, which may not be first on `PATH`.
+/// Finds a Python interpreter that can import `aiosmtpd`. Debian installs the module only for the
+/// system Python, which may not be first on `PATH`.
 fn python() -> &'static str {
     let has_server = |python: &&str| {
         let mut command = Command::new(python);

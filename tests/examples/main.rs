@@ -1,5 +1,5 @@
-//! End-to-end tests that run the examples, mainly `order_pipeline`, as child processes. Those that need the server or
-//! optional features are in `interop/examples`.
+//! End-to-end tests that run the examples, mainly `order_pipeline`, as child processes. Those that
+//! need the server or optional features are in `interop/examples`.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,13 +1,13 @@
-//! Tests that a message that crashes the listener's process is eventually dead-lettered, and that the other
-//! messages are still processed.
+//! Tests that a message that crashes the listener's process is eventually dead-lettered, and that
+//! the other messages are still processed.
 
 use corriere_templates::{JsonConverter, MessageConverter};
 
 use crate::dead_letters;
 use crate::program::Program;
 
-/// The number of deliveries before a message is dead-lettered: the first delivery plus the default of six
-/// redeliveries.
+/// The number of deliveries before a message is dead-lettered: the first delivery plus the default
+/// of six redeliveries.
 const DELIVERIES: i32 = 7;
 
 #[test]

@@ -14,7 +14,8 @@ use corriere_tests::process::KillOnDrop;
 use serde::Deserialize;
 use tempfile::TempDir;
 
-/// How long to wait for an example process. The value is generous, so that only a hung process times out.
+/// How long to wait for an example process. The value is generous, so that only a hung process
+/// times out.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The directory of the example binaries, which are built on first use.
@@ -26,13 +27,14 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
         .file_name()
         .filter(|name| *name != "debug")
         .unwrap_or("test".as_ref());
-    // Cargo sets these variables for the test. Some build scripts watch them, so inheriting them would rebuild
-    // those dependencies here, and once more in the next build.
+    // Cargo sets these variables for the test. Some build scripts watch them, so inheriting them
+    // would rebuild those dependencies here, and once more in the next build.
     let environment = env::vars_os().filter(|(name, _)| {
         let name = name.to_string_lossy();
         !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_")
     });
-    // The selection gives the libraries the features that they have in this test, so that they are not rebuilt.
+    // The selection gives the libraries the features that they have in this test, so that they are
+    // not rebuilt.
     let packages: &[&str] = if cfg!(feature = "extended") {
         &["--workspace", "--all-features"]
     } else {
@@ -190,8 +192,8 @@ impl Program {
         }
     }
 
-    /// Waits for a line of output that contains `marker`, and returns the rest of that line. Panics if the
-    /// process exits first.
+    /// Waits for a line of output that contains `marker`, and returns the rest of that line. Panics
+    /// if the process exits first.
     pub(crate) fn wait_for_line(&mut self, marker: &str) -> String {
         let find =
             |output: String| Some(output.split_once(marker)?.1.split_once('\n')?.0.to_owned());

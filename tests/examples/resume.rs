@@ -1,5 +1,5 @@
-//! Tests that the pipeline resumes from its data directory after the previous run completed, was shut down or
-//! crashed.
+//! Tests that the pipeline resumes from its data directory after the previous run completed, was
+//! shut down or crashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,8 +30,8 @@ fn run(directory: TempDir, arguments: &[&str]) -> Output {
     start(directory, arguments).wait()
 }
 
-/// Returns the lines of the printed summary that hold totals across all runs. Per-run figures, such as the
-/// elapsed time, are omitted.
+/// Returns the lines of the printed summary that hold totals across all runs. Per-run figures, such
+/// as the elapsed time, are omitted.
 fn totals(output: &Output) -> Vec<&str> {
     let per_run = ["redeliveries", "seconds", "orders per second"];
     output
@@ -160,7 +160,8 @@ fn killing_the_pipeline_at_random_times_neither_loses_nor_duplicates_orders() {
     assert_all_done(&output, rounds);
 }
 
-/// Asserts that each valid order produced exactly one e-mail and each invalid order exactly one dead letter.
+/// Asserts that each valid order produced exactly one e-mail and each invalid order exactly one
+/// dead letter.
 fn assert_all_done(output: &Output, rounds: u32) {
     assert_eq!(output.code, Some(0), "{output:?}");
     let (json, count) = (output.json(), u64::from(rounds));

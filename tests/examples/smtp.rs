@@ -1,5 +1,5 @@
-//! Tests e-mail delivery when the SMTP server fails. No e-mail may be lost. An e-mail may be sent twice only
-//! if the server's success response was lost.
+//! Tests e-mail delivery when the SMTP server fails. No e-mail may be lost. An e-mail may be sent
+//! twice only if the server's success response was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Tests of the framework's optional features: the outbox, jobs, sagas, the admin API, the console and the guide's snippets.
+//! Tests of the framework's optional features: the outbox, jobs, sagas, the admin API, the console
+//! and the guide's snippets.
 //!
 //! As in `main.rs`, an application must select its listeners with `listeners(…)`.
 

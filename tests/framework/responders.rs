@@ -1,4 +1,5 @@
-//! Tests what callers and the test kit see of a listener that answers requests, and the work before listeners start.
+//! Tests what callers and the test kit see of a listener that answers requests, and the work before
+//! listeners start.
 
 use corriere::prelude::*;
 use corriere_tests::application_helpers::application_builder;

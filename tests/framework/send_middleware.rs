@@ -1,4 +1,5 @@
-//! Tests send middleware and `application.propagate_headers` on each path that a message can leave by.
+//! Tests send middleware and `application.propagate_headers` on each path that a message can leave
+//! by.
 
 use corriere::core::Body;
 use corriere::middleware::{Outgoing, SendMiddleware, SendRejection, with_current_input};
@@ -13,7 +14,8 @@ const CONFIG: &str = "
     broker.redelivery.maximum_redeliveries = 0
 ";
 
-/// Appends its letter to the property `stamps`, which shows how often and in which order middleware has run.
+/// Appends its letter to the property `stamps`, which shows how often and in which order middleware
+/// has run.
 struct Stamp(char);
 
 impl SendMiddleware for Stamp {

@@ -1,4 +1,5 @@
-//! Tests a process that only sends, in a program that also has the workers' listeners, jobs and beans.
+//! Tests a process that only sends, in a program that also has the workers' listeners, jobs and
+//! beans.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! Tests that a real Prometheus server can scrape the admin API, and tests the sample dashboard and alert rules.
+//! Tests that a real Prometheus server can scrape the admin API, and tests the sample dashboard and
+//! alert rules.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;

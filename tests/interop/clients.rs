@@ -1,4 +1,5 @@
-//! Tests that each client program in `examples/clients` can place an order with the example's order service.
+//! Tests that each client program in `examples/clients` can place an order with the example's order
+//! service.
 
 #[path = "../../examples/clients/service/listeners.rs"]
 mod listeners;
@@ -36,7 +37,8 @@ async fn place_order(language: &str, scheme: &str) {
     let address = address(&app, scheme);
     let reply = match language {
         "browser" => output_of(Command::new("node").args(["interop/node/order-page.js", &address])),
-        // `run.sh` would call Maven, which may download. `cargo xtask release-check` has built the jar.
+        // `run.sh` would call Maven, which may download. `cargo xtask release-check` has built the
+        // jar.
         "java" => output_of(Command::new("java").args([
             "-XX:TieredStopAtLevel=1",
             "-jar",

@@ -1,5 +1,5 @@
-//! Tests discovery, `peer:` URLs and the broker lists of failover clients. Multicast stays inside a network
-//! namespace that the test creates.
+//! Tests discovery, `peer:` URLs and the broker lists of failover clients. Multicast stays inside a
+//! network namespace that the test creates.
 
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::{TcpListener, UdpSocket};
@@ -18,8 +18,8 @@ use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, w
 use corriere_tests::process::KillOnDrop;
 use corriere_tests::{http_client, java, network_namespace};
 
-/// Passes the arguments of `java` to the copy of the test in the namespace, one per line, because compiling the
-/// classes again would delete those that other tests are using.
+/// Passes the arguments of `java` to the copy of the test in the namespace, one per line, because
+/// compiling the classes again would delete those that other tests are using.
 const JAVA_VARIABLE: &str = "CORRIERE_TEST_DISCOVERY_JAVA";
 /// The other broker that ActiveMQ lists.
 const LISTED_URL: &str = "tcp://127.0.0.1:5";
@@ -94,7 +94,8 @@ async fn failover_client_moves_to_a_broker_that_it_has_learned_of() {
 #[ignore = "needs Java and ActiveMQ's client"]
 async fn java_failover_client_moves_to_a_broker_that_it_has_learned_of() {
     let (rome, _milan) = Box::pin(start_network("listed-for-java")).await;
-    // The bridge leads only from the first broker to the second, so the client must move to get this.
+    // The bridge leads only from the first broker to the second, so the client must move to get
+    // this.
     send_text(
         &open_session(&factory("vm://listed-for-java")).await,
         &queue("orders"),

@@ -5,7 +5,8 @@ use std::process::Command;
 use corriere::Application;
 use corriere::broker::BrokerAccess;
 
-/// Runs a program to completion and returns its standard output. Fails if it does not succeed in five minutes.
+/// Runs a program to completion and returns its standard output. Fails if it does not succeed in
+/// five minutes.
 pub(crate) fn output_of(command: &Command) -> String {
     let mut limited = Command::new("timeout");
     limited

@@ -45,8 +45,8 @@ impl RestartableBroker {
         )
     }
 
-    /// Restarts the broker `times` times, letting the client make progress before each restart. `count` reads
-    /// the broker counter that measures this progress.
+    /// Restarts the broker `times` times, letting the client make progress before each restart.
+    /// `count` reads the broker counter that measures this progress.
     async fn restart(
         &self,
         mut broker: TestBroker,

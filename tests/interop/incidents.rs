@@ -1,6 +1,8 @@
-//! Resolves incidents in Chromium, through a web process beside two worker processes. The steps are in `node/incidents.js`.
+//! Resolves incidents in Chromium, through a web process beside two worker processes. The steps are
+//! in `node/incidents.js`.
 //!
-//! The script breaks something by creating a file in a directory, and the handlers record their work there.
+//! The script breaks something by creating a file in a directory, and the handlers record their
+//! work there.
 
 use std::env;
 use std::fs::File;

@@ -1,5 +1,5 @@
-//! Tests request/reply with Spring and Jackson. Spring calls a transacted Rust listener, which in turn calls
-//! a Spring listener, so requests and replies with type ids travel in both directions.
+//! Tests request/reply with Spring and Jackson. Spring calls a transacted Rust listener, which in
+//! turn calls a Spring listener, so requests and replies with type ids travel in both directions.
 
 use corriere::prelude::*;
 use corriere_tests::application_helpers::application_builder;

@@ -57,7 +57,8 @@ objectClass: groupOfNames
 member: cn=Eve,o=test
 ";
 
-/// An OpenLDAP server that, like Active Directory, accepts a bind with an empty password as anonymous.
+/// An OpenLDAP server that, like Active Directory, accepts a bind with an empty password as
+/// anonymous.
 struct Directory {
     _process: CloseStdinOnDrop,
     url: String,

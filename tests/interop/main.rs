@@ -1,8 +1,8 @@
 //! Tests that run other programs: the examples, and clients in Java and other languages.
 //!
-//! The Java programs use the ActiveMQ client, with and without Spring. They require a JDK and the Debian
-//! packages `libactivemq-java` and `libspring-jms-java`. `cargo xtask interop` installs them when run with
-//! sufficient privileges.
+//! The Java programs use the ActiveMQ client, with and without Spring. They require a JDK and the
+//! Debian packages `libactivemq-java` and `libspring-jms-java`. `cargo xtask interop` installs them
+//! when run with sufficient privileges.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,5 +1,5 @@
-//! Tests that messages pass between every pair of protocols, through one `auto://` port. Each protocol has its
-//! own queue and third-party client.
+//! Tests that messages pass between every pair of protocols, through one `auto://` port. Each
+//! protocol has its own queue and third-party client.
 
 use std::process::Command;
 use std::thread;
@@ -15,7 +15,8 @@ const BODIES: [&str; 6] = [
     "bytes 00ff0a",
     r#"map {"item":"tea","quantity":2}"#,
     r#"stream ["tea",2,true]"#,
-    // The Java serialization of the string "tea", followed by the reset marker that ActiveMQ appends.
+    // The Java serialization of the string "tea", followed by the reset marker that ActiveMQ
+    // appends.
     "object aced000574000374656179",
     "empty ",
 ];
@@ -32,9 +33,9 @@ fn run(protocol: &str, address: &str, action: &str) -> String {
     }
 }
 
-/// A client sends the six sample bodies to every queue. It then prints one line per message in its own queue: the
-/// correlation id (which names the sender), the type, the priority, the `region` property, the body type and the
-/// content.
+/// A client sends the six sample bodies to every queue. It then prints one line per message in its
+/// own queue: the correlation id (which names the sender), the type, the priority, the `region`
+/// property, the body type and the content.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java, ActiveMQ's client, python3-qpid-proton, python3-stomp and python3-websocket"]
 async fn every_body_type_can_be_sent_from_any_protocol_to_any_other() {
@@ -74,9 +75,10 @@ fn round_trip_client(protocol: &str, address: &str, action: &[&str]) -> Vec<Stri
     output.lines().map(str::to_owned).collect()
 }
 
-/// A responder forwards each request to its temporary reply queue, with the request's id as the correlation id.
-/// The requester checks the ids and the destination of the reply. It prints the destination that the responder
-/// saw, a property and the body. The AMQP client sends a request with each of the four types of id.
+/// A responder forwards each request to its temporary reply queue, with the request's id as the
+/// correlation id. The requester checks the ids and the destination of the reply. It prints the
+/// destination that the responder saw, a property and the body. The AMQP client sends a request
+/// with each of the four types of id.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java, ActiveMQ's client, python3-qpid-proton and python3-stomp"]
 async fn ids_destinations_and_reply_addresses_survive_a_round_trip_between_any_two_protocols() {

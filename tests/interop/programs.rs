@@ -1,4 +1,5 @@
-//! Checks that typical Java programs and Rust code exchange messages with all headers and properties intact.
+//! Checks that typical Java programs and Rust code exchange messages with all headers and
+//! properties intact.
 
 use corriere::core::message::{MapBody, StreamBody};
 use corriere::core::{Body, DeliveryMode, Destination, Message, Value};
@@ -7,8 +8,8 @@ use corriere_tests::client_helpers::wait_until;
 use crate::java::run;
 use crate::test_broker::TestBroker;
 
-/// The expected output of `JmsReceiver` for the messages sent by `JmsSender`. The message that is sent last
-/// appears first, because it has the highest priority.
+/// The expected output of `JmsReceiver` for the messages sent by `JmsSender`. The message that is
+/// sent last appears first, because it has the highest priority.
 const EXPECTED_OUTPUT: &str = "\
 text with everything
   persistent, priority 7, delivery 1
@@ -217,7 +218,8 @@ async fn messages_sent_from_rust_to_java_arrive_unchanged() {
     broker.stop().await;
 }
 
-/// The forwarded messages include an object message, whose serialised body the Rust code passes on unchanged.
+/// The forwarded messages include an object message, whose serialised body the Rust code passes on
+/// unchanged.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn rust_client_forwards_messages_between_java_clients_without_changing_them() {

@@ -34,7 +34,8 @@ async fn java_client_connects_only_with_valid_passwords_and_certificates() {
     let [expired, untrusted, other_host] =
         [1, 2, 3].map(|index| brokers[index].listen_urls().remove(1));
     for version in ["TLSv1.2", "TLSv1.3"] {
-        // With TLS 1.3, Java learns of a rejected client certificate asynchronously, and the exception text varies.
+        // With TLS 1.3, Java learns of a rejected client certificate asynchronously, and the
+        // exception text varies.
         let alert = |name| {
             if version == "TLSv1.2" {
                 name

@@ -1,9 +1,11 @@
 //! Differential tests that compare Corriere's selector evaluator with ActiveMQ's.
 //!
-//! [`DIFFERENCES`] lists the constructs on which the two evaluators intentionally disagree. Randomly
-//! generated selectors avoid these constructs, so both evaluators must return the same result for them.
+//! [`DIFFERENCES`] lists the constructs on which the two evaluators intentionally disagree.
+//! Randomly generated selectors avoid these constructs, so both evaluators must return the same
+//! result for them.
 //!
-//! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets how many selectors are generated.
+//! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets how many selectors are
+//! generated.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -13,8 +15,9 @@ use corriere_core::{DeliveryMode, Message, Priority, Selector, Timestamp, Value}
 use corriere_tests::java;
 use corriere_tests::random::{Random, env_u64};
 
-/// The intentional differences from ActiveMQ, as `(name, selector, corriere_result, activemq_result)`. Each
-/// result is a one-letter code defined in `EvaluateSelectors.java`.
+/// The intentional differences from ActiveMQ, as
+/// `(name, selector, corriere_result, activemq_result)`. Each result is a one-letter code defined
+/// in `EvaluateSelectors.java`.
 const DIFFERENCES: &[(&str, &str, &str, &str)] = &[
     ("NULL on the right", "5 <> u", "U", "T"),
     ("NULL on both sides", "u = u", "U", "T"),
@@ -181,8 +184,8 @@ fn encode(message: &Message) -> String {
     fields.iter().map(field).collect()
 }
 
-/// Generates a message with random properties. The properties named `i`, `l` and `s` always have a value. Any
-/// other property may be NULL or missing.
+/// Generates a message with random properties. The properties named `i`, `l` and `s` always have a
+/// value. Any other property may be NULL or missing.
 fn message(random: &mut Random) -> Message {
     let text = |random: &mut Random| expand(random, "{text}", 0).replace("''", "'");
     let small = |random: &mut Random| random.below(9) as i8 - 3;
@@ -233,9 +236,9 @@ fn message(random: &mut Random) -> Message {
     message
 }
 
-/// Recursively replaces each `{rule}` placeholder in `template` with a random alternative from the grammar.
-/// Beyond a depth limit, a recursive rule always expands to its first alternative, which must not recurse
-/// indefinitely.
+/// Recursively replaces each `{rule}` placeholder in `template` with a random alternative from the
+/// grammar. Beyond a depth limit, a recursive rule always expands to its first alternative, which
+/// must not recurse indefinitely.
 fn expand(random: &mut Random, template: &str, depth: u32) -> String {
     let Some((before, rest)) = template.split_once('{') else {
         return template.into();

@@ -1,6 +1,8 @@
-//! Tests the service's console by driving it with Chromium. The steps are in `node/service-console.js`.
+//! Tests the service's console by driving it with Chromium. The steps are in
+//! `node/service-console.js`.
 //!
-//! The console is mounted in a router whose other routes let the script send messages and repair the payment gateway.
+//! The console is mounted in a router whose other routes let the script send messages and repair
+//! the payment gateway.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! Runs the JMS compatibility suite in `java/suite` against Corriere. It is also run against ActiveMQ, to
-//! validate the suite itself.
+//! Runs the JMS compatibility suite in `java/suite` against Corriere. It is also run against
+//! ActiveMQ, to validate the suite itself.
 
 use corriere_tests::java::ActiveMq;
 

@@ -62,8 +62,8 @@ impl TestBroker {
         self.app.stop().await;
     }
 
-    /// Stops the broker once no messages are in flight. Asserts that every destination's message counters
-    /// balance.
+    /// Stops the broker once no messages are in flight. Asserts that every destination's message
+    /// counters balance.
     pub(crate) async fn stop(self) {
         let broker = self.app.broker().unwrap();
         for destination in broker.destinations() {

@@ -1,7 +1,8 @@
-//! Sends generated odd names, strings, encodings and frames to ActiveMQ and to Corriere, and compares the outcomes.
+//! Sends generated odd names, strings, encodings and frames to ActiveMQ and to Corriere, and
+//! compares the outcomes.
 //!
-//! `Tolerance.java` generates the cases. The differences that it finds must be exactly those that the compatibility page
-//! lists. `CORRIERE_SEED` sets the random seed.
+//! `Tolerance.java` generates the cases. The differences that it finds must be exactly those that
+//! the compatibility page lists. `CORRIERE_SEED` sets the random seed.
 
 use std::collections::BTreeSet;
 use std::process::Command;

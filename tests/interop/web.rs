@@ -8,7 +8,8 @@ use corriere_tests::client_helpers::{queue, wait_until};
 
 use crate::external::{address, output_of};
 
-/// Runs a script against a new broker. Checks what it prints, and that it consumes `jobs` messages from that queue.
+/// Runs a script against a new broker. Checks what it prints, and that it consumes `jobs` messages
+/// from that queue.
 async fn run(script: &str, scheme: &str, query: &str, expected: &str, jobs: u64) {
     let app = Application::from_config(concat!(
         env!("CARGO_MANIFEST_DIR"),

@@ -20,8 +20,8 @@ fn spawn(command: &mut Command) -> (KillOnDrop, impl Iterator<Item = String> + u
     (process, output.lines().map(Result::unwrap))
 }
 
-/// Runs `BitronixRecovery`, restarting the broker on request, and asserts that no branch stays in doubt. The
-/// `broker` command must take a data directory as its argument and print its URL.
+/// Runs `BitronixRecovery`, restarting the broker on request, and asserts that no branch stays in
+/// doubt. The `broker` command must take a data directory as its argument and print its URL.
 fn assert_recovers(mut broker: Command) {
     let directory = tempfile::tempdir().unwrap();
     broker.arg(directory.path().join("broker"));

@@ -8,7 +8,8 @@ use crate::effect_queue::{EffectQueue, QueueGuard};
 use crate::sync::{Mutex, MutexGuard};
 
 struct Runtime {
-    /// The effect queue and the number of effects added so far. An effect is just its sequence number.
+    /// The effect queue and the number of effects added so far. An effect is just its sequence
+    /// number.
     state: Mutex<(EffectQueue<u32>, u32)>,
     executed: Mutex<Vec<u32>>,
 }
@@ -46,7 +47,8 @@ fn concurrent_callers_execute_every_effect_once_and_in_order() {
                 let runtime = Arc::clone(&runtime);
                 thread::spawn(move || {
                     let mut is_woken = post(&runtime, count, budget);
-                    // This loop plays the part of the background thread, which runs only when it is woken.
+                    // This loop plays the part of the background thread, which runs only when it is
+                    // woken.
                     while is_woken {
                         is_woken = post(&runtime, 0, budget);
                     }

@@ -62,8 +62,8 @@ impl Journal {
     }
 }
 
-/// Submits one send and two acks that all require durability, calls `before_shutdown`, and checks what was
-/// written. The writer thread calls `fsync` in place of a real fsync.
+/// Submits one send and two acks that all require durability, calls `before_shutdown`, and checks
+/// what was written. The writer thread calls `fsync` in place of a real fsync.
 fn check(fsync: fn(&Journal), before_shutdown: fn(&Journal)) {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(3);

@@ -1,4 +1,5 @@
-//! Loom tests of the broker's hand-written synchronization. `cargo xtask release-check loom` runs them.
+//! Loom tests of the broker's hand-written synchronization. `cargo xtask release-check loom` runs
+//! them.
 
 #[path = "../../broker/src/runtime/effect_queue.rs"]
 mod effect_queue;

@@ -1,5 +1,6 @@
-//! Wraps loom's synchronization primitives in the `parking_lot` API, and provides a clock that never reaches
-//! a deadline. Because no wait times out, a lost wakeup becomes a deadlock, which loom reports.
+//! Wraps loom's synchronization primitives in the `parking_lot` API, and provides a clock that
+//! never reaches a deadline. Because no wait times out, a lost wakeup becomes a deadlock, which
+//! loom reports.
 
 use std::ops::{Add, Deref, DerefMut};
 use std::time::Duration;

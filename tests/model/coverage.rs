@@ -1,5 +1,5 @@
-//! Checks that the random operation sequences exercise every broker behaviour. For example, if no sequence
-//! ever dead-lettered a message, the model tests would miss all dead-lettering bugs.
+//! Checks that the random operation sequences exercise every broker behaviour. For example, if no
+//! sequence ever dead-lettered a message, the model tests would miss all dead-lettering bugs.
 
 use corriere_core::provider::{Confirmation, ProviderError};
 
@@ -44,9 +44,11 @@ pub(crate) struct Coverage {
     /// The number of prefetch changes and slow-consumer events, in the order given by
     /// [`corriere_tests::model::Model::window_coverage`].
     windows: [u64; 4],
-    /// Coverage counters for admin operations. See [`corriere_tests::model::Model::admin_coverage`].
+    /// Coverage counters for admin operations. See
+    /// [`corriere_tests::model::Model::admin_coverage`].
     admin: [u64; 7],
-    /// Coverage counters for destination policies. See [`corriere_tests::model::Model::policy_coverage`].
+    /// Coverage counters for destination policies. See
+    /// [`corriere_tests::model::Model::policy_coverage`].
     policies: [u64; 2],
     /// Coverage counters for message paging. See [`corriere_tests::model::Model::paging_coverage`].
     paging: [u64; 5],
@@ -137,8 +139,8 @@ impl Coverage {
         }
     }
 
-    /// Returns whether every kind of event occurred at least once. The check is skipped if fewer than
-    /// `MIN_HISTORIES` histories have run, because a small sample can miss rare events.
+    /// Returns whether every kind of event occurred at least once. The check is skipped if fewer
+    /// than `MIN_HISTORIES` histories have run, because a small sample can miss rare events.
     pub(crate) fn is_complete(&self) -> bool {
         if self.histories < MIN_HISTORIES {
             return true;

@@ -1,5 +1,5 @@
-//! A harness that feeds the same inputs to the broker's state machine and to the reference model. The harness
-//! simulates the clients, the clock and the store.
+//! A harness that feeds the same inputs to the broker's state machine and to the reference model.
+//! The harness simulates the clients, the clock and the store.
 
 mod admin;
 mod commands;
@@ -48,8 +48,8 @@ pub(crate) struct ClientSession {
     producer: ProducerId,
     identity: Arc<str>,
     sequence: u64,
-    /// The session's most recently sent message and the transaction it was sent in, kept for resending.
-    /// `None` if the message was non-persistent.
+    /// The session's most recently sent message and the transaction it was sent in, kept for
+    /// resending. `None` if the message was non-persistent.
     last: Option<(Arc<Message>, Option<TransactionId>)>,
 }
 
@@ -69,7 +69,8 @@ pub(crate) struct Harness {
     /// The number of upcoming message loads that the simulated store will fail.
     pub(crate) failing_loads: u8,
     pub(crate) store_is_full: bool,
-    /// Whether the store is rejecting sends. Cleared when the broker tells the store to resume appends.
+    /// Whether the store is rejecting sends. Cleared when the broker tells the store to resume
+    /// appends.
     rejects_sends: bool,
     /// The delivery attempts that the broker has recorded in the simulated store.
     slots: BTreeMap<AttemptSlot, Attempt>,
@@ -171,8 +172,9 @@ impl Harness {
         }
     }
 
-    /// Limits the store operations that share a batch, and the messages that a queue reads ahead. The limits that defer
-    /// work to a task stay, because this model predicts all effects of each step. `store/crash/mixed` covers those.
+    /// Limits the store operations that share a batch, and the messages that a queue reads ahead.
+    /// The limits that defer work to a task stay, because this model predicts all effects of each
+    /// step. `store/crash/mixed` covers those.
     pub(crate) fn with_store_limits(mut self, batch_operations: usize, loads: usize) -> Self {
         self.limits = StepLimits {
             batch_operations,
@@ -196,8 +198,8 @@ impl Harness {
         self.machine.stats(destination).unwrap_or_default()
     }
 
-    /// Applies an input to both the state machine and the model. If the store is not paused, also completes
-    /// all pending store requests.
+    /// Applies an input to both the state machine and the model. If the store is not paused, also
+    /// completes all pending store requests.
     pub(crate) fn input(&mut self, input: Input) -> CheckResult {
         self.step(input)?;
         if !self.store_paused {
@@ -246,8 +248,8 @@ impl Harness {
         self.oracle.check(&self.confirmations)
     }
 
-    /// Advances the simulated clock by `by`. Whenever the clock reaches a wakeup time requested by the state
-    /// machine, applies an `Input::Tick`.
+    /// Advances the simulated clock by `by`. Whenever the clock reaches a wakeup time requested by
+    /// the state machine, applies an `Input::Tick`.
     pub(crate) fn advance(&mut self, by: Duration) -> CheckResult {
         let until = self.now.saturating_add(by);
         let mut wakes = 0;
@@ -489,8 +491,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Prepares the session's transaction for two-phase commit. If `xa_end_first` is set, sends `End` before
-    /// `Prepare`.
+    /// Prepares the session's transaction for two-phase commit. If `xa_end_first` is set, sends
+    /// `End` before `Prepare`.
     pub(crate) fn prepare(&mut self, session: SessionKey, xa_end_first: bool) -> CheckResult {
         let Some(transaction) = self.session(session).transaction.take() else {
             return Ok(());
@@ -603,7 +605,8 @@ impl Harness {
         self.command(session.connection, Command::Rollback { transaction, cause })
     }
 
-    /// Rolls back the session's open transaction and then closes the session, as the real client does.
+    /// Rolls back the session's open transaction and then closes the session, as the real client
+    /// does.
     pub(crate) fn close_session(&mut self, session: SessionKey) -> CheckResult {
         self.roll_back(session)?;
         self.sessions.retain(|other| other.key != session);
@@ -692,8 +695,8 @@ pub(crate) fn conversion() -> Cause {
     Cause::failure("not a number").with_kind(CauseKind::Conversion)
 }
 
-/// Builds the [`Cause`] that a client reports when a handler's send fails because the broker is out of
-/// memory.
+/// Builds the [`Cause`] that a client reports when a handler's send fails because the broker is out
+/// of memory.
 pub(crate) fn resource() -> Cause {
     Cause::failure("no memory for the mail").with_kind(CauseKind::Resource)
 }

@@ -1,7 +1,9 @@
-//! Applies random operation sequences (histories) to both the broker's state machine and the reference model.
+//! Applies random operation sequences (histories) to both the broker's state machine and the
+//! reference model.
 //!
-//! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets the number of histories. By default, the
-//! same 100 histories run every time. `cargo xtask interop` runs at least 600, and checks their coverage.
+//! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets the number of histories. By
+//! default, the same 100 histories run every time. `cargo xtask interop` runs at least 600, and
+//! checks their coverage.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -69,8 +71,8 @@ fn run_until_covered(seed: u64, cases: u64) {
     );
 }
 
-/// Generates and runs one random history. If the broker deviates from the model, shrinks the history and
-/// panics with the minimal failing case.
+/// Generates and runs one random history. If the broker deviates from the model, shrinks the
+/// history and panics with the minimal failing case.
 fn run_case(seed: u64, case: u64, coverage: &RefCell<Coverage>) {
     let runner_config = Config {
         cases: 1,
@@ -146,8 +148,8 @@ pub(crate) fn run_history(harness: &mut Harness, history: &[Operation]) -> Check
     drain(harness)
 }
 
-/// Runs `history` on a new harness with paging and restarts disabled. Panics if the broker deviates from the
-/// model.
+/// Runs `history` on a new harness with paging and restarts disabled. Panics if the broker deviates
+/// from the model.
 pub(crate) fn assert_no_violation(config: BrokerConfig, history: &[Operation]) {
     assert_no_violation_on(Harness::new(config), history);
 }
@@ -165,7 +167,8 @@ fn choose<T>(pick: Pick, from: &[T]) -> Option<&T> {
 
 fn destination(harness: &Harness, target: Target) -> Destination {
     match target {
-        // The model cannot predict which member decides whether a send is blocked, so memory must be ample.
+        // The model cannot predict which member decides whether a send is blocked, so memory must
+        // be ample.
         Target::Both if harness.config().memory_limit > 1 << 20 => queue("a,b"),
         Target::A | Target::Both => queue("a"),
         Target::B => queue("b"),
@@ -648,8 +651,8 @@ fn acknowledge(
     harness.acknowledge(session, id, range, kind, transacted)
 }
 
-/// Closes all client connections and then consumes the remaining messages. Fails if any message is lost,
-/// stuck or unexpected.
+/// Closes all client connections and then consumes the remaining messages. Fails if any message is
+/// lost, stuck or unexpected.
 fn drain(harness: &mut Harness) -> CheckResult {
     harness.store_paused = false;
     harness.failing_loads = 0;

@@ -1,5 +1,5 @@
-//! Model tests. They apply random and handwritten sequences of operations (histories) to both the broker
-//! state machine and the reference model, and compare the results.
+//! Model tests. They apply random and handwritten sequences of operations (histories) to both the
+//! broker state machine and the reference model, and compare the results.
 
 mod coverage;
 mod describe;

@@ -1,8 +1,8 @@
 //! The operations from which random test sequences (histories) are generated.
 //!
-//! An operation refers to a connection or session through a [`Pick`], which selects among the resources that
-//! exist when the operation runs. Every operation is therefore valid in any state, and shrinking cannot
-//! produce an invalid history.
+//! An operation refers to a connection or session through a [`Pick`], which selects among the
+//! resources that exist when the operation runs. Every operation is therefore valid in any state,
+//! and shrinking cannot produce an invalid history.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use corriere_core::RedeliveryPolicy;
 use corriere_core::provider::Credit;
 use corriere_core::redelivery::RetryScope;
 
-/// A random index into the existing connections, sessions or other resources. An out-of-range index wraps
-/// around.
+/// A random index into the existing connections, sessions or other resources. An out-of-range index
+/// wraps around.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pick(pub(crate) u8);
 
@@ -70,7 +70,8 @@ pub(crate) enum Operation {
         session: Pick,
         target: Target,
         credit: Credit,
-        /// Whether the client left the prefetch at its default, which allows the broker to override it.
+        /// Whether the client left the prefetch at its default, which allows the broker to override
+        /// it.
         default_prefetch: bool,
         policy: Policy,
         no_local: bool,
@@ -160,13 +161,13 @@ pub(crate) enum Operation {
     },
     /// Leaves store batches pending until a `CompleteBatches` operation completes them.
     PauseStore,
-    /// Completes `count` of the store's pending write batches. A `count` of 255 completes all batches and
-    /// unpauses the store.
+    /// Completes `count` of the store's pending write batches. A `count` of 255 completes all
+    /// batches and unpauses the store.
     CompleteBatches {
         count: u8,
     },
-    /// Completes the store's pending write batches with an error. Does nothing if the broker's reaction to
-    /// any of these errors is unspecified.
+    /// Completes the store's pending write batches with an error. Does nothing if the broker's
+    /// reaction to any of these errors is unspecified.
     FailBatches,
     /// Sets whether the simulated store is out of space.
     SetStoreFull {
@@ -178,8 +179,8 @@ pub(crate) enum Operation {
     CorruptBodies {
         count: u8,
     },
-    /// Simulates a broker crash and restart. Of the pending write batches, only the first `surviving_batches`
-    /// are persisted. The clock is set back by `clock_rewind` milliseconds.
+    /// Simulates a broker crash and restart. Of the pending write batches, only the first
+    /// `surviving_batches` are persisted. The clock is set back by `clock_rewind` milliseconds.
     Restart {
         surviving_batches: u8,
         clock_rewind: u16,
@@ -205,8 +206,8 @@ pub(crate) enum Operation {
         connection: Pick,
         is_topic: bool,
     },
-    /// Tries to delete a temporary destination. This succeeds only if the chosen connection owns the
-    /// destination.
+    /// Tries to delete a temporary destination. This succeeds only if the chosen connection owns
+    /// the destination.
     DeleteTemporary {
         connection: Pick,
         temporary: Pick,
@@ -236,8 +237,8 @@ pub(crate) enum AdminKind {
     Copy,
 }
 
-/// A prefetch window, as `(prefetch, extension)`. `extension` limits how many messages the broker may
-/// dispatch beyond the prefetch size while delivered messages are still unacknowledged.
+/// A prefetch window, as `(prefetch, extension)`. `extension` limits how many messages the broker
+/// may dispatch beyond the prefetch size while delivered messages are still unacknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window(pub(crate) u32, pub(crate) Option<u32>);
 
@@ -253,7 +254,8 @@ pub(crate) enum Misuse {
     CommitUnprepared,
     SubscribeInUnknownSession,
     GrantToUnknownSubscription,
-    /// Tries to create a temporary destination with a name that identifies another connection as its owner.
+    /// Tries to create a temporary destination with a name that identifies another connection as
+    /// its owner.
     CreateUnownedTemporary,
     /// Creates a temporary destination that already exists.
     CreateDuplicateTemporary,

@@ -1,8 +1,8 @@
-//! A test oracle that checks only what clients can observe, independently of the state machine and the
-//! reference model.
+//! A test oracle that checks only what clients can observe, independently of the state machine and
+//! the reference model.
 //!
-//! Messages that the broker accepted must be delivered in the order in which their producer sent them. A
-//! message that was rejected, rolled back or already acknowledged must not be delivered.
+//! Messages that the broker accepted must be delivered in the order in which their producer sent
+//! them. A message that was rejected, rolled back or already acknowledged must not be delivered.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ pub(crate) struct Oracle {
     subscriptions: Vec<((ConnectionKey, SubscriptionId), Source)>,
     browsers: Vec<(ConnectionKey, SubscriptionId)>,
     deliveries: Vec<Delivery>,
-    /// The acknowledged messages. A shared dead-letter queue can hold one copy per original destination.
+    /// The acknowledged messages. A shared dead-letter queue can hold one copy per original
+    /// destination.
     settled: Vec<(Source, (MessageId, Option<Destination>), RequestId)>,
     /// Messages that an admin request may have removed, moved, reordered or copied.
     admin_touched: Vec<MessageId>,
@@ -33,8 +34,8 @@ struct SendRecord {
     message: Arc<Message>,
     request_id: RequestId,
     transaction: Option<TransactionId>,
-    /// Whether the broker is allowed to have lost the message. Set for non-persistent messages when the
-    /// broker restarts.
+    /// Whether the broker is allowed to have lost the message. Set for non-persistent messages when
+    /// the broker restarts.
     may_be_lost: bool,
 }
 
@@ -43,8 +44,8 @@ impl SendRecord {
         self.message.headers().destination.as_ref() == Some(destination)
     }
 
-    /// Returns whether the broker must eventually deliver the message. This is true for a message on a
-    /// non-temporary queue, unless it can expire or may have been lost in a restart.
+    /// Returns whether the broker must eventually deliver the message. This is true for a message
+    /// on a non-temporary queue, unless it can expire or may have been lost in a restart.
     fn must_be_delivered(&self) -> bool {
         let headers = self.message.headers();
         !self.may_be_lost
@@ -103,8 +104,8 @@ impl Oracle {
             .map(|(_, client_id)| *client_id)
     }
 
-    /// Records a command sent by a client. If the command is an ack, `unsettled` must list the delivery
-    /// numbers that are still unacknowledged on its subscription.
+    /// Records a command sent by a client. If the command is an ack, `unsettled` must list the
+    /// delivery numbers that are still unacknowledged on its subscription.
     pub(crate) fn record_command(
         &mut self,
         connection: ConnectionKey,
@@ -155,8 +156,8 @@ impl Oracle {
         self.admin_touched.extend(messages);
     }
 
-    /// Records a broker restart. A restart loses all non-persistent messages. It may also lose acks that the
-    /// broker has not yet responded to.
+    /// Records a broker restart. A restart loses all non-persistent messages. It may also lose acks
+    /// that the broker has not yet responded to.
     pub(crate) fn record_restart(&mut self, outcomes: &Outcomes) {
         let is_confirmed = |request_id: RequestId| {
             outcomes
@@ -315,8 +316,8 @@ impl Oracle {
         }
     }
 
-    /// Returns the sends that may have put message `id` on `destination`. There can be several, because a client
-    /// may resend a message, also in another transaction.
+    /// Returns the sends that may have put message `id` on `destination`. There can be several,
+    /// because a client may resend a message, also in another transaction.
     fn possible_sends(
         &self,
         id: &MessageId,

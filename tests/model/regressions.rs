@@ -1,5 +1,5 @@
-//! Regression tests. Each replays a minimised operation sequence that once made the broker violate an
-//! invariant.
+//! Regression tests. Each replays a minimised operation sequence that once made the broker violate
+//! an invariant.
 
 use std::time::Duration;
 
@@ -185,8 +185,8 @@ fn acknowledge(ack: AckAction, transacted: bool) -> Operation {
     }
 }
 
-/// Builds an operation that opens a consumer on the first client's first durable subscription, with a
-/// prefetch of 1.
+/// Builds an operation that opens a consumer on the first client's first durable subscription, with
+/// a prefetch of 1.
 fn subscribe_durable(no_local: bool) -> Operation {
     let credit = Credit::Window {
         prefetch: 1,

@@ -1,5 +1,5 @@
-//! Handwritten scenarios based on real-world bug reports. Besides each test's own assertions, every step is
-//! checked against the reference model.
+//! Handwritten scenarios based on real-world bug reports. Besides each test's own assertions, every
+//! step is checked against the reference model.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use corriere_tests::model::{CheckResult, Violation};
 
 use crate::harness::{Harness, MessageSpec, SessionKey, SubscribeOptions, failure, queue};
 
-/// Runs `scenario` on a new harness. Panics with the full trace if the broker deviates from the model.
+/// Runs `scenario` on a new harness. Panics with the full trace if the broker deviates from the
+/// model.
 fn run_scenario(scenario: impl FnOnce(&mut Harness) -> CheckResult) {
     let mut harness = Harness::new(BrokerConfig::default());
     if let Err(Violation(text)) = scenario(&mut harness) {
@@ -96,8 +97,8 @@ fn no_delay(maximum_redeliveries: u32) -> RedeliveryPolicy {
         .with_delay(Duration::ZERO)
 }
 
-/// Five consumers run one after another. Each one fails to process the first message, and then closes or
-/// disconnects.
+/// Five consumers run one after another. Each one fails to process the first message, and then
+/// closes or disconnects.
 #[test]
 fn rollback_does_not_increase_the_delivery_count_of_prefetched_messages() {
     for disconnects in [false, true] {
@@ -131,8 +132,8 @@ fn rollback_does_not_increase_the_delivery_count_of_prefetched_messages() {
                 .iter()
                 .map(id)
                 .collect();
-            // The first message failed on three of the five consumers and was dead-lettered. The second
-            // message failed on the other two.
+            // The first message failed on three of the five consumers and was dead-lettered. The
+            // second message failed on the other two.
             assert_eq!(dead, ids[..1]);
             let remaining = harness.subscribe(
                 session,

@@ -12,8 +12,8 @@ use crate::operations::{
 };
 
 pub(crate) fn config() -> impl Strategy<Value = BrokerConfig> {
-    // The model cannot predict the size of non-persistent dead letters, so enable them only with ample
-    // memory.
+    // The model cannot predict the size of non-persistent dead letters, so enable them only with
+    // ample memory.
     let memory = prop_oneof![
         3 => Just((64 * 1024 * 1024, false)),
         2 => Just((64 * 1024 * 1024, true)),

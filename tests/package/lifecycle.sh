@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs, starts, upgrades and removes the Debian package, and then installs the archive. sandbox.sh runs this script.
+# Installs, starts, upgrades and removes the Debian package, and then installs the archive.
+# sandbox.sh runs this script.
 set -Eeuo pipefail
 
 if [ "$0" != /run/test/lifecycle.sh ]; then
@@ -30,7 +31,8 @@ expect_message() {
   corriere browse orders | grep 'first order' >/dev/null
 }
 
-# The machine may have a broker of its own. The triggers of other packages, such as man-db, only take time.
+# The machine may have a broker of its own. The triggers of other packages, such as man-db, only
+# take time.
 dpkg --purge corriere 2>/dev/null
 rm -rf /etc/corriere /var/lib/corriere /var/lib/dpkg/triggers/File
 package=$(echo corriere_*.deb)

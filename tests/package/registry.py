@@ -17,13 +17,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import urlopen
 
 UPSTREAM_INDEX = "https://index.crates.io"
-# crates.io accepts five new crates at once, and then one every ten minutes. Here, each further crate must wait for a
-# moment from its first attempt, so that the limit also applies on a slow machine.
+# crates.io accepts five new crates at once, and then one every ten minutes. Here, each further
+# crate must wait for a moment from its first attempt, so that the limit also applies on a slow
+# machine.
 BURST = 5
 WAIT_SECONDS = 1
 MAX_CRATE_BYTES = 10 * 1024 * 1024
 MAX_KEYWORDS = 5
-# The upload with this number is stored but answered with an error, as if the publisher had been interrupted.
+# The upload with this number is stored but answered with an error, as if the publisher had been
+# interrupted.
 UNCONFIRMED_UPLOAD = 8
 
 # The line of the index and the archive of each uploaded crate, by its name.

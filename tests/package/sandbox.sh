@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Boots systemd in a throwaway copy of this machine, and runs lifecycle.sh there. Needs root.
 #
-# The copy is an overlay of the root file system whose changes stay in memory. It has its own mounts, processes and
-# network, and cannot write to /sys or /proc/sys. The host sees only a temporary directory and a temporary cgroup.
+# The copy is an overlay of the root file system whose changes stay in memory. It has its own
+# mounts, processes and network, and cannot write to /sys or /proc/sys. The host sees only a
+# temporary directory and a temporary cgroup.
 #
 # Usage: sandbox.sh DIRECTORY_WITH_PACKAGES
 set -euo pipefail

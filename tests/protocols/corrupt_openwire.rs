@@ -1,8 +1,8 @@
-//! Corrupts recorded client traffic by truncating it or flipping bits, then replays it against an acceptor.
-//! Other connections must keep working, and memory use must stay bounded.
+//! Corrupts recorded client traffic by truncating it or flipping bits, then replays it against an
+//! acceptor. Other connections must keep working, and memory use must stay bounded.
 //!
-//! `CORRIERE_CASES` sets the number of cases (default 2,000; 0 runs all). `CORRIERE_SEED` selects the first
-//! case.
+//! `CORRIERE_CASES` sets the number of cases (default 2,000; 0 runs all). `CORRIERE_SEED` selects
+//! the first case.
 
 #[allow(dead_code, reason = "shared with the main OpenWire tests")]
 #[path = "openwire/peer.rs"]
@@ -26,15 +26,15 @@ use server::{Server, broker_config, with_limits};
 
 use crate::{MEASUREMENT, MEMORY};
 
-/// The maximum memory that the process, including the broker, may allocate while one corrupted conversation
-/// is replayed.
+/// The maximum memory that the process, including the broker, may allocate while one corrupted
+/// conversation is replayed.
 const MAX_PEAK_BYTES: usize = 8 * 1024 * 1024;
 
 /// Limit on the memory still allocated after a broker has stopped.
 const MAX_LEAKED_BYTES: usize = 512 * 1024;
 
-/// The number of cases to run on each broker. The broker is replaced periodically because corrupt frames
-/// leave messages in arbitrary queues.
+/// The number of cases to run on each broker. The broker is replaced periodically because corrupt
+/// frames leave messages in arbitrary queues.
 const CASES_PER_BROKER: usize = 500;
 
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +92,8 @@ async fn run_all() {
     }
 }
 
-/// Starts a new broker and acceptor, and replays one corrupted conversation for each entry in `cases`.
+/// Starts a new broker and acceptor, and replays one corrupted conversation for each entry in
+/// `cases`.
 async fn run_cases(conversations: &[Vec<Vec<u8>>], cases: &[(Position, Corruption)]) {
     let options = with_limits(Limits {
         close_linger: Duration::from_millis(50),
@@ -150,7 +151,8 @@ fn positions(conversations: &[Vec<Vec<u8>>]) -> Vec<Position> {
     positions
 }
 
-/// Copies the recorded conversation that `position` points to, and applies `corruption` at that position.
+/// Copies the recorded conversation that `position` points to, and applies `corruption` at that
+/// position.
 fn corrupted(
     conversations: &[Vec<Vec<u8>>],
     position: Position,
@@ -173,8 +175,8 @@ fn env_number(variable: &str) -> Option<usize> {
         .map(|number| number.parse().unwrap())
 }
 
-/// Loads the recorded client traffic as one list of length-prefixed frames per connection. User names and
-/// passwords are stripped from the frames.
+/// Loads the recorded client traffic as one list of length-prefixed frames per connection. User
+/// names and passwords are stripped from the frames.
 fn conversations() -> Vec<Vec<Vec<u8>>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../providers/activemq/tests/recorded/conversation-v12.txt");
@@ -209,8 +211,8 @@ fn conversations() -> Vec<Vec<Vec<u8>>> {
     conversations
 }
 
-/// Sends `frames` over a new TCP connection, shuts down the write half, and waits for the acceptor to close
-/// the connection.
+/// Sends `frames` over a new TCP connection, shuts down the write half, and waits for the acceptor
+/// to close the connection.
 async fn replay(server: &Server, frames: &[Vec<u8>]) {
     let stream = TcpStream::connect(server.acceptor.local_address())
         .await

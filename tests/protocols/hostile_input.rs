@@ -1,5 +1,6 @@
-//! Sends truncated, oversized and deeply nested input to the STOMP, WebSocket and REST acceptors. The module
-//! `hostile_sessions` adds attacks that consist of valid input, and `corrupt_openwire` corrupts OpenWire traffic.
+//! Sends truncated, oversized and deeply nested input to the STOMP, WebSocket and REST acceptors.
+//! The module `hostile_sessions` adds attacks that consist of valid input, and `corrupt_openwire`
+//! corrupts OpenWire traffic.
 
 #![allow(
     clippy::unwrap_used,

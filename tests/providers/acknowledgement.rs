@@ -132,9 +132,9 @@ async fn dups_ok_mode_acknowledges_received_messages(peer: &Peer) {
     assert_eq!(peer.drain(&q, 0).await, []);
 }
 
-/// Sends 40 messages to a consumer with a prefetch of 4. The broker stops dispatching when the prefetch
-/// window is full, so the consumer must flush its batched acks or mark messages as delivered to keep
-/// receiving.
+/// Sends 40 messages to a consumer with a prefetch of 4. The broker stops dispatching when the
+/// prefetch window is full, so the consumer must flush its batched acks or mark messages as
+/// delivered to keep receiving.
 async fn topic_consumer_does_not_stall_in_any_ack_mode(peer: &Peer) {
     let prices = peer.topic("prices");
     for mode in [Auto, Client, DupsOk, Individual, Transacted] {

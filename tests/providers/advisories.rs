@@ -35,7 +35,8 @@ async fn next_advisory(watcher: &Consumer) -> Advisory {
     Advisory::from_message(delivery.message()).unwrap_or_else(|| panic!("{:?}", delivery.message()))
 }
 
-/// Waits for an advisory that matches `is_expected`. Skips the rest, which other tests may have caused.
+/// Waits for an advisory that matches `is_expected`. Skips the rest, which other tests may have
+/// caused.
 async fn wait_for(watcher: &Consumer, is_expected: impl Fn(Advisory) -> bool) {
     or_timeout(async {
         while !Advisory::from_message(next(watcher).await.message()).is_some_and(&is_expected) {}

@@ -154,8 +154,9 @@ async fn send_to_topics(session: &Session, count: usize) {
     }
 }
 
-/// Fills a queue and its producer window, then checks that another queue still accepts messages and that the
-/// blocked messages are not lost. Before that, the session sends to `earlier_destinations` unrelated topics.
+/// Fills a queue and its producer window, then checks that another queue still accepts messages and
+/// that the blocked messages are not lost. Before that, the session sends to `earlier_destinations`
+/// unrelated topics.
 async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
     let config = BrokerConfig {
         memory_limit: 400_000,
@@ -218,7 +219,8 @@ async fn template_returns_an_error_if_the_broker_rejects_a_non_persistent_send()
     let (q, message) = (peer.queue("q"), rejected_message());
     let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
     let to_queue = || template.to(q.clone()).options(&non_persistent());
-    // Each rejected message follows an accepted message, which could have opened the producer window.
+    // Each rejected message follows an accepted message, which could have opened the producer
+    // window.
     let accepted = Message::from_text("accepted");
     to_queue()
         .send_async(&accepted)

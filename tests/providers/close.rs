@@ -129,8 +129,9 @@ async fn disconnecting_increments_the_delivery_count_of_a_received_message(peer:
     drop(client);
     let mut received = peer.drain(&q, 3).await;
     received.sort_by(|one, other| one.text.cmp(&other.text));
-    // Only an embedded broker knows for certain that the application never saw the prefetched messages. PostgreSQL learns
-    // of it if the aborted connection's last statement arrives before the clean-up.
+    // Only an embedded broker knows for certain that the application never saw the prefetched
+    // messages. PostgreSQL learns of it if the aborted connection's last statement arrives before
+    // the clean-up.
     let knows = peer.is_embedded() || (peer.kind == Kind::Postgres && !received[1].redelivered);
     let count = if knows { 1 } else { 2 };
     assert_eq!(received, [nth("m1", 2), nth("m2", count), nth("m3", count)]);

@@ -354,7 +354,8 @@ impl Run {
         assert_eq!(counted.ids, Some(ids(&matches)), "{conditions:?}");
         assert!(counted.is_complete);
 
-        // The action has further conditions, in another order, and the count is anywhere among them.
+        // The action has further conditions, in another order, and the count is anywhere among
+        // them.
         let remaining = self.send_after_count(&matches).await;
         conditions.extend(self.draw_conditions(2));
         self.random.shuffle(&mut conditions);

@@ -1,5 +1,5 @@
-//! Runs the published conformance suite, and generates the guide's capability table from the features that it
-//! verifies. The NATS and Kafka providers run the suite in their own crates.
+//! Runs the published conformance suite, and generates the guide's capability table from the
+//! features that it verifies. The NATS and Kafka providers run the suite in their own crates.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};

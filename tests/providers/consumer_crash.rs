@@ -1,5 +1,5 @@
-//! Tests that the broker increments the delivery count even if the handler blocks its thread or crashes the
-//! process.
+//! Tests that the broker increments the delivery count even if the handler blocks its thread or
+//! crashes the process.
 
 use std::sync::{Mutex, mpsc};
 
@@ -13,13 +13,13 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use crate::peer::{IMMEDIATE_REDELIVERY, Peer, eventually, next, or_timeout, text};
 
-/// The number of delivery attempts that the [`IMMEDIATE_REDELIVERY`] options allow before a message is
-/// dead-lettered.
+/// The number of delivery attempts that the [`IMMEDIATE_REDELIVERY`] options allow before a message
+/// is dead-lettered.
 const MAX_DELIVERIES: usize = 3;
 
-/// The client must report a redelivery to the broker before running the handler. Otherwise a handler could
-/// block the thread and crash the process before the report is sent. The delivery count would never increase,
-/// and the message would be redelivered forever.
+/// The client must report a redelivery to the broker before running the handler. Otherwise a
+/// handler could block the thread and crash the process before the report is sent. The delivery
+/// count would never increase, and the message would be redelivered forever.
 #[tokio::test]
 async fn broker_is_notified_of_a_redelivery_even_if_the_handler_blocks_its_thread() {
     let peer = Peer::corriere().await;
@@ -107,8 +107,8 @@ impl CrashScenario {
         )
     }
 
-    /// Runs one client until it crashes on the poison message or receives the last message. Returns the texts
-    /// of the messages that it received.
+    /// Runs one client until it crashes on the poison message or receives the last message. Returns
+    /// the texts of the messages that it received.
     async fn run_client(self, peer: &Peer, destination: &Destination) -> Vec<String> {
         let proxy = FaultProxy::start(peer.url()).await;
         let factory = format!("{}?{}", proxy.url(), self.options(peer));
@@ -154,8 +154,8 @@ impl CrashScenario {
         handled
     }
 
-    /// Sends four messages, the third of which crashes the client. Restarts the client until it receives the
-    /// fourth message, and returns how many times the client was started.
+    /// Sends four messages, the third of which crashes the client. Restarts the client until it
+    /// receives the fourth message, and returns how many times the client was started.
     async fn count_runs(self) -> usize {
         let peer = Peer::corriere().await;
         let destination = if self.is_durable {
@@ -208,9 +208,10 @@ impl CrashScenario {
     }
 }
 
-/// The client is expected to run `MAX_DELIVERIES + 2` times. The first crash only flags the messages as
-/// redelivered. The next `MAX_DELIVERIES` crashes each increment the poison message's delivery count, so the
-/// broker dead-letters it. The final run receives the message queued behind it.
+/// The client is expected to run `MAX_DELIVERIES + 2` times. The first crash only flags the
+/// messages as redelivered. The next `MAX_DELIVERIES` crashes each increment the poison message's
+/// delivery count, so the broker dead-letters it. The final run receives the message queued behind
+/// it.
 #[tokio::test]
 async fn message_that_crashes_the_client_is_dead_lettered_when_acks_are_batched() {
     for scenario in [PIPELINED, OPTIMIZED, DUPS_OK] {

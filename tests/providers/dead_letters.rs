@@ -1,5 +1,5 @@
-//! Tests the conditions under which a message is dead-lettered, and the contents of the dead-lettered
-//! message.
+//! Tests the conditions under which a message is dead-lettered, and the contents of the
+//! dead-lettered message.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::Cause;
@@ -55,7 +55,8 @@ async fn message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit
         "{}",
         cause(&letters[0])
     );
-    // The property is the number of failed deliveries, but ActiveMQ counts only the deliveries from the DLQ.
+    // The property is the number of failed deliveries, but ActiveMQ counts only the deliveries from
+    // the DLQ.
     let count = letters[0].property::<i32>("JMSXDeliveryCount").unwrap();
     assert_eq!(
         count,

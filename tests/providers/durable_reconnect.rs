@@ -62,8 +62,8 @@ async fn connect_and_receive(
     seen
 }
 
-/// Opens a connection. Retries on `ClientIdInUse`, because the broker may not have released the previous
-/// connection's client id yet.
+/// Opens a connection. Retries on `ClientIdInUse`, because the broker may not have released the
+/// previous connection's client id yet.
 async fn connect(peer: &Peer, options: &str) -> Connection {
     loop {
         match or_timeout(peer.factory(options).create_connection()).await {

@@ -33,7 +33,8 @@ fn start_broker(files: SimFileSystem, store_limit: Option<u64>) -> Peer {
     ))
 }
 
-/// Starts a listener that answers each message with `bytes`, and dead-letters it if an attempt is counted.
+/// Starts a listener that answers each message with `bytes`, and dead-letters it if an attempt is
+/// counted.
 fn forward(
     peer: &Peer,
     from: &Destination,
@@ -70,7 +71,8 @@ async fn fill(peer: &Peer, to: &Destination, bytes: usize) -> usize {
     panic!("the store never became full")
 }
 
-/// Consumes the outputs until the inputs are gone, and checks that none of them has been dead-lettered.
+/// Consumes the outputs until the inputs are gone, and checks that none of them has been
+/// dead-lettered.
 async fn drain(peer: &Peer, from: &Destination, to: &Destination, case: &str) {
     let session = peer.session(AcknowledgeMode::Auto).await;
     let consumer = or_timeout(session.create_consumer(to)).await.unwrap();

@@ -1,5 +1,5 @@
-//! Runs random sequences of consumer operations. Checks that each message is settled exactly once and that
-//! the broker rejects no command.
+//! Runs random sequences of consumer operations. Checks that each message is settled exactly once
+//! and that the broker rejects no command.
 
 use std::collections::BTreeMap;
 
@@ -51,8 +51,8 @@ impl Worker {
         }
     }
 
-    /// Performs one random action, such as a receive or a rollback. Any messages that the action settles are
-    /// tallied in `settled`. Returns `false` if the action closed the session.
+    /// Performs one random action, such as a receive or a rollback. Any messages that the action
+    /// settles are tallied in `settled`. Returns `false` if the action closed the session.
     async fn step(&mut self, rng: &mut Random, settled: &mut BTreeMap<String, usize>) -> bool {
         let is_transacted = self.session.is_transacted();
         match rng.below(10) {

@@ -13,7 +13,8 @@ use tokio::sync::Semaphore;
 
 use crate::peer::{Peer, or_timeout, wait_until};
 
-/// What the calls of a handler have done. A message's body says how many of its calls wait for `gate`.
+/// What the calls of a handler have done. A message's body says how many of its calls wait for
+/// `gate`.
 struct Calls {
     events: Mutex<Vec<String>>,
     gate: Semaphore,

@@ -1,8 +1,9 @@
-//! The JMS details beyond the [`conformance`] suite. The same client tests run against the embedded broker (`vm:`), Corriere
-//! over `tcp:`, ActiveMQ, RabbitMQ and PostgreSQL, and generate a capability table of the user guide.
+//! The JMS details beyond the [`conformance`] suite. The same client tests run against the embedded
+//! broker (`vm:`), Corriere over `tcp:`, ActiveMQ, RabbitMQ and PostgreSQL, and generate a
+//! capability table of the user guide.
 //!
-//! Each scenario takes a [`Peer`], and [`over_each_peer`] generates one test per broker. Where the brokers
-//! differ in a detail, the scenario branches on the peer and asserts each behaviour.
+//! Each scenario takes a [`Peer`], and [`over_each_peer`] generates one test per broker. Where the
+//! brokers differ in a detail, the scenario branches on the peer and asserts each behaviour.
 
 #![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 

@@ -1,4 +1,5 @@
-//! Tests that an abrupt network failure causes no lost messages, stuck messages or wrong delivery counts.
+//! Tests that an abrupt network failure causes no lost messages, stuck messages or wrong delivery
+//! counts.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Individual, Transacted};
 use corriere_core::provider::ProviderError;
@@ -127,8 +128,8 @@ async fn connect_with_retry(factory: &ConnectionFactory) -> Connection {
     }
 }
 
-/// The broker keeps a dead connection's client id reserved until it notices the failure, either through the
-/// closed socket or through the inactivity timeout.
+/// The broker keeps a dead connection's client id reserved until it notices the failure, either
+/// through the closed socket or through the inactivity timeout.
 #[tokio::test]
 async fn broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_dies() {
     for closes_socket in [true, false] {
@@ -265,8 +266,8 @@ async fn partially_sent_message_is_discarded() {
     }
 }
 
-/// The connection is cut halfway through a dispatch. The application never receives the message, so the
-/// delivery count must not be incremented.
+/// The connection is cut halfway through a dispatch. The application never receives the message, so
+/// the delivery count must not be incremented.
 #[tokio::test]
 async fn partially_received_message_is_requeued_intact() {
     let peer = Peer::corriere().await;
@@ -303,9 +304,9 @@ async fn partially_received_message_is_requeued_intact() {
     assert_eq!(peer.drain(&q, 0).await, []);
 }
 
-/// Also checks a message that is just under the frame size limit. A dispatch frame is larger than the
-/// corresponding send frame, so the broker can accept a message that is too large to dispatch. The broker
-/// must dead-letter such a message intact.
+/// Also checks a message that is just under the frame size limit. A dispatch frame is larger than
+/// the corresponding send frame, so the broker can accept a message that is too large to dispatch.
+/// The broker must dead-letter such a message intact.
 #[tokio::test]
 async fn send_that_exceeds_the_frame_limit_fails_but_the_connection_stays_open() {
     let (peer, embedded) = Peer::corriere_with_frame_limit().await;

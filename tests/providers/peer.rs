@@ -35,7 +35,8 @@ pub(crate) const UNLIMITED_REDELIVERY: &str = "jms.redeliveryPolicy.initialRedel
 pub(crate) struct Peer {
     url: String,
     pub(crate) kind: Kind,
-    /// A per-test number included in destination names and client ids, so that tests can share a broker.
+    /// A per-test number included in destination names and client ids, so that tests can share a
+    /// broker.
     test_id: u64,
     broker: Option<Broker>,
     _acceptor: Option<Acceptor>,
@@ -93,8 +94,8 @@ impl Peer {
         }
     }
 
-    /// Starts one broker and returns two peers for it. The first connects over `tcp:` with a 64 KiB frame
-    /// limit. The second connects over `vm:`, which has no frame limit.
+    /// Starts one broker and returns two peers for it. The first connects over `tcp:` with a 64 KiB
+    /// frame limit. The second connects over `vm:`, which has no frame limit.
     pub(crate) async fn corriere_with_frame_limit() -> (Self, Self) {
         let embedded = Self::vm();
         let broker = embedded.broker.clone().unwrap();
@@ -170,8 +171,8 @@ impl Peer {
         queue(&format!("DLQ.{kind}{}", destination.name()))
     }
 
-    /// Drains the DLQ of `destination` and returns the messages sorted by body text. Panics unless the DLQ
-    /// holds exactly `count` messages.
+    /// Drains the DLQ of `destination` and returns the messages sorted by body text. Panics unless
+    /// the DLQ holds exactly `count` messages.
     pub(crate) async fn dead_letters(
         &self,
         destination: &Destination,
@@ -212,8 +213,8 @@ impl Peer {
         matches!(self.kind, Kind::RabbitMq | Kind::Postgres)
     }
 
-    /// Returns `true` if the peer uses the `vm:` transport. With this transport, the broker dispatches a
-    /// message to a ready consumer before `send` returns.
+    /// Returns `true` if the peer uses the `vm:` transport. With this transport, the broker
+    /// dispatches a message to a ready consumer before `send` returns.
     pub(crate) fn is_embedded(&self) -> bool {
         self.kind == Kind::Vm
     }
@@ -291,13 +292,14 @@ impl Peer {
             .unwrap_or_default()
     }
 
-    /// Asserts that no destination lost or duplicated messages. Panics if the peer is not a Corriere broker.
+    /// Asserts that no destination lost or duplicated messages. Panics if the peer is not a
+    /// Corriere broker.
     pub(crate) fn assert_conserved(&self) {
         assert_conserved(self.broker.as_ref().unwrap());
     }
 
-    /// Waits until `destination` has no in-flight messages. Tests use this to wait for the broker to notice a
-    /// consumer's disconnect.
+    /// Waits until `destination` has no in-flight messages. Tests use this to wait for the broker
+    /// to notice a consumer's disconnect.
     pub(crate) async fn wait_until_none_in_flight(&self, destination: &Destination) {
         eventually("the broker to notice the disconnect", || {
             let stats = self.stats(destination);
@@ -310,8 +312,9 @@ impl Peer {
         .await;
     }
 
-    /// Asserts that the requeued deliveries in `actual` equal `expected`. RabbitMQ counts a prefetch as a
-    /// delivery, so on RabbitMQ an expected first delivery may be flagged as redelivered.
+    /// Asserts that the requeued deliveries in `actual` equal `expected`. RabbitMQ counts a
+    /// prefetch as a delivery, so on RabbitMQ an expected first delivery may be flagged as
+    /// redelivered.
     #[track_caller]
     pub(crate) fn assert_requeued(
         &self,
@@ -351,7 +354,8 @@ impl Peer {
     }
 }
 
-/// Receives the next message without acknowledging it. The caller must settle the delivery individually.
+/// Receives the next message without acknowledging it. The caller must settle the delivery
+/// individually.
 pub(crate) async fn next_unacked(consumer: &Consumer) -> Delivery {
     or_timeout(consumer.receive_unacked())
         .await
@@ -360,8 +364,8 @@ pub(crate) async fn next_unacked(consumer: &Consumer) -> Delivery {
         .with_individual_ack()
 }
 
-/// Builds a [`Release`] that requests redelivery after `delay`. If `delay` is `None`, the redelivery policy
-/// sets the delay.
+/// Builds a [`Release`] that requests redelivery after `delay`. If `delay` is `None`, the
+/// redelivery policy sets the delay.
 pub(crate) fn redeliver(delay: Option<Duration>) -> Release {
     Release::Redeliver {
         delay,

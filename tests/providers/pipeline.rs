@@ -16,7 +16,8 @@ use crate::peer::*;
 
 const MESSAGES: usize = 200;
 
-/// Starts a listener that forwards each message for which `accepts` returns `true`, and fails the others.
+/// Starts a listener that forwards each message for which `accepts` returns `true`, and fails the
+/// others.
 fn forward(
     factory: ConnectionFactory,
     (from, to): (&Destination, &Destination),

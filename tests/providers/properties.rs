@@ -79,8 +79,8 @@ async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &P
     );
 }
 
-/// Property names are not validated when a message is decoded, so that properties set by third-party clients
-/// are preserved.
+/// Property names are not validated when a message is decoded, so that properties set by
+/// third-party clients are preserved.
 async fn invalid_property_names_round_trip_if_set_without_validation(peer: &Peer) {
     let mut message = Message::from_text("m");
     for name in ["sentry-trace", "X.Y", "1a", "between"] {
@@ -97,8 +97,8 @@ async fn invalid_property_names_round_trip_if_set_without_validation(peer: &Peer
     }
 }
 
-/// Tries to read the property `name` as each JMS property type. Returns one character per type: `x` for
-/// success, `.` for a type error and `n` for a parse error.
+/// Tries to read the property `name` as each JMS property type. Returns one character per type: `x`
+/// for success, `.` for a type error and `n` for a parse error.
 fn conversion_row(message: &Message, name: &str) -> String {
     fn mark<T: FromValue>(message: &Message, name: &str) -> char {
         match message.property::<T>(name) {

@@ -157,8 +157,8 @@ async fn pull_consumer_receives_a_message_again_after_session_recovery(peer: &Pe
     );
 }
 
-/// A body size far above the frame limit, chosen to provoke a race: the broker completes the consumer's drain
-/// request before the acceptor finds that the message is too large to send.
+/// A body size far above the frame limit, chosen to provoke a race: the broker completes the
+/// consumer's drain request before the acceptor finds that the message is too large to send.
 const OVERSIZED_BODY_BYTES: usize = 10_000_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

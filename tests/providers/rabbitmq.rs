@@ -316,8 +316,8 @@ async fn lag_metric_is_the_number_of_ready_messages() {
     app.stop().await;
 }
 
-/// Listener containers rely on this behaviour: a busy worker closes its consumer so that other workers can
-/// take over its prefetched messages.
+/// Listener containers rely on this behaviour: a busy worker closes its consumer so that other
+/// workers can take over its prefetched messages.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn new_consumer_takes_over_the_prefetched_messages_of_the_consumer_it_replaces() {
@@ -341,7 +341,8 @@ async fn message_that_keeps_crashing_its_consumers_is_dead_lettered() {
     let peer = Peer::rabbitmq();
     let q = peer.queue("q");
     peer.send_numbered(&q, 1).await;
-    // The redelivery policy of the test sessions allows 3 deliveries, and the provider adds a margin of 20.
+    // The redelivery policy of the test sessions allows 3 deliveries, and the provider adds a
+    // margin of 20.
     for _ in 0..23 {
         let client = crate::spi::Client::connect(&peer).await;
         client.consume(1, &q).await.unwrap();
@@ -465,7 +466,8 @@ async fn deleting_a_queue_fails_its_consumer_and_all_sends_until_it_returns() {
     assert_eq!(peer.drain(&q, 1).await, first_deliveries(1..=1));
 }
 
-/// Unless its creator sets another limit, a quorum queue of RabbitMQ 4 discards a message after 20 requeues.
+/// Unless its creator sets another limit, a quorum queue of RabbitMQ 4 discards a message after 20
+/// requeues.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn message_is_dead_lettered_before_an_existing_queue_reaches_its_default_delivery_limit() {
@@ -572,7 +574,8 @@ async fn transactions_larger_than_the_prefetch_window_keep_their_order() {
     }
 }
 
-/// RabbitMQ holds a burst of acks back while it replicates the first ones, and discards them if their channel closes.
+/// RabbitMQ holds a burst of acks back while it replicates the first ones, and discards them if
+/// their channel closes.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn burst_of_acks_survives_an_immediate_close() {
@@ -624,7 +627,8 @@ async fn burst_of_acks_survives_an_immediate_close() {
     }
 }
 
-/// Each added worker enlarges the window with another AMQP consumer, whose acks share a channel with the others.
+/// Each added worker enlarges the window with another AMQP consumer, whose acks share a channel
+/// with the others.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn workers_that_are_added_later_get_their_own_window_and_acknowledge_only_their_messages() {
@@ -688,7 +692,8 @@ async fn idle_window_shrinks_to_the_prefetch_size() {
     .await;
 }
 
-/// These checks share one test because they need a dedicated node, which takes several seconds to start.
+/// These checks share one test because they need a dedicated node, which takes several seconds to
+/// start.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {

@@ -17,7 +17,8 @@ use crate::peer::{
     redeliver, text, wait_until,
 };
 
-/// A lock that keeps two clusters from competing for the CPU, which would make nodes suspect each other.
+/// A lock that keeps two clusters from competing for the CPU, which would make nodes suspect each
+/// other.
 static CLUSTER: Mutex<()> = Mutex::const_new(());
 const MESSAGES: usize = 120;
 // The first bytes of the `epmd` requests that list the nodes and look up a node's port.
@@ -49,7 +50,8 @@ async fn receive_all(consumer: &Consumer, queue: &Destination, mut missing: BTre
     }
 }
 
-/// A quorum queue does not requeue the messages of a cancelled consumer when that consumer's node fails.
+/// A quorum queue does not requeue the messages of a cancelled consumer when that consumer's node
+/// fails.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn held_messages_are_redelivered_when_their_node_is_killed() {
@@ -159,7 +161,8 @@ async fn no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resum
         session(&cluster, &[1, 2], Auto).await,
     );
 
-    // Node 0 leads the queue. Its consumer holds a full window, and a pull consumer holds another message.
+    // Node 0 leads the queue. Its consumer holds a full window, and a pull consumer holds another
+    // message.
     send_until_confirmed(&minority, &q, 1..=20).await;
     let isolated = or_timeout(minority.create_consumer_with_prefetch(&q, 5))
         .await
@@ -204,8 +207,8 @@ async fn send_until_confirmed(
     }
 }
 
-/// Starts a proxy to `epmd` for `node`, and returns its port. The proxy directs the connections between node 0
-/// and the other nodes through [`relay`].
+/// Starts a proxy to `epmd` for `node`, and returns its port. The proxy directs the connections
+/// between node 0 and the other nodes through [`relay`].
 fn start_port_mapper(node: usize, epmd_port: u16, is_partitioned: watch::Receiver<bool>) -> u16 {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
@@ -237,7 +240,8 @@ async fn answer_port_mapper_request(
     epmd.write_all(&[&length.to_be_bytes(), request.as_slice()].concat())
         .await?;
     if request == [NAMES_REQUEST] {
-        // The response starts with the port of `epmd`, which the node compares with the one that it used.
+        // The response starts with the port of `epmd`, which the node compares with the one that it
+        // used.
         epmd.read_u32().await?;
         let port = client.local_addr()?.port();
         client.write_u32(port.into()).await?;
@@ -261,8 +265,8 @@ async fn answer_port_mapper_request(
     client.write_all(&response).await
 }
 
-/// Forwards one connection until a partition begins. The connection is then silent until the partition ends, so
-/// the nodes have to detect the partition by their timeouts.
+/// Forwards one connection until a partition begins. The connection is then silent until the
+/// partition ends, so the nodes have to detect the partition by their timeouts.
 async fn relay(
     listener: TcpListener,
     target: u16,

@@ -1,4 +1,5 @@
-//! Tests an application that shares RabbitMQ with other teams: exchanges, dead letters and permissions.
+//! Tests an application that shares RabbitMQ with other teams: exchanges, dead letters and
+//! permissions.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -424,7 +425,8 @@ async fn full_queue_delays_no_send_to_another() {
     let app = start(peer.url(), config, []).await;
     let template = app.template().unwrap();
     let healthy = peer.queue("healthy");
-    // The provider retries a rejected send for several seconds, in case its queue is electing a leader.
+    // The provider retries a rejected send for several seconds, in case its queue is electing a
+    // leader.
     let blocked = template.to("full").convert_and_send(&1);
     let others = async {
         for number in 0..20 {

@@ -1,4 +1,5 @@
-//! Tests that healthy messages do not use up the delivery limit of a quorum queue that another client has declared.
+//! Tests that healthy messages do not use up the delivery limit of a quorum queue that another
+//! client has declared.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -25,7 +26,8 @@ use crate::rabbitmq::{amqp_url, application, declare_quorum_queue, raw_channel};
 
 const CRASHING_SERVICE: &str = "CORRIERE_TEST_CRASHING_SERVICE";
 
-/// Declares a queue that moves a message to its `DLQ.` queue after `limit` returns, and fills it with `0..count`.
+/// Declares a queue that moves a message to its `DLQ.` queue after `limit` returns, and fills it
+/// with `0..count`.
 async fn limited_queue(peer: &Peer, name: &str, limit: i32, count: u32) -> Destination {
     let (queue, mut arguments) = (peer.queue(name), FieldTable::default());
     let dead = peer.dlq_for(&queue);
@@ -742,7 +744,8 @@ async fn assert_only_the_crasher_is_dead_lettered(
     );
 }
 
-/// Not a test, but the process that the function above starts. It reports what it has handled on stderr.
+/// Not a test, but the process that the function above starts. It reports what it has handled on
+/// stderr.
 #[tokio::test(flavor = "multi_thread")]
 async fn crashing_service() {
     let Ok(arguments) = std::env::var(CRASHING_SERVICE) else {

@@ -1,4 +1,5 @@
-//! Tests for receiving messages: timeouts, prefetch windows, message listeners and topic subscriptions.
+//! Tests for receiving messages: timeouts, prefetch windows, message listeners and topic
+//! subscriptions.
 
 use std::sync::Arc;
 use std::time::Duration;

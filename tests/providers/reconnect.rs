@@ -197,7 +197,8 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
                 for _ in 0..10 {
                     assert!(!sender.send().await, "a send must fail during the outage");
                 }
-                // Attempts 1, 2, 4 and 8 are logged. By then the retry interval has reached its maximum.
+                // Attempts 1, 2, 4 and 8 are logged. By then the retry interval has reached its
+                // maximum.
                 let before = warnings();
                 eventually("more reconnect attempts", || {
                     let more = warnings() - before;
@@ -250,8 +251,8 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
     }
 }
 
-/// Publishes `number` to the `prices` topic. Connects over `vm:`, so that outages simulated by the proxy do
-/// not affect the send.
+/// Publishes `number` to the `prices` topic. Connects over `vm:`, so that outages simulated by the
+/// proxy do not affect the send.
 async fn publish(server: &RestartableBroker, number: u32) {
     let name = server.running.as_ref().unwrap().0.name().to_owned();
     let factory = ConnectionFactory::from_url(&format!("vm://{name}")).unwrap();

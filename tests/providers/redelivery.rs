@@ -64,7 +64,8 @@ async fn failed_message_is_redelivered_before_later_ones(peer: &Peer) {
 async fn redelivery_delay_blocks_only_the_consumer_that_failed(peer: &Peer) {
     let q = peer.queue("q");
     let session = peer.session(Client).await;
-    // Use prefetch 0, because with client-side redelivery (ActiveMQ) the consumer would keep prefetching.
+    // Use prefetch 0, because with client-side redelivery (ActiveMQ) the consumer would keep
+    // prefetching.
     let failing = or_timeout(session.create_consumer_with_prefetch(&q, 0))
         .await
         .unwrap();
@@ -221,7 +222,8 @@ async fn prefetched_messages_are_not_marked_as_delivered_when_a_later_one_is_und
         embedded.drain(&embedded.dlq_for(&q), 1).await,
         [first(&large)]
     );
-    // On `recover`, the client discards the prefetched m2 and m4, and the broker dispatches them again.
+    // On `recover`, the client discards the prefetched m2 and m4, and the broker dispatches them
+    // again.
     or_timeout(session.recover()).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 3).await,

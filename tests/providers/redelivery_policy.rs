@@ -1,7 +1,7 @@
 //! Tests for redelivery delays and limits set in the connection URL.
 //!
-//! The tests do not measure time. They use a short delay when they expect a redelivery, and a one-hour delay
-//! when they expect none.
+//! The tests do not measure time. They use a short delay when they expect a redelivery, and a
+//! one-hour delay when they expect none.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ over_each_peer! {
     delay_passed_to_release_overrides_the_redelivery_policy,
 }
 
-/// Creates a session on a new connection. `policy` is a space-separated list of redelivery options without
-/// the `jms.redeliveryPolicy.` prefix.
+/// Creates a session on a new connection. `policy` is a space-separated list of redelivery options
+/// without the `jms.redeliveryPolicy.` prefix.
 async fn session_with(peer: &Peer, policy: &str, mode: AcknowledgeMode) -> Session {
     let options: Vec<String> = policy
         .split_whitespace()
@@ -36,8 +36,8 @@ async fn session_with(peer: &Peer, policy: &str, mode: AcknowledgeMode) -> Sessi
         .unwrap()
 }
 
-/// Receives the next message and releases it for redelivery. Asserts that the message is `m1` and that its
-/// delivery count is `count`.
+/// Receives the next message and releases it for redelivery. Asserts that the message is `m1` and
+/// that its delivery count is `count`.
 async fn fail_first(consumer: &Consumer, count: u32) {
     let delivery = next_unacked(consumer).await;
     assert_eq!(DeliverySummary::of(&delivery), nth("m1", count));

@@ -37,8 +37,8 @@ async fn send(peer: &Peer, to: &Destination, texts: &[String], is_grouped: bool)
     }
 }
 
-/// Starts a listener that fails the first attempt of each message whose text starts with "down", or every attempt if
-/// `options` is [`LONG_DELAY`].
+/// Starts a listener that fails the first attempt of each message whose text starts with "down", or
+/// every attempt if `options` is [`LONG_DELAY`].
 fn start(
     peer: &Peer,
     from: &Destination,

@@ -1,5 +1,5 @@
-//! Tests an application whose template is used on other runtimes and threads, as "Adding Corriere to an existing
-//! application" describes.
+//! Tests an application whose template is used on other runtimes and threads, as "Adding Corriere
+//! to an existing application" describes.
 
 use ::corriere::Application;
 use ::corriere::listener::ListenerDef;

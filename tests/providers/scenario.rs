@@ -1,4 +1,5 @@
-//! Runs each scenario on every broker, and generates the user guide's capability table from the scenarios.
+//! Runs each scenario on every broker, and generates the user guide's capability table from the
+//! scenarios.
 
 use corriere_core::panic::catch_panic;
 
@@ -7,8 +8,9 @@ use crate::peer::{Kind, Peer};
 /// Generates one test per broker for each listed function. A name can be followed by these clauses:
 ///
 /// - `as "Area: capability"` adds a row to the capability table.
-/// - `except RabbitMq "text"` states that a broker lacks the capability. The scenario still runs on that broker,
-///   and must fail with a message that contains the text. Both "Yes" and "No" in the table are therefore tested.
+/// - `except RabbitMq "text"` states that a broker lacks the capability. The scenario still runs on
+///   that broker, and must fail with a message that contains the text. Both "Yes" and "No" in the
+///   table are therefore tested.
 macro_rules! over_each_peer {
     ($($name:ident $(as $capability:literal)? $(except $kind:ident $failure:literal)*,)*) => {
         $(inventory::submit! {
@@ -68,9 +70,11 @@ macro_rules! over_each_peer {
 pub(crate) struct Scenario {
     /// The source file and the name of the function that implements the scenario.
     pub(crate) id: (&'static str, &'static str),
-    /// The title of the scenario's row in the capability table, or an empty string if it has no row.
+    /// The title of the scenario's row in the capability table, or an empty string if it has no
+    /// row.
     pub(crate) capability: &'static str,
-    /// The brokers on which the scenario must fail, each with a substring of the expected failure message.
+    /// The brokers on which the scenario must fail, each with a substring of the expected failure
+    /// message.
     pub(crate) exceptions: &'static [(Kind, &'static str)],
 }
 
@@ -138,7 +142,8 @@ fn capability_table_in_the_guide_is_up_to_date() {
     );
 }
 
-/// Compares `rows` with the guide's table for `brokers`, or replaces its rows if `CONFIG_DOCS` is `overwrite`.
+/// Compares `rows` with the guide's table for `brokers`, or replaces its rows if `CONFIG_DOCS` is
+/// `overwrite`.
 pub(crate) fn check_table(brokers: &[&str], rows: &[String]) {
     const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/providers.md");
     // Two tests rewrite the file.

@@ -22,8 +22,8 @@ over_each_peer! {
         except Postgres "already consumes it without `consumer.exclusive`",
 }
 
-/// Sends two text messages. The first, `plain`, has default headers. The second, `marked`, has a correlation
-/// id, a group id and a priority for selectors to match.
+/// Sends two text messages. The first, `plain`, has default headers. The second, `marked`, has a
+/// correlation id, a group id and a priority for selectors to match.
 async fn send_pair(session: &Session, destination: &Destination) {
     send_text(session, destination, "plain").await;
     let mut marked = Message::from_text("marked");

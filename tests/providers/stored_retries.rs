@@ -525,7 +525,8 @@ async fn handler_is_told_when_its_stored_retry_has_lost_its_lease(service: Servi
     or_timeout(running.app.stop()).await;
 }
 
-/// Describes the output of a message that heals after a long delay, and the dead letter of one that does not.
+/// Describes the output of a message that heals after a long delay, and the dead letter of one that
+/// does not.
 async fn results_of_a_retry(service: Service, has_data_source: bool) -> Vec<String> {
     let listener = ListenerDef::new("hooks", async |delivery: Delivery| {
         if delivery.headers().redelivered() && delivery.text() == Some("heals") {
@@ -670,7 +671,8 @@ fn describe(message: &Message) -> String {
                 .1
         ));
     }
-    // RabbitMQ adds this header if the test polls a message that is already waiting, but not if it pushes one.
+    // RabbitMQ adds this header if the test polls a message that is already waiting, but not if it
+    // pushes one.
     let text = lines
         .join("\n")
         .replace(r#"ShortString("x-delivery-count"): LongLongInt(0), "#, "");
@@ -981,7 +983,8 @@ async fn state_of_a_stored_retry_does_not_depend_on_the_text_of_its_error() {
     or_timeout(running.app.stop()).await;
 }
 
-/// The listener keeps a message whose insert has timed out, so a row that appeared later would run it twice.
+/// The listener keeps a message whose insert has timed out, so a row that appeared later would run
+/// it twice.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS and PostgreSQL; run `cargo xtask interop`"]
 async fn abandoned_insert_stores_no_retry() {
@@ -1005,7 +1008,8 @@ async fn abandoned_insert_stores_no_retry() {
             state: RetryState::Retrying,
         },
     )];
-    // Prepares the statement on each connection. Otherwise the lock would stop it before its values are sent.
+    // Prepares the statement on each connection. Otherwise the lock would stop it before its values
+    // are sent.
     for _ in 0..20 {
         running.table.add(&running.owner, &rows).await.unwrap();
     }

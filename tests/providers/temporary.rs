@@ -1,5 +1,5 @@
-//! Tests the ownership and deletion of temporary destinations, and the events that announce their creation
-//! and deletion.
+//! Tests the ownership and deletion of temporary destinations, and the events that announce their
+//! creation and deletion.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ over_each_peer! {
     temporary_reply_queue_can_be_reused_for_many_requests,
 }
 
-/// Creates a temporary queue or topic. Returns `None` if the broker does not support temporary destinations.
+/// Creates a temporary queue or topic. Returns `None` if the broker does not support temporary
+/// destinations.
 async fn temporary(client: &Client, kind: DestinationKind) -> Option<Destination> {
     let destination = Destination::temporary(kind, &format!("{}:1", client.id)).unwrap();
     let created = client

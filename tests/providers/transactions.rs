@@ -185,8 +185,8 @@ async fn send_to_a_deleted_temporary_queue_does_not_fail_the_commit(peer: &Peer)
     );
 }
 
-/// Consumes `count` dead letters and returns their texts. Asserts that each one was dead-lettered because of
-/// a rollback.
+/// Consumes `count` dead letters and returns their texts. Asserts that each one was dead-lettered
+/// because of a rollback.
 async fn dead_letters(peer: &Peer, destination: &Destination, count: usize) -> Vec<String> {
     let letters = peer.dead_letters(destination, count).await;
     for letter in &letters {
@@ -202,8 +202,8 @@ async fn dead_letters(peer: &Peer, destination: &Destination, count: usize) -> V
         .collect()
 }
 
-/// Builds the expected [`DeliverySummary`] for each message in `numbers`. Every summary has a delivery count
-/// of `count`.
+/// Builds the expected [`DeliverySummary`] for each message in `numbers`. Every summary has a
+/// delivery count of `count`.
 fn deliveries(numbers: std::ops::RangeInclusive<usize>, count: u32) -> Vec<DeliverySummary> {
     numbers
         .map(|number| nth(&format!("m{number}"), count))
@@ -344,8 +344,8 @@ async fn rollback_redelivers_messages_received_by_a_closed_consumer(peer: &Peer)
     );
     or_timeout(session.rollback()).await.unwrap();
     let mut seen = receive_summaries(&consumer, 5).await;
-    // Sort the messages, because the open consumer gets its own rolled-back message before those of the
-    // closed consumer.
+    // Sort the messages, because the open consumer gets its own rolled-back message before those of
+    // the closed consumer.
     seen.sort_by(|one, other| one.text.cmp(&other.text));
     let mut expected = deliveries(1..=3, 2);
     expected.extend(first_deliveries(4..=5));

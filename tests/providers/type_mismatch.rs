@@ -108,8 +108,8 @@ async fn conversion_failure_increments_the_delivery_count_in_client_and_transact
     }
 }
 
-/// Tries to read the body as text, bytes, map, stream and object, in that order. Returns one character per
-/// attempt: `x` for success and `.` for failure.
+/// Tries to read the body as text, bytes, map, stream and object, in that order. Returns one
+/// character per attempt: `x` for success and `.` for failure.
 fn accessor_results(message: &Message) -> String {
     [
         message.as_text().is_ok(),

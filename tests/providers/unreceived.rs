@@ -1,4 +1,5 @@
-//! Tests the warning about a destination that nobody receives from, on the brokers that know their consumers.
+//! Tests the warning about a destination that nobody receives from, on the brokers that know their
+//! consumers.
 
 use ::corriere::listener::ListenerDef;
 use ::corriere::{Application, ApplicationBuilder};

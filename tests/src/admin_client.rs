@@ -18,8 +18,8 @@ use ureq::http::{Request, Response};
 use crate::application_helpers::application_builder;
 use crate::http_client;
 
-/// Returns a builder for an application that has no listeners. Its embedded broker has a unique name and
-/// serves the admin API. `config` is TOML that is appended to the `[broker]` table.
+/// Returns a builder for an application that has no listeners. Its embedded broker has a unique
+/// name and serves the admin API. `config` is TOML that is appended to the `[broker]` table.
 pub fn admin_application(config: &str) -> ApplicationBuilder {
     static NEXT_ID: AtomicU64 = AtomicU64::new(1);
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
@@ -35,8 +35,8 @@ pub fn with_console(builder: ApplicationBuilder) -> ApplicationBuilder {
         .set("management.console", true)
 }
 
-/// A blocking HTTP client for the admin API or the console's. Its methods take a request line of the form `METHOD PATH`.
-/// Relative paths are resolved against `/api/v1`.
+/// A blocking HTTP client for the admin API or the console's. Its methods take a request line of
+/// the form `METHOD PATH`. Relative paths are resolved against `/api/v1`.
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     url: String,
@@ -50,7 +50,8 @@ impl AdminClient {
         Self::at(app.admin_url().unwrap())
     }
 
-    /// Creates a client for the console on the management endpoint. It has the token if that is a generated one.
+    /// Creates a client for the console on the management endpoint. It has the token if that is a
+    /// generated one.
     #[must_use]
     pub fn console(app: &Application) -> Self {
         let link = app.console_url().unwrap_or_default();
@@ -75,8 +76,8 @@ impl AdminClient {
         Self::at(self.url.replace("://", &format!("://{user}:{password}@")))
     }
 
-    /// Sends an HTTP request and returns the response. `line` is the method and path, such as `GET queues`. A
-    /// path without a leading slash is relative to `/api/v1/`.
+    /// Sends an HTTP request and returns the response. `line` is the method and path, such as
+    /// `GET queues`. A path without a leading slash is relative to `/api/v1/`.
     pub fn exchange(&self, line: &str, headers: &[(&str, &str)], body: &str) -> Response<String> {
         let (method, path) = line.split_once(' ').unwrap();
         let prefix = if path.starts_with('/') {
@@ -103,15 +104,15 @@ impl AdminClient {
             .map(|mut body| body.read_to_string().unwrap())
     }
 
-    /// Sends a JSON request and returns the response's status and body. `line` consists of the method and the
-    /// path.
+    /// Sends a JSON request and returns the response's status and body. `line` consists of the
+    /// method and the path.
     pub fn call(&self, line: &str, body: &str) -> (u16, String) {
         let response = self.exchange(line, &[("content-type", "application/json")], body);
         (response.status().as_u16(), response.into_body())
     }
 
-    /// Sends a request that must succeed, and returns the JSON response. `line` holds the HTTP method and the
-    /// path, such as `GET queues`.
+    /// Sends a request that must succeed, and returns the JSON response. `line` holds the HTTP
+    /// method and the path, such as `GET queues`.
     #[track_caller]
     pub fn ok(&self, line: &str, body: &str) -> Value {
         match self.call(line, body) {
@@ -127,8 +128,8 @@ impl AdminClient {
         self.ok(&format!("GET {path}"), "")
     }
 
-    /// Sends `count` text messages (`m0`, `m1`, ...) to `path`, which is `queues/NAME` or `topics/NAME`. Each
-    /// message carries its index in the property `n`.
+    /// Sends `count` text messages (`m0`, `m1`, ...) to `path`, which is `queues/NAME` or
+    /// `topics/NAME`. Each message carries its index in the property `n`.
     #[track_caller]
     pub fn send(&self, path: &str, count: usize) {
         let message = |n| json!({ "body": { "text": format!("m{n}") }, "properties": { "n": n } });

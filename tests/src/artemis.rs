@@ -62,7 +62,8 @@ pub fn home() -> PathBuf {
         .into()
 }
 
-/// Starts a server on the port of `url`, which is on 127.0.0.1. Its instance is in `directory`, and is created on first use.
+/// Starts a server on the port of `url`, which is on 127.0.0.1. Its instance is in `directory`, and
+/// is created on first use.
 #[must_use]
 pub fn spawn(url: &str, directory: &Path) -> KillOnDrop {
     let instance = directory.join("artemis");

@@ -19,8 +19,8 @@ use corriere_core::{
 
 use crate::client_helpers::{DeliverySummary, eventually, receive_available, send_text};
 
-/// Returns the default broker configuration for tests. A failed message is redelivered immediately, at most
-/// twice.
+/// Returns the default broker configuration for tests. A failed message is redelivered immediately,
+/// at most twice.
 pub fn broker_config() -> BrokerConfig {
     let redelivery = RedeliveryPolicy::default()
         .with_maximum_redeliveries(Some(2))
@@ -98,7 +98,8 @@ pub async fn with_clock_running<F: Future>(clock: &Clock, future: F) -> F::Outpu
     }
 }
 
-/// An embedded broker with a manual clock. On drop, asserts that no destination lost or duplicated messages.
+/// An embedded broker with a manual clock. On drop, asserts that no destination lost or duplicated
+/// messages.
 #[derive(Debug)]
 pub struct TestBroker {
     /// The running broker.
@@ -126,7 +127,8 @@ impl TestBroker {
         Self::crashable(config, store, Clock::manual(Timestamp(1_700_000_000_000)))
     }
 
-    /// Starts a broker on a store that the test may crash or corrupt. Its counters are not checked on drop.
+    /// Starts a broker on a store that the test may crash or corrupt. Its counters are not checked
+    /// on drop.
     pub fn crashable(config: BrokerConfig, store: Arc<dyn MessageStore>, clock: Clock) -> Self {
         let broker = start_unique_broker(config, store, clock.clone());
         Self {
@@ -136,7 +138,8 @@ impl TestBroker {
         }
     }
 
-    /// Returns a connection factory for this broker. `options` is the query string of the connection URL.
+    /// Returns a connection factory for this broker. `options` is the query string of the
+    /// connection URL.
     pub fn factory(&self, options: &str) -> ConnectionFactory {
         vm_factory(&self.broker, options)
     }

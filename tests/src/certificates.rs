@@ -14,10 +14,10 @@ use tempfile::TempDir;
 
 /// A temporary directory of PEM files for TLS tests.
 ///
-/// The file `ca` contains the trusted CA certificate. The files `valid`, `expired`, `other-host` and
-/// `untrusted` each contain a certificate and its private key. Both clients and brokers on 127.0.0.1 can use
-/// these files. The client certificate `shop` has the subject `CN=shop, OU=ops`, and `workload` has only the
-/// alternative name `billing.example`.
+/// The file `ca` contains the trusted CA certificate. The files `valid`, `expired`, `other-host`
+/// and `untrusted` each contain a certificate and its private key. Both clients and brokers on
+/// 127.0.0.1 can use these files. The client certificate `shop` has the subject `CN=shop, OU=ops`,
+/// and `workload` has only the alternative name `billing.example`.
 #[derive(Debug)]
 pub struct Certificates(TempDir);
 

@@ -38,13 +38,15 @@ impl DeliverySummary {
     }
 }
 
-/// Builds the [`DeliverySummary`] expected when a message with body `text` is delivered for the first time.
+/// Builds the [`DeliverySummary`] expected when a message with body `text` is delivered for the
+/// first time.
 #[must_use]
 pub fn first(text: &str) -> DeliverySummary {
     nth(text, 1)
 }
 
-/// Builds the [`DeliverySummary`] expected for a message with body `text` and delivery count `count`.
+/// Builds the [`DeliverySummary`] expected for a message with body `text` and delivery count
+/// `count`.
 #[must_use]
 pub fn nth(text: &str, count: u32) -> DeliverySummary {
     DeliverySummary {
@@ -54,8 +56,8 @@ pub fn nth(text: &str, count: u32) -> DeliverySummary {
     }
 }
 
-/// Builds a first-delivery [`DeliverySummary`] for each numbered test message in `numbers`. For example,
-/// `1..=2` stands for the messages `m1` and `m2`.
+/// Builds a first-delivery [`DeliverySummary`] for each numbered test message in `numbers`. For
+/// example, `1..=2` stands for the messages `m1` and `m2`.
 #[must_use]
 pub fn first_deliveries(numbers: std::ops::RangeInclusive<usize>) -> Vec<DeliverySummary> {
     numbers.map(|number| first(&format!("m{number}"))).collect()

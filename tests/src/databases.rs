@@ -18,7 +18,8 @@ use tempfile::TempDir;
 /// The password of the database user `corriere`.
 pub const PASSWORD: &str = "s3cr3t-pw";
 
-/// The user id and group id of `nobody`, which are needed because the servers refuse to run as root.
+/// The user id and group id of `nobody`, which are needed because the servers refuse to run as
+/// root.
 const NOBODY: u32 = 65_534;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 const INSTALL_HINT: &str = "apt-get install --no-install-recommends postgresql mariadb-server";
@@ -27,11 +28,12 @@ const MARIADB_OPTIONS: [&str; 3] = [
     "--innodb-log-file-size=32M",
     "--skip-name-resolve",
 ];
-/// A shell script that runs a server and sends it the signal `$0` when stdin closes. This keeps the server
-/// from outliving the test.
+/// A shell script that runs a server and sends it the signal `$0` when stdin closes. This keeps the
+/// server from outliving the test.
 const SUPERVISOR: &str = r#"exec 3<&0; (read -r _ <&3; kill -s "$0" $$) & exec "$@""#;
 
-/// A database server on a free loopback port. Dropping the value stops the server and deletes its data.
+/// A database server on a free loopback port. Dropping the value stops the server and deletes its
+/// data.
 #[derive(Debug)]
 pub struct Database {
     is_postgres: bool,
@@ -42,7 +44,8 @@ pub struct Database {
 }
 
 impl Database {
-    /// Starts a PostgreSQL server with an empty database. Blocks until the server accepts connections.
+    /// Starts a PostgreSQL server with an empty database. Blocks until the server accepts
+    /// connections.
     #[must_use]
     pub fn postgres() -> Self {
         let server = Self::new(true);
@@ -104,7 +107,8 @@ impl Database {
     }
 
     fn new(is_postgres: bool) -> Self {
-        // Unlike `TMPDIR`, this directory is accessible to every user and short enough for socket paths.
+        // Unlike `TMPDIR`, this directory is accessible to every user and short enough for socket
+        // paths.
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         let is_root = directory.path().metadata().unwrap().uid() == 0;
         if is_root {
@@ -155,7 +159,8 @@ impl Database {
         )
     }
 
-    /// Creates another empty database and returns its URL, so that several scenarios can share the server.
+    /// Creates another empty database and returns its URL, so that several scenarios can share the
+    /// server.
     pub fn create(&self, name: &str) -> String {
         let sql = if self.is_postgres {
             format!("CREATE DATABASE {name} OWNER corriere")
@@ -274,7 +279,8 @@ impl Database {
 
     fn mariadb_options(&self) -> Vec<String> {
         let directory = self.directory.path().display();
-        // A starting server deletes the temporary tables of any other server that shares its `tmpdir`.
+        // A starting server deletes the temporary tables of any other server that shares its
+        // `tmpdir`.
         let paths = [
             format!("--datadir={directory}/data"),
             format!("--tmpdir={directory}"),
@@ -313,8 +319,9 @@ impl Drop for Database {
     }
 }
 
-/// Returns the path of a PostgreSQL program. Debian installs these programs in a separate directory for each
-/// major version. The variable `CORRIERE_POSTGRES` names another installation, which the user `nobody` must be able to read.
+/// Returns the path of a PostgreSQL program. Debian installs these programs in a separate directory
+/// for each major version. The variable `CORRIERE_POSTGRES` names another installation, which the
+/// user `nobody` must be able to read.
 fn postgres_program(name: &str) -> PathBuf {
     if let Some(installation) = std::env::var_os("CORRIERE_POSTGRES") {
         return PathBuf::from(installation).join("bin").join(name);

@@ -21,8 +21,8 @@ use tokio::task::AbortHandle;
 pub struct BrokerAddress(Arc<Mutex<Option<SocketAddr>>>);
 
 impl BrokerAddress {
-    /// Sets the broker address that the proxies forward to. With `None`, the proxies close every new
-    /// connection immediately.
+    /// Sets the broker address that the proxies forward to. With `None`, the proxies close every
+    /// new connection immediately.
     pub fn set(&self, address: Option<SocketAddr>) {
         *self.0.lock().unwrap() = address;
     }
@@ -32,8 +32,8 @@ impl BrokerAddress {
     }
 }
 
-/// A fault-injecting TCP proxy in front of a broker. Clients can keep using the proxy's address when the
-/// broker restarts on a different port. Dropping the proxy closes all proxied connections.
+/// A fault-injecting TCP proxy in front of a broker. Clients can keep using the proxy's address
+/// when the broker restarts on a different port. Dropping the proxy closes all proxied connections.
 #[derive(Debug)]
 pub struct FaultProxy {
     address: SocketAddr,
@@ -45,7 +45,8 @@ pub struct FaultProxy {
 /// The network faults that the proxy is currently simulating.
 #[derive(Clone, Copy, Debug, Default)]
 struct ProxyState {
-    /// A counter that each proxied connection watches. Incrementing it closes all existing connections.
+    /// A counter that each proxied connection watches. Incrementing it closes all existing
+    /// connections.
     generation: u64,
     /// If `true`, the proxy keeps connections open but forwards no data.
     is_blackholed: bool,
@@ -53,7 +54,8 @@ struct ProxyState {
     silences: u64,
     /// Bytes to forward to the broker before closing the connection.
     upstream_budget: Option<usize>,
-    /// The number of bytes to forward to the client before closing the connection, or `None` for no limit.
+    /// The number of bytes to forward to the client before closing the connection, or `None` for no
+    /// limit.
     downstream_budget: Option<usize>,
     /// The delay of each piece of data, in each direction.
     latency: Duration,
@@ -114,23 +116,27 @@ impl FaultProxy {
         self.state.send_modify(|state| state.is_blackholed = true);
     }
 
-    /// Makes the existing connections silent for good, as if their host had vanished. New connections still succeed.
+    /// Makes the existing connections silent for good, as if their host had vanished. New
+    /// connections still succeed.
     pub fn silence_open_connections(&self) {
         self.state.send_modify(|state| state.silences += 1);
     }
 
-    /// Ends a [`Self::blackhole`]. The connections that have sent anything meanwhile stay open and silent.
+    /// Ends a [`Self::blackhole`]. The connections that have sent anything meanwhile stay open and
+    /// silent.
     pub fn resume_for_new_connections(&self) {
         self.state.send_modify(|state| state.is_blackholed = false);
     }
 
-    /// Makes the proxy cut a connection after forwarding `bytes` more bytes from the client to the broker.
+    /// Makes the proxy cut a connection after forwarding `bytes` more bytes from the client to the
+    /// broker.
     pub fn cut_after_sending(&self, bytes: usize) {
         self.state
             .send_modify(|state| state.upstream_budget = Some(bytes));
     }
 
-    /// Makes the proxy cut a connection once another `bytes` bytes have passed from the broker to the client.
+    /// Makes the proxy cut a connection once another `bytes` bytes have passed from the broker to
+    /// the client.
     pub fn cut_after_receiving(&self, bytes: usize) {
         self.state
             .send_modify(|state| state.downstream_budget = Some(bytes));
@@ -164,8 +170,8 @@ async fn accept_loop(
     }
 }
 
-/// Connects to the broker and relays data in both directions. Returns when both streams have ended or an
-/// error occurs.
+/// Connects to the broker and relays data in both directions. Returns when both streams have ended
+/// or an error occurs.
 async fn relay(
     client: TcpStream,
     address: SocketAddr,
@@ -187,8 +193,8 @@ async fn relay(
     Ok(())
 }
 
-/// Copies data from `from` to `to` until end of stream. Returns an error once the byte limit selected by
-/// `budget` is exceeded, which cuts the connection.
+/// Copies data from `from` to `to` until end of stream. Returns an error once the byte limit
+/// selected by `budget` is exceeded, which cuts the connection.
 async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
@@ -205,7 +211,8 @@ async fn forward(
             return Ok(());
         };
         let current = *state.borrow();
-        // The task may see this data before it sees the cut, although the data was written after the cut.
+        // The task may see this data before it sees the cut, although the data was written after
+        // the cut.
         if current.generation != generation {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }

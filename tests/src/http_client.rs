@@ -19,7 +19,8 @@ pub fn agent() -> ureq::Agent {
         .new_agent()
 }
 
-/// Sends a GET request to `address`, which is `HOST:PORT`, and returns the response's status and body.
+/// Sends a GET request to `address`, which is `HOST:PORT`, and returns the response's status and
+/// body.
 pub fn get(address: &str, path: &str) -> (u16, String) {
     let mut response = agent()
         .get(format!("http://{address}{path}"))

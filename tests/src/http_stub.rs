@@ -1,4 +1,5 @@
-//! An HTTP server that answers with JSON from a closure. The Kafka provider's tests include this file too.
+//! An HTTP server that answers with JSON from a closure. The Kafka provider's tests include this
+//! file too.
 
 #![allow(
     clippy::unwrap_used,
@@ -37,7 +38,8 @@ pub fn listen(serve: impl Fn(TcpStream) -> io::Result<()> + Clone + Send + 'stat
     port
 }
 
-/// Answers one request with a status and a body. If `respond` returns `None`, the connection closes without an answer.
+/// Answers one request with a status and a body. If `respond` returns `None`, the connection closes
+/// without an answer.
 ///
 /// # Errors
 /// Fails if the client has closed the connection.

@@ -10,8 +10,8 @@ use corriere_core::provider::{
     ProviderError, Receipt, provider_for,
 };
 
-/// Intercepts the calls that a client makes on one provider connection. By default, each method forwards the
-/// call to the broker unchanged.
+/// Intercepts the calls that a client makes on one provider connection. By default, each method
+/// forwards the call to the broker unchanged.
 pub trait Interceptor: Debug + Send + Sync {
     /// Returns the capabilities to advertise to the client.
     fn capabilities(&self, broker: &dyn ProviderConnection) -> Capabilities {
@@ -24,8 +24,8 @@ pub trait Interceptor: Debug + Send + Sync {
     }
 }
 
-/// Returns a provider that intercepts calls to the embedded broker named `name`. The `interceptor` function
-/// creates one [`Interceptor`] per connection.
+/// Returns a provider that intercepts calls to the embedded broker named `name`. The `interceptor`
+/// function creates one [`Interceptor`] per connection.
 ///
 /// # Errors
 /// Fails if no broker with this name is running.

@@ -1,8 +1,8 @@
 //! Runs the Java programs in `interop/java`, including a real ActiveMQ broker.
 //!
-//! The programs in `activemq6` use the ActiveMQ 6 client, Spring Boot 4 and Camel from Maven Central. Those in
-//! `activemq5` use Debian's ActiveMQ 5 and Spring 4. `cargo xtask interop` installs both stacks. The programs of a
-//! stack are compiled once per test binary.
+//! The programs in `activemq6` use the ActiveMQ 6 client, Spring Boot 4 and Camel from Maven
+//! Central. Those in `activemq5` use Debian's ActiveMQ 5 and Spring 4. `cargo xtask interop`
+//! installs both stacks. The programs of a stack are compiled once per test binary.
 
 #![allow(
     clippy::unwrap_used,
@@ -104,11 +104,12 @@ pub fn wait(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
     None
 }
 
-/// A non-persistent ActiveMQ broker in a child process, listening on a free port. The process exits when its
-/// stdin closes, so it cannot outlive the tests.
+/// A non-persistent ActiveMQ broker in a child process, listening on a free port. The process exits
+/// when its stdin closes, so it cannot outlive the tests.
 #[derive(Debug)]
 pub struct ActiveMq {
-    /// The broker process. This handle keeps its stdin open, because the process exits when stdin closes.
+    /// The broker process. This handle keeps its stdin open, because the process exits when stdin
+    /// closes.
     process: KillOnDrop,
     url: String,
 }
@@ -274,8 +275,8 @@ impl Stack {
     }
 }
 
-/// Returns the directory for compiled classes. Each test binary uses a separate directory because the
-/// binaries may run concurrently.
+/// Returns the directory for compiled classes. Each test binary uses a separate directory because
+/// the binaries may run concurrently.
 fn classes_dir() -> PathBuf {
     let binary = std::env::current_exe().unwrap();
     let name = binary.file_stem().unwrap().to_string_lossy();

@@ -1,7 +1,8 @@
-//! Runs Kafka on loopback, as a single node or as a cluster. The benchmarks and the provider's tests include this
-//! file too.
+//! Runs Kafka on loopback, as a single node or as a cluster. The benchmarks and the provider's
+//! tests include this file too.
 //!
-//! `cargo xtask interop` copies the jars to `kafka` in the target directory. `CORRIERE_KAFKA` names another directory.
+//! `cargo xtask interop` copies the jars to `kafka` in the target directory. `CORRIERE_KAFKA` names
+//! another directory.
 
 #![allow(
     clippy::unwrap_used,
@@ -36,8 +37,8 @@ const COMMON_CONFIG: &str = "\
     group.min.session.timeout.ms=1000
     log.cleaner.dedupe.buffer.size=2097152
     log.index.size.max.bytes=1048576";
-/// Formats a node's storage, and then obeys the lines on stdin. When stdin closes, it kills the node and deletes its
-/// directory, so that neither outlives the tests.
+/// Formats a node's storage, and then obeys the lines on stdin. When stdin closes, it kills the
+/// node and deletes its directory, so that neither outlives the tests.
 const SUPERVISOR: &str = r#"
     trap '' INT TERM
     java $JVM_FLAGS kafka.tools.StorageTool format --config server.properties "$@" >format-output 2>&1
@@ -65,8 +66,9 @@ impl Kafka {
         SHARED.get_or_init(|| Self::start(1, &env::temp_dir(), ""))
     }
 
-    /// Starts `count` nodes that store their data below `parent` and replicate every topic. `config` is appended to
-    /// each `server.properties`, with the node's addresses in place of `{address}` and `{controller}`.
+    /// Starts `count` nodes that store their data below `parent` and replicate every topic.
+    /// `config` is appended to each `server.properties`, with the node's addresses in place of
+    /// `{address}` and `{controller}`.
     ///
     /// # Panics
     /// Panics if Kafka is not installed or fails to start.

@@ -18,11 +18,11 @@ use tracing_subscriber::fmt::format::FmtSpan;
 pub struct LogCapture(Arc<Mutex<Vec<(ThreadId, String)>>>);
 
 impl LogCapture {
-    /// Starts capturing log events and span closes at `level` or above, on all threads. Later calls return
-    /// the same capture and ignore `level`.
+    /// Starts capturing log events and span closes at `level` or above, on all threads. Later calls
+    /// return the same capture and ignore `level`.
     ///
-    /// A thread-local subscriber would miss events, because `tracing` disables a callsite for all threads if
-    /// the first thread to reach it has no subscriber.
+    /// A thread-local subscriber would miss events, because `tracing` disables a callsite for all
+    /// threads if the first thread to reach it has no subscriber.
     pub fn global(level: Level) -> Self {
         static CAPTURE: OnceLock<LogCapture> = OnceLock::new();
         let lines = CAPTURE.get_or_init(|| {
@@ -46,7 +46,8 @@ impl LogCapture {
 
     /// Captures the current thread's events at `level` or above until the guard is dropped.
     pub fn capture_at(level: Level) -> (Self, tracing::subscriber::DefaultGuard) {
-        // While only one subscriber exists, `tracing` asks the thread that first reaches an event whether to disable it for all.
+        // While only one subscriber exists, `tracing` asks the thread that first reaches an event
+        // whether to disable it for all.
         static SECOND_SUBSCRIBER: OnceLock<tracing::Dispatch> = OnceLock::new();
         SECOND_SUBSCRIBER
             .get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new()));
@@ -71,8 +72,8 @@ impl LogCapture {
             .collect()
     }
 
-    /// Returns what the calling thread has logged. For a test whose runtime has one thread, that excludes the
-    /// output of other tests.
+    /// Returns what the calling thread has logged. For a test whose runtime has one thread, that
+    /// excludes the output of other tests.
     #[must_use]
     pub fn text_of_this_thread(&self) -> String {
         let (events, current) = (self.0.lock().unwrap(), thread::current().id());

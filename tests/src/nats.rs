@@ -1,6 +1,8 @@
-//! Runs NATS with JetStream on loopback, as a single server or as a cluster. The provider's tests include this file too.
+//! Runs NATS with JetStream on loopback, as a single server or as a cluster. The provider's tests
+//! include this file too.
 //!
-//! The default is the server that `cargo xtask interop` installs. `CORRIERE_NATS` names another `nats-server`.
+//! The default is the server that `cargo xtask interop` installs. `CORRIERE_NATS` names another
+//! `nats-server`.
 
 #![allow(
     clippy::unwrap_used,
@@ -154,8 +156,8 @@ impl Drop for Node {
     }
 }
 
-/// Starts a server under a shell, which reads the names of signals and kills the server when its input closes. The
-/// server therefore cannot outlive the tests.
+/// Starts a server under a shell, which reads the names of signals and kills the server when its
+/// input closes. The server therefore cannot outlive the tests.
 fn spawn(directory: &TempDir) -> Child {
     let script = r#"trap '' INT TERM; "$0" -c nats.conf >log 2>&1 &
                     while read -r name; do kill -s "$name" $!; done; kill -9 $!; wait"#;

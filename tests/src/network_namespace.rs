@@ -1,4 +1,5 @@
-//! Runs a test in a network namespace of its own, so that its multicast datagrams reach no real network.
+//! Runs a test in a network namespace of its own, so that its multicast datagrams reach no real
+//! network.
 
 use std::process::{Command, Stdio};
 
@@ -14,7 +15,8 @@ pub fn is_inside() -> bool {
     std::env::var_os(INSIDE_VARIABLE).is_some()
 }
 
-/// Runs the ignored test `name` of the current binary in a new namespace, with further environment variables.
+/// Runs the ignored test `name` of the current binary in a new namespace, with further environment
+/// variables.
 ///
 /// # Panics
 /// Panics if that test fails or does not exist, or if no namespace can be created.

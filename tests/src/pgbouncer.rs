@@ -71,7 +71,8 @@ impl PgBouncer {
     }
 }
 
-/// Returns the program that `CORRIERE_PGBOUNCER` names, or else the one that the release check installs.
+/// Returns the program that `CORRIERE_PGBOUNCER` names, or else the one that the release check
+/// installs.
 fn program() -> PathBuf {
     let path = match env::var_os("CORRIERE_PGBOUNCER") {
         Some(path) => PathBuf::from(path),

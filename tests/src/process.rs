@@ -14,7 +14,8 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// A child process that exits when its standard input closes. On drop, closes the input and waits for the exit.
+/// A child process that exits when its standard input closes. On drop, closes the input and waits
+/// for the exit.
 #[derive(Debug)]
 pub struct CloseStdinOnDrop(pub Child);
 

@@ -1,7 +1,8 @@
-//! Runs RabbitMQ on loopback, as a single node or as a cluster. The benchmarks include this file too.
+//! Runs RabbitMQ on loopback, as a single node or as a cluster. The benchmarks include this file
+//! too.
 //!
-//! The default is Debian's RabbitMQ. `CORRIERE_RABBITMQ4` selects another installation: a conda environment, or
-//! RabbitMQ's generic Unix package with a suitable Erlang on the `PATH`.
+//! The default is Debian's RabbitMQ. `CORRIERE_RABBITMQ4` selects another installation: a conda
+//! environment, or RabbitMQ's generic Unix package with a suitable Erlang on the `PATH`.
 
 #![allow(
     clippy::unwrap_used,
@@ -19,8 +20,8 @@ use std::{env, fs};
 const DEBIAN_SCRIPTS: &str = "/usr/lib/rabbitmq/bin";
 const INSTALLATION_VARIABLE: &str = "CORRIERE_RABBITMQ4";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
-/// Erlang VM flags. The schedulers do not busy-wait, as RabbitMQ advises for a machine that it shares with other
-/// processes.
+/// Erlang VM flags. The schedulers do not busy-wait, as RabbitMQ advises for a machine that it
+/// shares with other processes.
 const ERLANG_FLAGS: &str = "+sbwt none +sbwtdcpu none +sbwtdio none \
                             -start_epmd false -kernel inet_dist_use_interface {127,0,0,1}";
 
@@ -34,7 +35,8 @@ pub struct RabbitMq {
 }
 
 impl RabbitMq {
-    /// Starts `count` nodes that store their data below `parent`. `config` is appended to each `rabbitmq.conf`.
+    /// Starts `count` nodes that store their data below `parent`. `config` is appended to each
+    /// `rabbitmq.conf`.
     ///
     /// # Panics
     /// Panics if RabbitMQ is not installed or fails to start.
@@ -43,8 +45,8 @@ impl RabbitMq {
         Self::start_with_port_mappers(count, parent, config, |_, epmd_port| epmd_port)
     }
 
-    /// Starts a cluster whose nodes look each other up through proxies. `port_mapper` takes a node's index and
-    /// the port of `epmd`, and returns the port that the node uses instead.
+    /// Starts a cluster whose nodes look each other up through proxies. `port_mapper` takes a
+    /// node's index and the port of `epmd`, and returns the port that the node uses instead.
     ///
     /// # Panics
     /// Panics if RabbitMQ is not installed or fails to start.
@@ -85,7 +87,8 @@ impl RabbitMq {
                      cluster_formation.classic_config.nodes.1 = node0@localhost\n{config}\n"
                 );
                 fs::write(directory.join("rabbitmq.conf"), config).unwrap();
-                // Erlang requires that only the owner can read the cookie, which holds for a temporary file.
+                // Erlang requires that only the owner can read the cookie, which holds for a
+                // temporary file.
                 let cookie_file = tempfile::NamedTempFile::new_in(directory).unwrap();
                 fs::write(&cookie_file, &cookie).unwrap();
                 cookie_file
@@ -193,8 +196,8 @@ fn search_path() -> OsString {
     env::join_paths(erlang.into_iter().chain(env::split_paths(&inherited))).unwrap()
 }
 
-/// Returns an unused port for a server that binds it later, or again after a restart. The port is below the
-/// ephemeral range, so the OS does not assign it to another socket in the meantime.
+/// Returns an unused port for a server that binds it later, or again after a restart. The port is
+/// below the ephemeral range, so the OS does not assign it to another socket in the meantime.
 ///
 /// # Panics
 /// Panics if no port is free.
@@ -207,8 +210,8 @@ pub fn free_port() -> u16 {
         .unwrap()
 }
 
-/// A child process and its temporary directory. A wrapper shell kills the process and deletes the directory
-/// when its stdin closes, so that neither outlives the tests.
+/// A child process and its temporary directory. A wrapper shell kills the process and deletes the
+/// directory when its stdin closes, so that neither outlives the tests.
 #[derive(Debug)]
 struct Process {
     shell: Child,

@@ -11,8 +11,8 @@ impl Random {
         Self(seed)
     }
 
-    /// Creates a generator from `seed` and a stream number. With the same seed, different stream numbers
-    /// yield independent sequences.
+    /// Creates a generator from `seed` and a stream number. With the same seed, different stream
+    /// numbers yield independent sequences.
     #[must_use]
     pub fn with_stream(seed: u64, stream: u64) -> Self {
         let mut mixed = Self(seed ^ stream.wrapping_mul(0xD6E8_FEB8_6659_FD93));

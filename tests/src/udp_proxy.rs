@@ -1,4 +1,5 @@
-//! Carries one OpenWire TCP connection over UDP as ActiveMQ's Java client would, through a faulty network.
+//! Carries one OpenWire TCP connection over UDP as ActiveMQ's Java client would, through a faulty
+//! network.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,11 +14,12 @@ use tokio::time::sleep;
 use crate::random::Random;
 
 const FRAGMENT_BYTES: usize = 4_082;
-/// Far more than the Java client keeps, so that no test depends on how soon the broker notices a gap.
+/// Far more than the Java client keeps, so that no test depends on how soon the broker notices a
+/// gap.
 const REPLAY_COUNT: usize = 1_024;
 
-/// Returns the address of a proxy for one connection to `broker`. With a seed, it loses, duplicates and reorders
-/// datagrams.
+/// Returns the address of a proxy for one connection to `broker`. With a seed, it loses, duplicates
+/// and reorders datagrams.
 ///
 /// # Panics
 /// Panics if a socket cannot be opened.

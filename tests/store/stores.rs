@@ -1,4 +1,5 @@
-//! The conformance suite that every message store passes: the journal, the SQL stores and the replicated store.
+//! The conformance suite that every message store passes: the journal, the SQL stores and the
+//! replicated store.
 
 #![allow(
     clippy::unwrap_used,

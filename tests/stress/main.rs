@@ -1,6 +1,7 @@
 //! Tests under load, cancellation and faults at random times.
 //!
-//! The directory `budgets` is a separate binary, because it counts the allocations of the whole process.
+//! The directory `budgets` is a separate binary, because it counts the allocations of the whole
+//! process.
 
 #![allow(
     clippy::unwrap_used,

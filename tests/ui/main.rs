@@ -1,5 +1,5 @@
-//! Compile-time diagnostics of the attribute macros. Run with `TRYBUILD=overwrite` to regenerate the expected
-//! output.
+//! Compile-time diagnostics of the attribute macros. Run with `TRYBUILD=overwrite` to regenerate
+//! the expected output.
 
 #[test]
 #[ignore = "compiles the framework a second time; run `cargo xtask release-check slow`"]

@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Builds the README's program and the fault tests of the example `orders` for Windows, and runs them under Wine.
-# `cargo xtask release-check wine` installs the tools, writes the program to DIRECTORY/shop, and calls this script.
+# Builds the README's program and the fault tests of the example `orders` for Windows, and runs them
+# under Wine.
+# `cargo xtask release-check wine` installs the tools, writes the program to DIRECTORY/shop, and
+# calls this script.
 #
 # Usage: run.sh DIRECTORY
 set -euo pipefail
@@ -47,7 +49,8 @@ run_until_confirmed() {
 
 run_until_confirmed
 
-# With the README's lines for a journal, the second run reopens the directory of the killed first one.
+# With the README's lines for a journal, the second run reopens the directory of the killed first
+# one.
 rm -rf data
 printf '\n[broker]\ndata_directory = "data"\n' >>config.toml
 run_until_confirmed

@@ -1,5 +1,5 @@
-//! Checks the facade's rendered API documentation, which shows exactly what users can reach, with macros expanded.
-//! The checks read the HTML, because rustdoc's JSON needs a nightly compiler.
+//! Checks the facade's rendered API documentation, which shows exactly what users can reach, with
+//! macros expanded. The checks read the HTML, because rustdoc's JSON needs a nightly compiler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -10,7 +10,8 @@ use crate::workspace::{Workspace, report_violations};
 
 const SNAPSHOT: &str = "tests/framework/docs/public_signatures.txt";
 
-/// Auto traits and markers that are unstable or that the API does not promise. `Send`, `Sync` and `Unpin` are recorded.
+/// Auto traits and markers that are unstable or that the API does not promise. `Send`, `Sync` and
+/// `Unpin` are recorded.
 const IGNORED_TRAITS: &[&str] = &[
     "Freeze",
     "RefUnwindSafe",
@@ -119,7 +120,8 @@ fn check_snapshot(workspace: &Workspace, pages: &Pages) -> Result<()> {
     )
 }
 
-/// Returns an item's declaration with its fields, variants or trait methods, then its own methods and its traits.
+/// Returns an item's declaration with its fields, variants or trait methods, then its own methods
+/// and its traits.
 fn signatures(html: &str) -> Vec<String> {
     let mut lines: Vec<_> = elements(html, "<pre class=\"rust item-decl", "</pre>")
         .map(one_line)

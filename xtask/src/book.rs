@@ -1,8 +1,8 @@
 //! `cargo xtask book`: builds the user guide with `mdbook`, and checks the links with `lychee`.
 //!
-//! The guide links to reference pages and examples outside its directory, but `mdbook` reads only one directory.
-//! The book is therefore built from a copy with the layout of the repository, so that the same relative links
-//! work in a repository browser and in the book.
+//! The guide links to reference pages and examples outside its directory, but `mdbook` reads only
+//! one directory. The book is therefore built from a copy with the layout of the repository, so
+//! that the same relative links work in a repository browser and in the book.
 
 use std::path::{Path, PathBuf};
 
@@ -28,14 +28,17 @@ const MARKDOWN_GLOBS: &[&str] = &[
     "docs/**/*.md",
     "examples/**/*.md",
 ];
-/// Replaces the front page of `mdbook`, a copy of the first chapter whose relative links do not work at the root.
+/// Replaces the front page of `mdbook`, a copy of the first chapter whose relative links do not
+/// work at the root.
 const FRONT_PAGE: &str = r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url=docs/guide/getting-started.html">"#;
-/// The version of the npm package `@mermaid-js/tiny`, which is Mermaid in one file, without its rarer kinds of diagrams.
+/// The version of the npm package `@mermaid-js/tiny`, which is Mermaid in one file, without its
+/// rarer kinds of diagrams.
 const MERMAID_VERSION: &str = "11.17.1";
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Options {
-    /// Also open the book in Chromium, and fail if a diagram is not drawn. `release-check` does this too.
+    /// Also open the book in Chromium, and fail if a diagram is not drawn. `release-check` does
+    /// this too.
     #[arg(long)]
     pub(crate) check_diagrams: bool,
 }
@@ -69,8 +72,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let html = book.join("html");
     shell.write_file(html.join("index.html"), FRONT_PAGE)?;
 
-    // A web server may not list directories, so a link to one needs an index. The links of the 404 page depend on
-    // the address at which the book is served.
+    // A web server may not list directories, so a link to one needs an index. The links of the 404
+    // page depend on the address at which the book is served.
     check_links()
         .args(["--index-files", "index.html", "--exclude-path", r"404\.html$"])
         .arg(&html)
@@ -86,7 +89,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Unpacks Mermaid into the target directory, unless it is there, and returns the path of its script.
+/// Unpacks Mermaid into the target directory, unless it is there, and returns the path of its
+/// script.
 fn install_mermaid(workspace: &Workspace) -> Result<PathBuf> {
     let shell = &workspace.shell;
     let directory = workspace
@@ -137,7 +141,8 @@ fn copy_recursively(shell: &Shell, from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Converts links that are relative to `docs/guide` into links that are relative to the repository's root.
+/// Converts links that are relative to `docs/guide` into links that are relative to the
+/// repository's root.
 fn with_links_from_root(summary: &str) -> String {
     summary
         .replace("](", "](docs/guide/")

@@ -37,8 +37,8 @@ enum Lint {
     Lockfile,
     /// Check source formatting.
     Fmt,
-    /// Check that each crate depends only on crates in lower layers, that the framework builds without the broker, and that
-    /// the broker state machine does no I/O.
+    /// Check that each crate depends only on crates in lower layers, that the framework builds
+    /// without the broker, and that the broker state machine does no I/O.
     Layering,
     /// Check that sibling modules do not import each other in a cycle.
     Cycles,
@@ -50,8 +50,8 @@ enum Lint {
     SharedBuild,
     /// Check that Clippy reports no warnings for any target.
     Clippy,
-    /// Check that the API documentation builds without warnings, that its examples import only the facade, and
-    /// that its signatures match their snapshot.
+    /// Check that the API documentation builds without warnings, that its examples import only the
+    /// facade, and that its signatures match their snapshot.
     Docs,
 }
 
@@ -72,7 +72,8 @@ pub(crate) fn select<C: ValueEnum + Copy + PartialEq>(requested: &[C]) -> Vec<C>
         .collect()
 }
 
-/// Runs the checks, stopping at the first failure. Then prints the result and duration of each check that ran.
+/// Runs the checks, stopping at the first failure. Then prints the result and duration of each
+/// check that ran.
 pub(crate) fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<()>) -> Result<()> {
     let mut summary = Vec::new();
     let result = checks.into_iter().try_for_each(|check| {

@@ -1,4 +1,5 @@
-//! Checks that sibling modules do not import each other in a cycle. `xtask/README.md` explains the rule.
+//! Checks that sibling modules do not import each other in a cycle. `xtask/README.md` explains the
+//! rule.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,8 +8,9 @@ use anyhow::Result;
 use crate::modules::{ModulePath, Modules};
 use crate::workspace::{Workspace, report_violations};
 
-/// The crate and the module whose children are all methods of one state machine. They need no imports to call each
-/// other, so their calls count too, and the rule applies to the layers that their `mod.rs` declares.
+/// The crate and the module whose children are all methods of one state machine. They need no
+/// imports to call each other, so their calls count too, and the rule applies to the layers that
+/// their `mod.rs` declares.
 const LAYERED: (&str, &str) = ("corriere-broker", "machine/handlers");
 
 /// The siblings that each module imports, each with a description of the first such import.
@@ -56,8 +58,9 @@ fn sibling_imports(modules: &Modules) -> Graph {
     graph
 }
 
-/// Describes each call or import by which a child of `parent` uses a higher layer. In `declarations`, the source of
-/// `parent`, each comment that starts with `// Layer` begins the next higher one.
+/// Describes each call or import by which a child of `parent` uses a higher layer. In
+/// `declarations`, the source of `parent`, each comment that starts with `// Layer` begins the next
+/// higher one.
 fn upward_uses(modules: &Modules, parent: &[String], declarations: &str) -> Vec<String> {
     let layer_of = |module: &[String]| {
         let declaration = format!("mod {};", module.strip_prefix(parent)?.first()?);
@@ -78,7 +81,8 @@ fn upward_uses(modules: &Modules, parent: &[String], declarations: &str) -> Vec<
     violations
 }
 
-/// Returns the shortest cycles that share no module. One wrong import often closes many longer ones too.
+/// Returns the shortest cycles that share no module. One wrong import often closes many longer ones
+/// too.
 fn cycles(graph: &Graph) -> Vec<Vec<&ModulePath>> {
     let mut candidates: Vec<_> = graph
         .keys()

@@ -1,5 +1,5 @@
-//! Checks that the workspace crates respect their layering (see `docs/architecture.md`) and that the number
-//! of dependencies stays within a limit.
+//! Checks that the workspace crates respect their layering (see `docs/architecture.md`) and that
+//! the number of dependencies stays within a limit.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +17,8 @@ const FACADE: &str = "corriere";
 /// The directory of the broker's half.
 const BROKER: &str = "broker";
 
-/// What each crate may depend on, by directory. The first matching row applies. `*` stands for any directory within.
+/// What each crate may depend on, by directory. The first matching row applies. `*` stands for any
+/// directory within.
 const LAYERS: &[(&str, &[&str])] = &[
     ("core", &[]),
     ("macros", &[]),
@@ -146,7 +147,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("xtask", &[]),
 ];
 
-/// The features with which a service uses another broker or a database. They must not add a crate of our broker.
+/// The features with which a service uses another broker or a database. They must not add a crate
+/// of our broker.
 const BROKERLESS_FEATURES: &str = "kafka,nats,rabbitmq,activemq-tls,postgres,mysql,sqlite,prometheus,opentelemetry,schema-registry,console";
 
 /// Pairs of sets of features, of which the second must only add crates to the first.
@@ -207,7 +209,8 @@ pub(crate) fn check_layers(workspace: &Workspace) -> Result<()> {
     )
 }
 
-/// Returns an error message for each dependency of `package` that violates [`LAYERS`]. Dev-dependencies are exempt.
+/// Returns an error message for each dependency of `package` that violates [`LAYERS`].
+/// Dev-dependencies are exempt.
 fn layer_violations(root: &Path, package: &Package) -> Vec<String> {
     let name = &package.name;
     let directory = package.manifest_path.as_std_path().parent().unwrap_or(root);
@@ -248,7 +251,8 @@ fn opens_sockets(dependency: &Dependency) -> bool {
         || dependency.features.iter().any(|feature| feature == "net")
 }
 
-/// Returns the crates of the tree `before` that have other features in `after`, except for the facade.
+/// Returns the crates of the tree `before` that have other features in `after`, except for the
+/// facade.
 fn rebuilt_crates<'a>(before: &'a str, after: &str) -> BTreeSet<&'a str> {
     let after: BTreeSet<_> = after
         .lines()

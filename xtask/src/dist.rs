@@ -26,7 +26,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         &workspace.shell,
         workspace.metadata.target_directory.as_std_path(),
     );
-    // The shell runs in the workspace root, but the arguments are relative to the current directory.
+    // The shell runs in the workspace root, but the arguments are relative to the current
+    // directory.
     let binary = match &options.binary {
         Some(path) => std::path::absolute(path)?,
         None => {
@@ -50,7 +51,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     script.run().context("cannot package the server")
 }
 
-/// Lints the Compose file and the workflows, and tests packages of the server that `cargo test` has built.
+/// Lints the Compose file and the workflows, and tests packages of the server that `cargo test` has
+/// built.
 pub(crate) fn test(workspace: &Workspace) -> Result<()> {
     let (shell, target) = (
         &workspace.shell,

@@ -1,5 +1,5 @@
-//! `cargo xtask prepare-release`: fills in the repository's address and a contact, and changes the documents from
-//! "use a checkout" to "use crates.io". Only the first release needs this.
+//! `cargo xtask prepare-release`: fills in the repository's address and a contact, and changes the
+//! documents from "use a checkout" to "use crates.io". Only the first release needs this.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -10,8 +10,8 @@ use xshell::{Shell, cmd};
 
 use crate::workspace::Workspace;
 
-/// The edits, as `(file, old text, new text)`. The new text can contain `{repository}`, `{contact}`, `{version}`,
-/// `{exact_version}` and `{date}`.
+/// The edits, as `(file, old text, new text)`. The new text can contain `{repository}`,
+/// `{contact}`, `{version}`, `{exact_version}` and `{date}`.
 const EDITS: &[(&str, &str, &str)] = &[
     (
         "Cargo.toml",
@@ -152,7 +152,8 @@ pub(crate) fn is_done(workspace: &Workspace) -> Result<bool> {
     Ok(workspace.facade()?.repository.is_some())
 }
 
-/// Returns the new text of each file. Nothing is written, so an edit that does not apply leaves no half-edited tree.
+/// Returns the new text of each file. Nothing is written, so an edit that does not apply leaves no
+/// half-edited tree.
 fn edited_files(workspace: &Workspace, options: &Options) -> Result<BTreeMap<PathBuf, String>> {
     let shell = &workspace.shell;
     let version = &workspace.facade()?.version;

@@ -1,7 +1,8 @@
-//! `cargo xtask interop`: the tests that need external programs, and a short run of those that depend on thread
-//! timing.
+//! `cargo xtask interop`: the tests that need external programs, and a short run of those that
+//! depend on thread timing.
 //!
-//! These tests are marked `#[ignore]` and start the programs themselves. They fail if a program is missing.
+//! These tests are marked `#[ignore]` and start the programs themselves. They fail if a program is
+//! missing.
 
 use std::path::{Path, PathBuf};
 use std::{panic, thread};
@@ -15,8 +16,8 @@ use crate::tiers::Tier;
 use crate::workspace::{Workspace, run_tests};
 use crate::{book, deny};
 
-/// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
-/// the package is installed.
+/// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command
+/// succeeds if the package is installed.
 const PACKAGES: &[(&str, &str)] = &[
     (
         "activemq",
@@ -140,8 +141,8 @@ const SLOW_PACKAGES: &[(&str, &str)] = &[
     ("ruby-stomp", "ruby -rstomp -e 1"),
 ];
 
-/// The variable that names an installation of RabbitMQ 4. If it is set, the tests use that installation instead
-/// of Debian's RabbitMQ 3.
+/// The variable that names an installation of RabbitMQ 4. If it is set, the tests use that
+/// installation instead of Debian's RabbitMQ 3.
 pub(crate) const RABBITMQ4_VARIABLE: &str = "CORRIERE_RABBITMQ4";
 const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 
@@ -167,13 +168,15 @@ pub(crate) const ARTEMIS_VARIABLE: &str = "CORRIERE_ARTEMIS";
 /// A part of the name of each test that needs Artemis.
 const ARTEMIS_TESTS: &str = "artemis";
 const SHORT_SERVICE_TESTS: &str = "service_suite::short::";
-/// The seeds and the further deployments of the service suite, which only `release-check` has time for.
+/// The seeds and the further deployments of the service suite, which only `release-check` has time
+/// for.
 pub(crate) const LONG_SERVICE_TESTS: &str = "service_suite::long::";
 
 /// The variable that sets the duration of each chaos scenario.
 pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
 
-/// The variable that names the directory of the Northwind orders, which are not part of this repository.
+/// The variable that names the directory of the Northwind orders, which are not part of this
+/// repository.
 const ORDERS_VARIABLE: &str = "CORRIERE_ORDERS_DIR";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
@@ -197,7 +200,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
                 .env_remove(RABBITMQ4_VARIABLE),
         )?;
     }
-    // Each of these starts many processes, which must not starve other tests or lose their leases to them.
+    // Each of these starts many processes, which must not starve other tests or lose their leases
+    // to them.
     let service_suite = Tier::Extended
         .cargo_test(workspace)
         .env_remove(RABBITMQ4_VARIABLE);
@@ -296,7 +300,8 @@ pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
         .context("the provider suite failed on RabbitMQ 4")
 }
 
-/// Runs the tests that depend most on the server with the oldest and the newest PostgreSQL that the guide names.
+/// Runs the tests that depend most on the server with the oldest and the newest PostgreSQL that the
+/// guide names.
 pub(crate) fn run_on_other_postgres_versions(workspace: &Workspace) -> Result<()> {
     for version in [13, 18] {
         let (name, package) = (
@@ -320,7 +325,8 @@ pub(crate) fn run_on_other_postgres_versions(workspace: &Workspace) -> Result<()
     Ok(())
 }
 
-/// Installs the JDK, ActiveMQ, Spring, Kafka, Mosquitto, PostgreSQL and RabbitMQ if they are missing.
+/// Installs the JDK, ActiveMQ, Spring, Kafka, Mosquitto, PostgreSQL and RabbitMQ if they are
+/// missing.
 pub(crate) fn install_for_benchmarks(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     install_missing(shell, |package| {
@@ -375,7 +381,8 @@ pub(crate) fn install_packages(shell: &Shell) -> Result<()> {
     install_missing(shell, |_| true)
 }
 
-/// Installs what the feature `kafka` needs to compile. Without `apt-get`, the build itself reports what is missing.
+/// Installs what the feature `kafka` needs to compile. Without `apt-get`, the build itself reports
+/// what is missing.
 pub(crate) fn install_build_tools(shell: &Shell) -> Result<()> {
     if !succeeds(&cmd!(shell, "apt-get --version")) {
         return Ok(());
@@ -415,8 +422,8 @@ fn install_from_maven_central(shell: &Shell, target: &Path) -> Result<()> {
     copy_jars(shell, CLIENTS_POM, &target.join("activemq6"))
 }
 
-/// Copies the dependencies of `pom` from Maven Central to `directory`, unless an earlier run has copied the same
-/// versions.
+/// Copies the dependencies of `pom` from Maven Central to `directory`, unless an earlier run has
+/// copied the same versions.
 fn copy_jars(shell: &Shell, pom: &str, directory: &Path) -> Result<()> {
     let (wanted, marker) = (shell.read_file(pom)?, directory.join("pom.xml"));
     if shell
@@ -495,7 +502,8 @@ fn install(shell: &Shell, packages: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Unpacks the NATS server into the target directory, unless it is there or `CORRIERE_NATS` names another.
+/// Unpacks the NATS server into the target directory, unless it is there or `CORRIERE_NATS` names
+/// another.
 pub(crate) fn install_nats(workspace: &Workspace) -> Result<()> {
     let (shell, program) = (
         &workspace.shell,
@@ -511,7 +519,8 @@ pub(crate) fn install_nats(workspace: &Workspace) -> Result<()> {
         )
 }
 
-/// Unpacks PgBouncer into the target directory, unless it is there or `CORRIERE_PGBOUNCER` names another.
+/// Unpacks PgBouncer into the target directory, unless it is there or `CORRIERE_PGBOUNCER` names
+/// another.
 pub(crate) fn install_pgbouncer(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     let directory = workspace.metadata.target_directory.join("pgbouncer");
@@ -526,7 +535,8 @@ pub(crate) fn install_pgbouncer(workspace: &Workspace) -> Result<()> {
     .context("cannot install PgBouncer; set CORRIERE_PGBOUNCER to version 1.21 or later")
 }
 
-/// Installs Confluent's serializers into a virtual environment, unless an earlier run has installed the same version.
+/// Installs Confluent's serializers into a virtual environment, unless an earlier run has installed
+/// the same version.
 fn install_confluent_client(workspace: &Workspace) -> Result<()> {
     let (shell, directory) = (
         &workspace.shell,
@@ -597,7 +607,8 @@ fn build_axis_transport(workspace: &Workspace) -> Result<()> {
         })
 }
 
-/// Returns the directory of RabbitMQ 4. Debian does not package it, so the default comes from conda-forge.
+/// Returns the directory of RabbitMQ 4. Debian does not package it, so the default comes from
+/// conda-forge.
 pub(crate) fn find_or_install_rabbitmq4(workspace: &Workspace) -> Result<PathBuf> {
     let shell = &workspace.shell;
     if let Some(directory) = shell.var_os(RABBITMQ4_VARIABLE) {

@@ -33,14 +33,16 @@ use crate::workspace::Workspace;
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask")]
 enum Task {
-    /// Run what `cargo test` leaves out: the tests of the optional features, the server and the macros' diagnostics, the
-    /// stress tests and the doctests. Also needs C and C++ compilers, `cmake` and OpenSSL.
+    /// Run what `cargo test` leaves out: the tests of the optional features, the server and the
+    /// macros' diagnostics, the stress tests and the doctests. Also needs C and C++ compilers,
+    /// `cmake` and OpenSSL.
     TestExtended(checks::ExtendedOptions),
     /// Check formatting, layering, dependencies, Clippy's lints and the API documentation.
     Lint(checks::LintOptions),
     /// Install Java, ActiveMQ, Spring and an SMTP server, then run the tests that need them.
     Interop,
-    /// Check the licences, sources and security advisories of the dependencies. `interop` does this too.
+    /// Check the licences, sources and security advisories of the dependencies. `interop` does this
+    /// too.
     Deny,
     /// Build the user guide and check the links in the documentation. `interop` does this too.
     Book(book::Options),

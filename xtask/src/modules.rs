@@ -1,4 +1,5 @@
-//! Finds the modules of a crate and the imports between them, for all features and without test code.
+//! Finds the modules of a crate and the imports between them, for all features and without test
+//! code.
 //!
 //! This reads tokens instead of a syntax tree, so it also sees the paths in macros.
 
@@ -16,7 +17,8 @@ const ITEM_KEYWORDS: &[&str] = &[
 /// The names by which the broker's handlers and their closures refer to the state machine.
 const RECEIVERS: &[&str] = &["self", "machine"];
 
-/// The longest chain of re-exports that is followed. An import such as `use name::name` appears endless.
+/// The longest chain of re-exports that is followed. An import such as `use name::name` appears
+/// endless.
 const MAX_RE_EXPORTS: usize = 8;
 
 /// The names that lead from the crate's root to a module.
@@ -73,7 +75,8 @@ impl Modules {
         Ok(modules)
     }
 
-    /// Lists each import as the importing module, the module that defines the item, and a description.
+    /// Lists each import as the importing module, the module that defines the item, and a
+    /// description.
     pub(crate) fn imports(&self) -> Vec<(&ModulePath, ModulePath, String)> {
         let mut imports = Vec::new();
         for (from, module) in &self.0 {
@@ -90,7 +93,8 @@ impl Modules {
         imports
     }
 
-    /// Like [`Self::imports`], for the method calls between the modules within `parent`, which implement one type.
+    /// Like [`Self::imports`], for the method calls between the modules within `parent`, which
+    /// implement one type.
     pub(crate) fn calls(&self, parent: &[String]) -> Vec<(&ModulePath, ModulePath, String)> {
         let members: Vec<_> = self
             .0
@@ -116,7 +120,8 @@ impl Modules {
         calls
     }
 
-    /// Returns the module that `path` leads to, or `None` if it names a local item or one of another crate.
+    /// Returns the module that `path` leads to, or `None` if it names a local item or one of
+    /// another crate.
     fn resolve(&self, from: &[String], path: &[String], hops: usize) -> Option<ModulePath> {
         let hops = hops.checked_sub(1)?;
         let mut current = from.to_vec();
@@ -199,7 +204,8 @@ impl Module {
         }
     }
 
-    /// Reads the part of a `use` declaration that follows `prefix`, and returns the remaining tokens.
+    /// Reads the part of a `use` declaration that follows `prefix`, and returns the remaining
+    /// tokens.
     fn scan_use<'a>(&mut self, prefix: &[String], tokens: &'a [TokenTree]) -> &'a [TokenTree] {
         let [first, rest @ ..] = tokens else {
             return tokens;

@@ -1,7 +1,9 @@
-//! `cargo xtask release-check package`: rehearses the release of the last commit, and publishes nothing.
+//! `cargo xtask release-check package`: rehearses the release of the last commit, and publishes
+//! nothing.
 //!
-//! A clone is published to a stand-in for crates.io on 127.0.0.1. The documented commands then install from there, as a
-//! user's would. Cargo gets a home directory of its own, which has the stand-in's address and no token for crates.io.
+//! A clone is published to a stand-in for crates.io on 127.0.0.1. The documented commands then
+//! install from there, as a user's would. Cargo gets a home directory of its own, which has the
+//! stand-in's address and no token for crates.io.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -62,7 +64,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     Ok(workspace.shell.remove_path(&directory)?)
 }
 
-/// Publishes the clone in the current directory, and checks how the task meets each refusal of the stand-in.
+/// Publishes the clone in the current directory, and checks how the task meets each refusal of the
+/// stand-in.
 fn publish(shell: &Shell, xtask: &Path) -> Result<()> {
     let expect = |is_success: bool, expected: &str| {
         let output = cmd!(shell, "{xtask} publish --registry {REGISTRY}")
@@ -91,7 +94,8 @@ fn publish(shell: &Shell, xtask: &Path) -> Result<()> {
     expect(false, "is taken")
 }
 
-/// Runs the guide's command, and then the same with the newest dependencies that the manifests allow.
+/// Runs the guide's command, and then the same with the newest dependencies that the manifests
+/// allow.
 fn install_server(shell: &Shell, chapter: &str) -> Result<()> {
     let documented = chapter
         .lines()
@@ -109,8 +113,8 @@ fn install_server(shell: &Shell, chapter: &str) -> Result<()> {
     Ok(())
 }
 
-/// Type-checks the README's program without a lock file. All features are enabled, so the check fails if a package
-/// lacks a file that any feature includes.
+/// Type-checks the README's program without a lock file. All features are enabled, so the check
+/// fails if a package lacks a file that any feature includes.
 fn check_new_project(workspace: &Workspace, shell: &Shell, readme: &str) -> Result<()> {
     let facade = workspace.facade()?;
     let features = Vec::from_iter(facade.features.keys());
@@ -184,7 +188,8 @@ impl Drop for StandIn {
 mod tests {
     use super::*;
 
-    /// docs.rs limits a build's time and memory, and `kafka` would compile librdkafka. That feature adds no public item.
+    /// docs.rs limits a build's time and memory, and `kafka` would compile librdkafka. That feature
+    /// adds no public item.
     #[test]
     fn hosted_documentation_has_every_feature_except_kafka() {
         let workspace = Workspace::load().unwrap();

@@ -9,7 +9,8 @@ use crate::programs::install_from_conda_forge;
 use crate::workspace::Workspace;
 use crate::{interop, readme};
 
-/// The targets that are type-checked, which needs their standard library, but no linker or C compiler.
+/// The targets that are type-checked, which needs their standard library, but no linker or C
+/// compiler.
 const CHECKED_TARGETS: [&str; 3] = [
     "aarch64-apple-darwin",
     "aarch64-unknown-linux-gnu",
@@ -18,7 +19,8 @@ const CHECKED_TARGETS: [&str; 3] = [
 /// The Windows target for which Debian has a linker.
 const WINE_TARGET: &str = "x86_64-pc-windows-gnu";
 
-/// Runs Clippy on the default features, `activemq` and the test kit for each of [`CHECKED_TARGETS`].
+/// Runs Clippy on the default features, `activemq` and the test kit for each of
+/// [`CHECKED_TARGETS`].
 pub(crate) fn check(workspace: &Workspace) -> Result<()> {
     for target in CHECKED_TARGETS {
         let clippy = format!(
@@ -44,7 +46,8 @@ pub(crate) fn run_under_wine(workspace: &Workspace) -> Result<()> {
         .context("a program failed under Wine")
 }
 
-/// Installs the standard library of `target` if it is missing, and lets the builds of `command` find it.
+/// Installs the standard library of `target` if it is missing, and lets the builds of `command`
+/// find it.
 fn with_standard_library<'a>(
     workspace: &Workspace,
     target: &str,
@@ -62,7 +65,8 @@ fn with_standard_library<'a>(
     })
 }
 
-/// Installs the library with rustup, or else from conda-forge. Returns its sysroot if that is not the compiler's own.
+/// Installs the library with rustup, or else from conda-forge. Returns its sysroot if that is not
+/// the compiler's own.
 fn install_standard_library(workspace: &Workspace, target: &str) -> Result<Option<PathBuf>> {
     let shell = &workspace.shell;
     let directory = cmd!(shell, "rustc --print target-libdir --target {target}").read()?;

@@ -25,7 +25,8 @@ pub(crate) fn find_or_install(
     Ok(directory.join("bin").join(program))
 }
 
-/// Installs `package` in the subdirectory `name` of the target directory, unless an earlier run has done so.
+/// Installs `package` in the subdirectory `name` of the target directory, unless an earlier run has
+/// done so.
 pub(crate) fn install_from_conda_forge(
     workspace: &Workspace,
     name: &str,
@@ -35,7 +36,8 @@ pub(crate) fn install_from_conda_forge(
         &workspace.shell,
         workspace.metadata.target_directory.join(name),
     );
-    // The scripts of a conda environment contain its path, so a moved or incomplete one is created again.
+    // The scripts of a conda environment contain its path, so a moved or incomplete one is created
+    // again.
     let marker = directory.join("installed-at");
     if shell
         .read_file(&marker)

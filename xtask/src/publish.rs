@@ -1,7 +1,8 @@
 //! `cargo xtask publish`: uploads the crates to a registry.
 //!
-//! `cargo publish --workspace` stops at the registry's rate limit, and then refuses to continue, because some of the
-//! crates exist. This task uploads one crate at a time instead. It keeps no state: the registry says what is missing.
+//! `cargo publish --workspace` stops at the registry's rate limit, and then refuses to continue,
+//! because some of the crates exist. This task uploads one crate at a time instead. It keeps no
+//! state: the registry says what is missing.
 
 use std::thread;
 use std::time::{Duration, SystemTime};
@@ -12,7 +13,8 @@ use xshell::cmd;
 
 use crate::workspace::Workspace;
 
-/// How long crates.io makes a new crate wait after the first five. It applies if a refusal names no time.
+/// How long crates.io makes a new crate wait after the first five. It applies if a refusal names no
+/// time.
 const NEW_CRATE_INTERVAL: Duration = Duration::from_mins(10);
 /// How often the registry may refuse one crate because of its rate limit.
 const MAX_REFUSALS: u32 = 10;
@@ -26,7 +28,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let registry = options.registry.as_str();
-    // The registry knows only versions. The tag keeps a resumed run from adding the crates of another commit.
+    // The registry knows only versions. The tag keeps a resumed run from adding the crates of
+    // another commit.
     let tag = format!("v{}", workspace.facade()?.version);
     let tags = cmd!(workspace.shell, "git tag --points-at HEAD").read()?;
     ensure!(
@@ -82,12 +85,14 @@ fn in_dependency_order(mut packages: Vec<&Package>) -> Result<Vec<&Package>> {
     Ok(ordered)
 }
 
-/// Returns whether Cargo keeps `dependency` in the packaged manifest. It removes dev-dependencies without a version.
+/// Returns whether Cargo keeps `dependency` in the packaged manifest. It removes dev-dependencies
+/// without a version.
 fn is_in_package(dependency: &Dependency) -> bool {
     dependency.kind != DependencyKind::Development || !dependency.req.comparators.is_empty()
 }
 
-/// Returns whether the registry has this version of `package`. Fails if another project has the name.
+/// Returns whether the registry has this version of `package`. Fails if another project has the
+/// name.
 fn is_uploaded(workspace: &Workspace, package: &Package, registry: &str) -> Result<bool> {
     let name = &package.name;
     let repository = package.repository.as_deref().with_context(|| {
@@ -105,7 +110,8 @@ fn is_uploaded(workspace: &Workspace, package: &Package, registry: &str) -> Resu
     Ok(describe(workspace, &format!("{name}@{}", package.version), registry)?.is_some())
 }
 
-/// Returns what `cargo info` prints about the crate `spec`, or `None` if the registry has no such crate.
+/// Returns what `cargo info` prints about the crate `spec`, or `None` if the registry has no such
+/// crate.
 fn describe(workspace: &Workspace, spec: &str, registry: &str) -> Result<Option<String>> {
     let info = workspace
         .cargo("info --color never --registry")
@@ -122,9 +128,11 @@ fn describe(workspace: &Workspace, spec: &str, registry: &str) -> Result<Option<
     Ok(None)
 }
 
-/// Uploads `package`, and waits for the registry's rate limit if necessary. Cargo waits until the index lists it.
+/// Uploads `package`, and waits for the registry's rate limit if necessary. Cargo waits until the
+/// index lists it.
 fn upload(workspace: &Workspace, package: &Package, registry: &str) -> Result<()> {
-    // `release-check package` builds the packages. Cargo's own verification would repeat that at each attempt.
+    // `release-check package` builds the packages. Cargo's own verification would repeat that at
+    // each attempt.
     let publish = workspace.cargo("publish --no-verify --color never");
     let publish = publish
         .args(["--registry", registry, "--package", &package.name])
@@ -150,7 +158,8 @@ fn upload(workspace: &Workspace, package: &Package, registry: &str) -> Result<()
     bail!("the registry's rate limit refused it {MAX_REFUSALS} times")
 }
 
-/// Returns how long the registry asks to wait, or `None` if Cargo's output `log` does not report a rate limit.
+/// Returns how long the registry asks to wait, or `None` if Cargo's output `log` does not report a
+/// rate limit.
 fn rate_limit_wait(log: &str, now: SystemTime) -> Option<Duration> {
     let (_, refusal) = log.split_once("status 429")?;
     let Some(time) = retry_time(refusal) else {

@@ -6,7 +6,8 @@ use xshell::Shell;
 /// The name of the project's package and of its program.
 pub(crate) const PROJECT: &str = "shop";
 
-/// Writes the project into the current directory of `shell`. `dependency` is the value of `corriere` in its manifest.
+/// Writes the project into the current directory of `shell`. `dependency` is the value of
+/// `corriere` in its manifest.
 pub(crate) fn write_project(shell: &Shell, readme: &str, dependency: &str) -> Result<()> {
     let manifest = format!(
         r#"[package]

@@ -29,19 +29,22 @@ enum Part {
     Book,
     /// Explore the interleavings of the broker's hand-written synchronization.
     Loom,
-    /// Publish the last commit to a stand-in registry, and install the server and build a new project from there.
+    /// Publish the last commit to a stand-in registry, and install the server and build a new
+    /// project from there.
     Package,
     /// Run Clippy on `corriere` without features, and with each feature alone.
     Features,
     /// Run Clippy for Windows, macOS and ARM Linux.
     Platforms,
-    /// Build the README's program and an example's fault tests for Windows, and run them under Wine.
+    /// Build the README's program and an example's fault tests for Windows, and run them under
+    /// Wine.
     Wine,
     /// Send in the transactions of `diesel`, `sea-orm` and `tokio-postgres`.
     Drivers,
     /// Run the tests that are slow or need slow peers.
     Slow,
-    /// Repeat the providers' tests on the oldest and the newest PostgreSQL, on RabbitMQ 4 and on Artemis.
+    /// Repeat the providers' tests on the oldest and the newest PostgreSQL, on RabbitMQ 4 and on
+    /// Artemis.
     Versions,
     /// Run random scenarios of the service suite on every deployment.
     Service,

@@ -1,14 +1,16 @@
-//! The tests that are slow or need slow peers, which `cargo xtask release-check slow` runs instead of `interop`.
+//! The tests that are slow or need slow peers, which `cargo xtask release-check slow` runs instead
+//! of `interop`.
 //!
-//! Most are of the broker's features, which rarely change. CI keeps each provider, one check of each main protocol, and a
-//! short form of each kind of fault.
+//! Most are of the broker's features, which rarely change. CI keeps each provider, one check of
+//! each main protocol, and a short form of each kind of fault.
 
 use anyhow::Result;
 
 use crate::interop;
 use crate::workspace::{Workspace, run_tests};
 
-/// Selects those of [`SLOW_TESTS`] that only repeat another test. They are left to `cargo xtask soak`.
+/// Selects those of [`SLOW_TESTS`] that only repeat another test. They are left to
+/// `cargo xtask soak`.
 pub(crate) const REPETITIONS: &str = "with_faults_100_times";
 
 /// The names of the test functions. All are marked `#[ignore]`.
@@ -149,7 +151,8 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// A name that matches nothing would move a renamed test back into CI, and out of the release check.
+    /// A name that matches nothing would move a renamed test back into CI, and out of the release
+    /// check.
     #[test]
     fn each_slow_test_exists() {
         let workspace = Workspace::load().unwrap();

@@ -31,13 +31,13 @@ pub(crate) struct Options {
     /// Number of random cases that each randomized test runs per round.
     #[arg(long, default_value_t = 200)]
     cases: u64,
-    /// Number of faults to inject into the simulated cluster, and into the real one. Use 0 to skip these tests, and
-    /// that of the Helm chart.
+    /// Number of faults to inject into the simulated cluster, and into the real one. Use 0 to skip
+    /// these tests, and that of the Helm chart.
     #[arg(long, default_value_t = 200)]
     cluster_faults: u64,
-    /// How long to run the mixed soak against the release server, in minutes. Use 0 to skip it. The variable
-    /// `CORRIERE_SOAK_SERVER` names a server that is already built, and `CORRIERE_SOAK_OUTPUT` the directory for
-    /// the charts.
+    /// How long to run the mixed soak against the release server, in minutes. Use 0 to skip it. The
+    /// variable `CORRIERE_SOAK_SERVER` names a server that is already built, and
+    /// `CORRIERE_SOAK_OUTPUT` the directory for the charts.
     #[arg(long, default_value_t = 60)]
     mixed_minutes: u64,
     /// Number of servers in the mixed soak. Use 1 for a broker without replication.
@@ -229,11 +229,11 @@ fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> 
         .run()?)
 }
 
-/// Derives the seed for a round of randomized tests. Round 0 uses `first_seed` unchanged, so any round can be
-/// reproduced by passing its seed to `--seed`.
+/// Derives the seed for a round of randomized tests. Round 0 uses `first_seed` unchanged, so any
+/// round can be reproduced by passing its seed to `--seed`.
 fn round_seed(first_seed: u64, round: u64) -> u64 {
-    // Successive round seeds differ by 2^64 divided by the golden ratio, so runs that start from consecutive
-    // seeds do not repeat each other's rounds.
+    // Successive round seeds differ by 2^64 divided by the golden ratio, so runs that start from
+    // consecutive seeds do not repeat each other's rounds.
     first_seed.wrapping_add(round.wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }
 

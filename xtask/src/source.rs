@@ -1,5 +1,5 @@
-//! Checks the source code for I/O in the state machines and for unsafe code. The checks operate on Rust
-//! tokens, so they ignore comments and string literals.
+//! Checks the source code for I/O in the state machines and for unsafe code. The checks operate on
+//! Rust tokens, so they ignore comments and string literals.
 
 use std::path::PathBuf;
 
@@ -98,7 +98,8 @@ fn find_sharing(source: &str) -> Result<Identifiers> {
     find_in_product(source, SHARING_IDENTIFIERS)
 }
 
-/// Finds uses of `names` in `source`. Everything after the first `#[cfg(test)]` is treated as test code and ignored.
+/// Finds uses of `names` in `source`. Everything after the first `#[cfg(test)]` is treated as test
+/// code and ignored.
 fn find_in_product(source: &str, names: &[&str]) -> Result<Identifiers> {
     let last_line = source
         .lines()

@@ -1,4 +1,5 @@
-//! The two tiers of tests. Each test binary belongs to exactly one, so CI compiles and runs it once.
+//! The two tiers of tests. Each test binary belongs to exactly one, so CI compiles and runs it
+//! once.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +9,14 @@ use xshell::Cmd;
 
 use crate::workspace::{Workspace, report_violations};
 
-/// The only package with tests in both tiers. Its test binaries with required features are in the extended tier.
+/// The only package with tests in both tiers. Its test binaries with required features are in the
+/// extended tier.
 const INTEGRATION_TESTS: &str = "corriere-tests";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Tier {
-    /// What a plain `cargo test` runs: the workspace's `default-members`, without the features that are slow to compile.
+    /// What a plain `cargo test` runs: the workspace's `default-members`, without the features that
+    /// are slow to compile.
     Basic,
     /// All other tests, with all features.
     Extended,
@@ -84,7 +87,8 @@ fn target_flag(target: &Target) -> String {
     }
 }
 
-/// Checks that each third-party crate has the same features in both tiers as in the whole workspace.
+/// Checks that each third-party crate has the same features in both tiers as in the whole
+/// workspace.
 pub(crate) fn check_shared_build(workspace: &Workspace) -> Result<()> {
     let tree = || {
         workspace

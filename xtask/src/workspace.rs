@@ -47,8 +47,8 @@ impl Workspace {
             .cmd(cargo)
             .arg("--locked")
             .args(args.split_whitespace());
-        // Cargo set these variables for xtask itself. Some build scripts watch them, so passing them on would
-        // invalidate the builds that were started directly.
+        // Cargo set these variables for xtask itself. Some build scripts watch them, so passing
+        // them on would invalidate the builds that were started directly.
         for (name, _) in std::env::vars_os() {
             if name.to_str().is_some_and(|name| {
                 name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")
@@ -62,14 +62,15 @@ impl Workspace {
 
     /// Builds a `cargo test` command for the whole workspace.
     ///
-    /// To run fewer tests, add target flags such as `--test`. Avoid `-p`, because selecting packages changes
-    /// the enabled features and so forces a rebuild.
+    /// To run fewer tests, add target flags such as `--test`. Avoid `-p`, because selecting
+    /// packages changes the enabled features and so forces a rebuild.
     pub(crate) fn cargo_test(&self) -> Cmd<'_> {
         self.cargo("test --workspace --all-features --no-fail-fast")
     }
 
     /// Returns the `cargo test` arguments for each entry that a `Cargo.toml` lists under
-    /// `package.metadata.xtask.<group>`: a `--test=NAME` flag, and a filter if the entry is `NAME/MODULE`.
+    /// `package.metadata.xtask.<group>`: a `--test=NAME` flag, and a filter if the entry is
+    /// `NAME/MODULE`.
     pub(crate) fn test_group(&self, group: &str) -> Result<Vec<Vec<String>>> {
         let mut entries = Vec::new();
         for package in &self.metadata.packages {
@@ -121,8 +122,8 @@ impl Workspace {
     }
 }
 
-/// Runs a `cargo test` command. If it fails, the error repeats the failed tests and their panic messages, which
-/// would otherwise be thousands of lines from the end of the log.
+/// Runs a `cargo test` command. If it fails, the error repeats the failed tests and their panic
+/// messages, which would otherwise be thousands of lines from the end of the log.
 pub(crate) fn run_tests(command: Cmd<'_>) -> Result<()> {
     let description = command.to_string();
     eprintln!("$ {description}");
@@ -170,8 +171,8 @@ fn test_targets(package: &Package) -> impl Iterator<Item = &Target> {
     package.targets.iter().filter(|target| target.is_test())
 }
 
-/// Returns an error that lists the `violations` of `rule`, one per line. Returns `Ok` if `violations` is
-/// empty.
+/// Returns an error that lists the `violations` of `rule`, one per line. Returns `Ok` if
+/// `violations` is empty.
 pub(crate) fn report_violations(rule: &str, violations: &[String]) -> Result<()> {
     ensure!(
         violations.is_empty(),

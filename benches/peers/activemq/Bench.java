@@ -44,15 +44,19 @@ import org.springframework.jms.support.converter.MessageType;
 import tools.jackson.databind.json.JsonMapper;
 
 /**
- * Benchmarks Spring's JmsTemplate and DefaultMessageListenerContainer against an embedded ActiveMQ broker, or against
- * the broker at --url, and prints the result as JSON. The options are those of `corriere-bench load`.
+ * Benchmarks Spring's JmsTemplate and DefaultMessageListenerContainer against an embedded ActiveMQ
+ * broker, or against the broker at --url, and prints the result as JSON. The options are those of
+ * `corriere-bench load`.
  * With --serve=URL, the program only runs an ActiveMQ broker.
  */
 public final class Bench {
     private static final Set<String> OPTIONS = Set.of("serve", "data", "url", "seconds", "persistent", "producers",
             "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections", "lock-interval",
             "database", "window", "json", "pipeline", "workers");
-    /** The program ends abruptly and can leave messages unacknowledged, so each run has its own destinations. */
+    /**
+     * The program ends abruptly and can leave messages unacknowledged, so each run has its own
+     * destinations.
+     */
     private static final String NAME = "bench-" + ProcessHandle.current().pid();
     private static final Destination FORWARDED = new ActiveMQQueue(NAME + ".forwarded");
     private static final int TIMESTAMP_DIGITS = 20;
@@ -143,12 +147,15 @@ public final class Bench {
         }
         broker.start();
         broker.waitUntilStarted();
-        // Adding a connector opens its port, which tells the benchmark runner that the broker is ready.
+        // Adding a connector opens its port, which tells the benchmark runner that the broker is
+        // ready.
         if (options.containsKey("serve")) broker.startTransportConnector(broker.addConnector(options.get("serve")));
         return broker;
     }
 
-    /** Creates a JDBC store with cached statements and enough pooled connections for 64 producers. */
+    /**
+     * Creates a JDBC store with cached statements and enough pooled connections for 64 producers.
+     */
     private static JDBCPersistenceAdapter jdbcStore(URI database) {
         BasicDataSource pool = new BasicDataSource();
         pool.setUrl("jdbc:postgresql://" + database.getHost() + ":" + database.getPort() + database.getPath());
@@ -176,8 +183,9 @@ public final class Bench {
     }
 
     /**
-     * Gives each worker its own container, and thus its own connection. The consumers of one container share a
-     * connection, whose commands ActiveMQ handles in sequence, so they could not share an fsync.
+     * Gives each worker its own container, and thus its own connection. The consumers of one
+     * container share a connection, whose commands ActiveMQ handles in sequence, so they could not
+     * share an fsync.
      */
     private void startWorkers(ConnectionFactory factory) throws InterruptedException {
         if (fanOut > 1 && number("workers", 1) > 1) throw new IllegalArgumentException("a subscriber has one worker");
@@ -203,7 +211,8 @@ public final class Bench {
             case "forward":
             case "transacted-forward":
                 startListener(factory, FORWARDED, null, Session.AUTO_ACKNOWLEDGE, sink);
-                // The cache saves the round trips that create and close a producer for each message.
+                // The cache saves the round trips that create and close a producer for each
+                // message.
                 startListener(new CachingConnectionFactory(factory), destination, null, mode, passOn());
                 break;
             case "request-reply":
@@ -214,7 +223,10 @@ public final class Bench {
         }
     }
 
-    /** Returns the equivalent of a {@code @JmsListener} method with {@code @SendTo} that returns its argument. */
+    /**
+     * Returns the equivalent of a {@code @JmsListener} method with {@code @SendTo} that returns its
+     * argument.
+     */
     private MessageListenerAdapter passOn() {
         MessageListenerAdapter adapter = new MessageListenerAdapter(this) {
             @Override

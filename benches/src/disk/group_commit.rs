@@ -1,10 +1,11 @@
 //! A minimal group-commit journal, used as an upper bound for the broker's throughput.
 //!
-//! Each sender adds a checksummed record to the pending batch and waits until it is durable. A batch takes one
-//! write and one fdatasync, and starts as soon as the previous batch completes.
+//! Each sender adds a checksummed record to the pending batch and waits until it is durable. A
+//! batch takes one write and one fdatasync, and starts as soon as the previous batch completes.
 //!
-//! A record is a header (magic, length, sequence number, CRC-32C) and a payload, padded to 8 bytes. Batches are
-//! padded to 4 KiB and never span segments. Segments are preallocated and reused in a ring.
+//! A record is a header (magic, length, sequence number, CRC-32C) and a payload, padded to 8 bytes.
+//! Batches are padded to 4 KiB and never span segments. Segments are preallocated and reused in a
+//! ring.
 
 use std::fs::File;
 use std::io;
@@ -42,7 +43,8 @@ pub(crate) struct AppendStats {
     pub(crate) batches: u64,
 }
 
-/// Appends 1 KiB records from `senders` threads. Each thread waits for durability before its next append.
+/// Appends 1 KiB records from `senders` threads. Each thread waits for durability before its next
+/// append.
 pub(crate) fn group_commit(
     directory: &Path,
     senders: usize,
@@ -223,8 +225,8 @@ impl Journal {
 
     fn flush_as_leader(&self, own_slot: &Arc<Slot>) {
         let done = self.commit();
-        // Wake the next group-commit leader first, so that its fsync overlaps with waking this batch's
-        // senders. This gives smaller batches but higher measured throughput.
+        // Wake the next group-commit leader first, so that its fsync overlaps with waking this
+        // batch's senders. This gives smaller batches but higher measured throughput.
         let mut pending = lock(&self.pending);
         let next = pending.waiting.first().cloned();
         pending.is_busy = next.is_some();

@@ -30,15 +30,15 @@ struct Received {
     last_ns: u64,
     count: u64,
     corrupt: u64,
-    /// The sum of the received sequence numbers. The sum detects the case where one message is lost and
-    /// another is duplicated, which leaves the message count unchanged.
+    /// The sum of the received sequence numbers. The sum detects the case where one message is lost
+    /// and another is duplicated, which leaves the message count unchanged.
     checksum: u64,
 }
 
 impl Meter {
-    /// Creates a meter and leaks it to obtain a `'static` reference. `payload` is the message size in bytes,
-    /// `window` is the maximum number of deliveries in flight, and `fan_out` is the number of consumers that
-    /// receive each message.
+    /// Creates a meter and leaks it to obtain a `'static` reference. `payload` is the message size
+    /// in bytes, `window` is the maximum number of deliveries in flight, and `fan_out` is the
+    /// number of consumers that receive each message.
     pub(crate) fn leak(payload: usize, window: usize, fan_out: u32) -> &'static Self {
         Box::leak(Box::new(Self {
             padding: ('a'..='z')
@@ -98,11 +98,11 @@ impl Meter {
         self.window.add_permits(1);
     }
 
-    /// Waits until every sent message has been received. `totals` holds the number of messages that each
-    /// producer has sent.
+    /// Waits until every sent message has been received. `totals` holds the number of messages that
+    /// each producer has sent.
     ///
-    /// Returns the arrival time of the last message, together with the latencies recorded since the previous
-    /// call.
+    /// Returns the arrival time of the last message, together with the latencies recorded since the
+    /// previous call.
     pub(crate) async fn wait_for(&self, totals: &[u32]) -> Result<(Vec<u64>, Instant)> {
         let totals = totals.iter().map(|total| u64::from(*total));
         let count = totals.clone().sum::<u64>() * u64::from(self.fan_out);

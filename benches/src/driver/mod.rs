@@ -1,5 +1,5 @@
-//! The load generator. The benchmarks of third-party Rust clients include this module with `#[path]`, so that
-//! every Rust client sends the same payloads and performs the same checks.
+//! The load generator. The benchmarks of third-party Rust clients include this module with
+//! `#[path]`, so that every Rust client sends the same payloads and performs the same checks.
 
 mod meter;
 pub(crate) mod order;
@@ -24,7 +24,8 @@ pub(crate) struct Shape {
     /// Send this many messages from each producer after the warm-up, however long that takes.
     #[arg(long = "messages", value_name = "COUNT")]
     pub(crate) messages_each: Option<u32>,
-    /// Duration of the warm-up, in seconds. Raised to at least 4 s if the client or the broker runs on a JVM.
+    /// Duration of the warm-up, in seconds. Raised to at least 4 s if the client or the broker runs
+    /// on a JVM.
     #[arg(long, default_value_t = 0.5)]
     pub(crate) warm_up: f64,
     /// Send persistent messages. The broker fsyncs each message before it confirms the send.
@@ -55,8 +56,8 @@ pub(crate) struct Shape {
 
 /// The sending side of a client under test.
 pub(crate) trait Producer: Send + 'static {
-    /// Sends one message or, in a transacted benchmark, one batch of messages. The messages of a batch are
-    /// numbered consecutively from `stamp.sequence`.
+    /// Sends one message or, in a transacted benchmark, one batch of messages. The messages of a
+    /// batch are numbered consecutively from `stamp.sequence`.
     fn send(&mut self, stamp: Stamp) -> impl Future<Output = Result<()>> + Send;
 }
 
@@ -127,7 +128,8 @@ async fn run_phase<P: Producer>(
             anyhow::Ok((producer, stamp))
         };
         if rate.is_some() {
-            // Tokio's 1 ms timer resolution is too coarse for pacing, so the producer sleeps on its own thread.
+            // Tokio's 1 ms timer resolution is too coarse for pacing, so the producer sleeps on its
+            // own thread.
             tasks.spawn_blocking(|| Handle::current().block_on(task));
         } else {
             tasks.spawn(task);
@@ -141,7 +143,8 @@ async fn run_phase<P: Producer>(
     Ok(summarize(latencies, end - start))
 }
 
-/// Returns the rate and the latency percentiles of a series of operations. `latencies` are in nanoseconds.
+/// Returns the rate and the latency percentiles of a series of operations. `latencies` are in
+/// nanoseconds.
 pub(crate) fn summarize(mut latencies: Vec<u64>, elapsed: Duration) -> Value {
     latencies.sort_unstable();
     let count = latencies.len();
@@ -159,10 +162,11 @@ pub(crate) fn summarize(mut latencies: Vec<u64>, elapsed: Duration) -> Value {
     })
 }
 
-/// Sleeps until an operation's scheduled time, `due`, and returns the start time for measuring its latency.
+/// Sleeps until an operation's scheduled time, `due`, and returns the start time for measuring its
+/// latency.
 ///
-/// The start time is normally the wake-up time. If the operation is already behind schedule, the start time
-/// is `due`, so that the latency includes the delay (avoiding coordinated omission).
+/// The start time is normally the wake-up time. If the operation is already behind schedule, the
+/// start time is `due`, so that the latency includes the delay (avoiding coordinated omission).
 pub(crate) fn wait_until(due: Instant) -> Instant {
     due.checked_duration_since(Instant::now())
         .map_or(due, |remaining| {

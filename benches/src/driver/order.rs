@@ -1,5 +1,5 @@
-//! The order that every JSON message carries. The PostgreSQL peers include this module with `#[path]`, and the Spring
-//! driver reads the same file.
+//! The order that every JSON message carries. The PostgreSQL peers include this module with
+//! `#[path]`, and the Spring driver reads the same file.
 
 use std::sync::LazyLock;
 

@@ -1,5 +1,5 @@
-//! Benchmark payloads that the receiver can verify. A payload is either plain text or an `Order` struct
-//! serialised as JSON.
+//! Benchmark payloads that the receiver can verify. A payload is either plain text or an `Order`
+//! struct serialised as JSON.
 
 use serde::{Deserialize, Serialize};
 

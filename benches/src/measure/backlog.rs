@@ -1,5 +1,5 @@
-//! Benchmarks that measure memory use, restart time and selector throughput with a large backlog of small
-//! messages.
+//! Benchmarks that measure memory use, restart time and selector throughput with a large backlog of
+//! small messages.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ const DURATION: Duration = Duration::from_secs(3);
 const BATCH: u32 = 1_000;
 const PROBE_PAUSE: Duration = Duration::from_millis(1);
 
-/// Sends `batches` transactions of `BATCH` messages each. Sets the `wanted` property of every message to the
-/// given value.
+/// Sends `batches` transactions of `BATCH` messages each. Sets the `wanted` property of every
+/// message to the given value.
 async fn send(running: &BenchBroker, batches: u32, wanted: bool) -> Result<()> {
     let (session, queue) = (
         running
@@ -75,8 +75,8 @@ async fn receive(consumer: &Consumer, count: u32, wanted: bool) -> Result<()> {
     Ok(())
 }
 
-/// Measures the peak resident memory while a backlog builds up. Then restarts the broker gracefully and
-/// measures the time until the first delivery.
+/// Measures the peak resident memory while a backlog builds up. Then restarts the broker gracefully
+/// and measures the time until the first delivery.
 pub(super) async fn memory_and_restart(directory: &Path, backlog: u32) -> Result<Value> {
     filled(directory, backlog).await?.stop().await?;
     let peak = memory_mib(std::process::id(), "VmHWM")?;
@@ -88,14 +88,14 @@ pub(super) async fn memory_and_restart(directory: &Path, backlog: u32) -> Result
     Ok(json!({ "peak_mib": peak, "restart_ms": restart.as_secs_f64() * 1e3 }))
 }
 
-/// Measures the throughput of a consumer with a selector, on a queue that also holds `backlog` non-matching
-/// messages. The initial scan of the backlog is not timed.
+/// Measures the throughput of a consumer with a selector, on a queue that also holds `backlog`
+/// non-matching messages. The initial scan of the backlog is not timed.
 pub(super) async fn selective(directory: &Path, backlog: u32) -> Result<Value> {
     throughput(filled(directory, backlog).await?, "wanted").await
 }
 
-/// Measures whether a full queue reduces the throughput of another queue. If `is_full` is set, first fills
-/// one queue until a send to it blocks. Otherwise, measures the baseline throughput.
+/// Measures whether a full queue reduces the throughput of another queue. If `is_full` is set,
+/// first fills one queue until a send to it blocks. Otherwise, measures the baseline throughput.
 pub(super) async fn isolation(directory: &Path, is_full: bool) -> Result<Value> {
     let running = BenchBroker::start(directory).await?;
     let session = running
@@ -191,10 +191,11 @@ async fn throughput(running: BenchBroker, selector: &str) -> Result<Value> {
     Ok(json!({ "msgs_per_s": rate.round() }))
 }
 
-/// Measures the longest round trip of a bystander while another connection commits 65,000 persistent messages, and
-/// while that connection receives 524,000 without acknowledging them and then closes. Further connections roll back
-/// 65,000 of those and acknowledge all at once. Also measures the longest step of the broker in the first three phases,
-/// including the sends that precede it.
+/// Measures the longest round trip of a bystander while another connection commits 65,000
+/// persistent messages, and while that connection receives 524,000 without acknowledging them and
+/// then closes. Further connections roll back 65,000 of those and acknowledge all at once. Also
+/// measures the longest step of the broker in the first three phases, including the sends that
+/// precede it.
 pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     // The most that the default quotas allow.
     const COMMITTED: u32 = 65_000;
@@ -250,8 +251,8 @@ pub(super) async fn bystander(directory: &Path) -> Result<Value> {
     }))
 }
 
-/// Receives `count` messages, and returns a bystander's longest round trip while they are rolled back in a transacted
-/// session, or acknowledged in any other.
+/// Receives `count` messages, and returns a bystander's longest round trip while they are rolled
+/// back in a transacted session, or acknowledged in any other.
 async fn beside_settlement(
     running: &BenchBroker,
     mode: AcknowledgeMode,

@@ -1,4 +1,5 @@
-//! Measures a replicated cluster of three brokers on this machine, and a RabbitMQ cluster of the same size.
+//! Measures a replicated cluster of three brokers on this machine, and a RabbitMQ cluster of the
+//! same size.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -32,7 +33,8 @@ pub(crate) enum Scenario {
     },
     /// Measure the median time from `kill -9` of the leader to the next confirmed send.
     Takeover { product: Product },
-    /// Measure the highest peak memory use of a member while a backlog of 128-byte messages builds up.
+    /// Measure the highest peak memory use of a member while a backlog of 128-byte messages builds
+    /// up.
     Backlog { messages: usize },
     /// Measure throughput before and while a member that lost its directory copies a backlog.
     Copy { mebibytes: usize },

@@ -20,8 +20,8 @@ const START_PAGE: [&str; 3] = ["overview", "flow", "dead-letters"];
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const BATCH: u32 = 1_000;
 
-/// Measures the throughput of `load` without a console and with an open one. The two cases run alternately, so that changes
-/// in machine performance affect both equally.
+/// Measures the throughput of `load` without a console and with an open one. The two cases run
+/// alternately, so that changes in machine performance affect both equally.
 pub(super) async fn throughput(mut load: Load, directory: &Path) -> Result<Value> {
     let mut rates = [0.0; 2];
     for is_open in [false, true, true, false, true, false, false, true] {
@@ -48,8 +48,8 @@ async fn keep_open(app: &Application) -> Result<Infallible> {
     }
 }
 
-/// Measures, after a restart, the time until the page of dead letters has its causes, and then the time for the first page of
-/// the letters themselves.
+/// Measures, after a restart, the time until the page of dead letters has its causes, and then the
+/// time for the first page of the letters themselves.
 pub(super) async fn first_page(directory: &Path, letters: u32) -> Result<Value> {
     let app = start(directory).await?;
     let (template, source, now) = (

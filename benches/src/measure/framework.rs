@@ -118,8 +118,8 @@ impl Producer for Caller {
     }
 }
 
-/// Measures the throughput and latency of an application with the producers and listeners that `load`
-/// describes.
+/// Measures the throughput and latency of an application with the producers and listeners that
+/// `load` describes.
 pub(super) async fn measure(load: &Load, directory: &Path) -> Result<Value> {
     Box::pin(measure_beside(load, directory, async |_| {
         std::future::pending().await
@@ -159,7 +159,8 @@ pub(super) async fn measure_beside(
     result
 }
 
-/// Fills a queue with `messages` messages, restarts the application and drains the queue with one listener.
+/// Fills a queue with `messages` messages, restarts the application and drains the queue with one
+/// listener.
 pub(super) async fn drain(load: &Load, directory: &Path, messages: u32) -> Result<Value> {
     let meter = Meter::leak(load.shape.payload, load.shape.window, 1);
     let app = start(load, directory, meter, Vec::new()).await?;
@@ -266,8 +267,8 @@ fn pipeline_listeners(load: &Load, pipeline: Pipeline) -> Vec<ListenerDef> {
     }
 }
 
-/// Builds the listener definitions for `load`. Depending on the options, there is one listener per topic
-/// subscriber, per selector or per queue.
+/// Builds the listener definitions for `load`. Depending on the options, there is one listener per
+/// topic subscriber, per selector or per queue.
 fn listeners(load: &Load) -> Vec<ListenerDef> {
     if let Some(pipeline) = load.pipeline {
         return pipeline_listeners(load, pipeline);

@@ -13,8 +13,8 @@ use crate::databases::Database;
 use crate::process::run_for_json;
 
 const JVM_WARM_UP_SECONDS: f64 = 4.0;
-/// The minimum warm-up for persistent messages. A new store preallocates its first files in the background,
-/// which slows other writes.
+/// The minimum warm-up for persistent messages. A new store preallocates its first files in the
+/// background, which slows other writes.
 const STORE_WARM_UP_SECONDS: f64 = 2.0;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {

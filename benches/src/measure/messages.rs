@@ -38,7 +38,8 @@ pub(super) async fn measure(backlog: u64) -> Result<Value> {
         .messages(State::Waiting)
         .limit(PAGE_MESSAGES as u64);
     let start = Instant::now();
-    // Nothing has been counted yet. The console reads the queues for its tabs, its buttons and the payloads' converter.
+    // Nothing has been counted yet. The console reads the queues for its tabs, its buttons and the
+    // payloads' converter.
     for _ in 0..3 {
         service.queues().await?;
     }

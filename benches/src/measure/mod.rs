@@ -63,8 +63,8 @@ pub(crate) enum Workload {
         #[command(flatten)]
         shape: Shape,
     },
-    /// Measure a template and a listener on a RabbitMQ quorum queue, and compare them with a hand-written
-    /// `lapin` loop.
+    /// Measure a template and a listener on a RabbitMQ quorum queue, and compare them with a
+    /// hand-written `lapin` loop.
     Rabbitmq(Load),
     /// Measure the framework on Kafka or NATS.
     #[cfg(feature = "providers")]
@@ -100,11 +100,14 @@ pub(crate) enum Workload {
     },
     /// Measure the steps of a saga on PostgreSQL.
     Saga(saga::Steps),
-    /// Measure peak memory use while a backlog builds up, then measure how long a graceful restart takes.
+    /// Measure peak memory use while a backlog builds up, then measure how long a graceful restart
+    /// takes.
     Backlog { messages: u32 },
-    /// Measure peak memory use with many scheduled messages, and the rate at which overdue ones are delivered.
+    /// Measure peak memory use with many scheduled messages, and the rate at which overdue ones are
+    /// delivered.
     Scheduled { messages: u64 },
-    /// Measure how the cost of each operation grows with the backlog and with the number of destinations.
+    /// Measure how the cost of each operation grows with the backlog and with the number of
+    /// destinations.
     Scaling {
         /// Use 20,000 messages and 1,000 destinations instead of 1 million and 10,000.
         #[arg(long)]
@@ -124,7 +127,8 @@ pub(crate) enum Workload {
     QueueBesideFull,
     /// Measure the throughput of one queue while the journal is being compacted.
     QueueDuringCompaction,
-    /// Measure a bystander's longest round trip during a huge commit, and while half a million messages are abandoned.
+    /// Measure a bystander's longest round trip during a huge commit, and while half a million
+    /// messages are abandoned.
     Bystander,
     /// Measure the startup time of an application with many listeners and beans.
     Start,
@@ -132,7 +136,8 @@ pub(crate) enum Workload {
     Faults,
     /// Build and run the `order_pipeline` example.
     Orders {
-        /// Directory that contains `orders.csv` and `order_lines.csv`. Default: the example's sample data.
+        /// Directory that contains `orders.csv` and `order_lines.csv`. Default: the example's
+        /// sample data.
         #[arg(long, env = "CORRIERE_ORDERS_DIR")]
         input: Option<PathBuf>,
     },

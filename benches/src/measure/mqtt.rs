@@ -1,4 +1,5 @@
-//! A minimal MQTT 3.1.1 client for benchmarking Corriere, Mosquitto and ActiveMQ, and the workloads that use it.
+//! A minimal MQTT 3.1.1 client for benchmarking Corriere, Mosquitto and ActiveMQ, and the workloads
+//! that use it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -218,7 +219,8 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
     let mut senders = Vec::new();
     for number in 0..shape.producers {
         let connection = Connection::open_device(url, &format!("publisher{number}")).await?;
-        // ActiveMQ fsyncs the messages of one topic one at a time, so a shared topic would handicap it.
+        // ActiveMQ fsyncs the messages of one topic one at a time, so a shared topic would handicap
+        // it.
         senders.push(Sender {
             connection,
             topic: format!("bench/{number}"),
@@ -236,7 +238,8 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
 pub(crate) enum Memory {
     /// Measure the memory of idle devices, each of which subscribes to its own topic.
     Devices { count: u32 },
-    /// Publish once to each of many topics without subscribers, and measure the growth after the first tenth.
+    /// Publish once to each of many topics without subscribers, and measure the growth after the
+    /// first tenth.
     Topics { count: u32 },
 }
 

@@ -98,8 +98,8 @@ impl Connection {
     }
 }
 
-/// Creates a stream or a consumer, and returns its description. A cluster ignores or rejects the request until it
-/// has elected a leader.
+/// Creates a stream or a consumer, and returns its description. A cluster ignores or rejects the
+/// request until it has elected a leader.
 async fn create(address: &str, subject: &str, definition: &Value) -> Result<Value> {
     let (start, definition) = (Instant::now(), definition.to_string());
     loop {
@@ -130,8 +130,8 @@ impl Producer for Sender {
     }
 }
 
-/// Consumes messages and acknowledges each one individually. The acks are buffered, and flushed before
-/// waiting for more input.
+/// Consumes messages and acknowledges each one individually. The acks are buffered, and flushed
+/// before waiting for more input.
 async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
     let mut acks = String::new();
     loop {
@@ -145,8 +145,8 @@ async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
     }
 }
 
-/// Measures one durable consumer and the configured number of producers, each on its own connection to the
-/// stream's leader. Without `--persistent`, the stream confirms a message before its fsync.
+/// Measures one durable consumer and the configured number of producers, each on its own connection
+/// to the stream's leader. Without `--persistent`, the stream confirms a message before its fsync.
 pub(super) async fn measure(
     shape: &Shape,
     retention: Retention,

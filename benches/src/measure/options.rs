@@ -56,12 +56,14 @@ pub(crate) struct Load {
     /// The client framework or library to benchmark.
     #[arg(long, value_enum, default_value_t = Client::Corriere)]
     pub(crate) client: Client,
-    /// Start this broker in a separate process and connect over TCP. By default, the client embeds its broker.
+    /// Start this broker in a separate process and connect over TCP. By default, the client embeds
+    /// its broker.
     #[arg(long, value_enum, conflicts_with = "url")]
     pub(crate) server: Option<ServerKind>,
     #[command(flatten)]
     pub(crate) safeguards: Safeguards,
-    /// Start a PostgreSQL server, with its data in `/tmp`, and use it as the embedded broker's message store.
+    /// Start a PostgreSQL server, with its data in `/tmp`, and use it as the embedded broker's
+    /// message store.
     #[arg(long, requires = "persistent", conflicts_with_all = ["server", "url"])]
     pub(crate) postgres: bool,
     /// Confirm writes with a local journal, and checkpoint to PostgreSQL.
@@ -73,8 +75,8 @@ pub(crate) struct Load {
     /// Whether the application serves its console.
     #[arg(skip)]
     pub(crate) console: bool,
-    /// Publish to a topic with this many subscribers. The reported rate is deliveries per second, summed over
-    /// all subscribers.
+    /// Publish to a topic with this many subscribers. The reported rate is deliveries per second,
+    /// summed over all subscribers.
     #[arg(long)]
     pub(crate) subscribers: Option<u32>,
     /// Consume from one queue with this many listeners, each with a different selector.

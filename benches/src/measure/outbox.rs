@@ -14,8 +14,9 @@ use super::broker::queue;
 use crate::databases::Database;
 use crate::driver::Shape;
 
-/// Fills the outbox while the relay is stopped, and then measures how fast the relay moves the rows to a
-/// persistent embedded broker. Each producer has its own message group and commits one row per transaction.
+/// Fills the outbox while the relay is stopped, and then measures how fast the relay moves the rows
+/// to a persistent embedded broker. Each producer has its own message group and commits one row per
+/// transaction.
 pub(super) async fn measure(shape: &Shape, directory: &Path) -> Result<Value> {
     let database = Database::postgres();
     let start = || {

@@ -96,8 +96,9 @@ impl Server {
         })
     }
 
-    /// Starts `count` NATS servers, each named `node` followed by its index. With `fsync`, a stream fsyncs each
-    /// message before it confirms it. Otherwise it does every two minutes, which is the default of NATS.
+    /// Starts `count` NATS servers, each named `node` followed by its index. With `fsync`, a stream
+    /// fsyncs each message before it confirms it. Otherwise it does every two minutes, which is the
+    /// default of NATS.
     pub(super) fn start_nats(count: usize, fsync: bool, directory: &Path) -> Result<Vec<Self>> {
         let program = built("../nats/nats-server")?;
         if !program.exists() {
@@ -153,7 +154,8 @@ impl Server {
     }
 }
 
-/// Starts a server and waits until it listens on `address`. Returns the process and the time that it took.
+/// Starts a server and waits until it listens on `address`. Returns the process and the time that
+/// it took.
 pub(super) fn launch(command: &mut Command, address: SocketAddr) -> Result<(Background, Duration)> {
     let start = Instant::now();
     let mut process = Background::spawn(command.env("RUST_LOG", "error"))?;
@@ -175,7 +177,8 @@ pub(super) fn corriere_server() -> Result<PathBuf> {
     }
 }
 
-/// Writes the configuration `file` of a Corriere server, and returns the URL options that its clients need.
+/// Writes the configuration `file` of a Corriere server, and returns the URL options that its
+/// clients need.
 fn write_configuration(file: &Path, safeguards: Safeguards) -> Result<Vec<String>> {
     let (mut config, mut url_options) = (String::new(), Vec::new());
     if safeguards.users {
@@ -213,8 +216,8 @@ pub(super) fn built(path: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(path))
 }
 
-/// Returns a command that runs the Spring JMS benchmark program. Recompiles the program first if its source
-/// has changed.
+/// Returns a command that runs the Spring JMS benchmark program. Recompiles the program first if
+/// its source has changed.
 pub(super) fn java(directory: &Path) -> Result<Command> {
     let (source, classes) = (
         Path::new(PEERS).join("activemq/Bench.java"),

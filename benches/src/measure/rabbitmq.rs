@@ -1,4 +1,5 @@
-//! Compares the framework on RabbitMQ with a hand-written `lapin` loop that gives the same guarantees.
+//! Compares the framework on RabbitMQ with a hand-written `lapin` loop that gives the same
+//! guarantees.
 
 #[path = "../../../tests/src/rabbitmq.rs"]
 #[allow(
@@ -25,8 +26,8 @@ use super::options::Load;
 use super::shared::unused_name;
 use crate::driver::{self, Encoder, Meter, Producer, Shape, Stamp};
 
-/// The prefetch count of the hand-written `lapin` consumer. It is larger than the framework's default, so that it
-/// never limits the baseline.
+/// The prefetch count of the hand-written `lapin` consumer. It is larger than the framework's
+/// default, so that it never limits the baseline.
 const PREFETCH: u16 = 1_000;
 /// The minimum warm-up, which is needed because RabbitMQ loads its code lazily.
 const WARM_UP_SECONDS: f64 = 1.5;

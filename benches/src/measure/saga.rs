@@ -1,4 +1,5 @@
-//! Compares the steps of a saga with a plain `Inbox` listener that runs one `UPDATE`, on PostgreSQL.
+//! Compares the steps of a saga with a plain `Inbox` listener that runs one `UPDATE`, on
+//! PostgreSQL.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -98,7 +99,8 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
         );
         (fill, "SELECT SUM(deposits)::BIGINT FROM accounts")
     } else {
-        // Copies of one real instance and its timeout take seconds to create, instead of many minutes.
+        // Copies of one real instance and its timeout take seconds to create, instead of many
+        // minutes.
         template
             .convert_and_send_to(OPENINGS, &Deposit { account: 0 })
             .await?;

@@ -1,4 +1,5 @@
-//! Measures the memory use of many scheduled messages, and the rate at which the broker delivers overdue ones.
+//! Measures the memory use of many scheduled messages, and the rate at which the broker delivers
+//! overdue ones.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,10 +13,11 @@ use crate::process::memory_mib;
 
 const BATCH: u64 = 1_000;
 const PAYLOAD_BYTES: usize = 128;
-/// The length of the period, in seconds, over which the delivery times are spread in pseudo-random order.
+/// The length of the period, in seconds, over which the delivery times are spread in pseudo-random
+/// order.
 const SPREAD_SECONDS: u64 = 3_600;
-/// The number of seconds by which the benchmark advances the broker's clock. After that, 5% of the scheduled
-/// messages are due.
+/// The number of seconds by which the benchmark advances the broker's clock. After that, 5% of the
+/// scheduled messages are due.
 const DUE_SECONDS: u64 = 180;
 
 pub(super) async fn measure(directory: &Path, messages: u64) -> Result<Value> {

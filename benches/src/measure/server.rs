@@ -18,8 +18,8 @@ use crate::process::{Background, memory_mib, run_for_json};
 
 /// How long to wait before measuring the memory use of a new server.
 pub(super) const IDLE_TIME: Duration = Duration::from_secs(3);
-/// How long to wait before measuring memory use, so that the server can return unused memory to the operating
-/// system.
+/// How long to wait before measuring memory use, so that the server can return unused memory to the
+/// operating system.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 /// The API paths that the web console polls while it displays the queue named `backlog`.
 const CONSOLE_REQUESTS: &[&str] = &[
@@ -45,8 +45,8 @@ fn template(server: &Server) -> Result<JmsTemplate> {
     Ok(builder.receive_timeout(secs(60)).build()?)
 }
 
-/// Returns a command that runs the `load` workload against `server`, with 64 producers sending persistent
-/// messages.
+/// Returns a command that runs the `load` workload against `server`, with 64 producers sending
+/// persistent messages.
 fn load(server: &Server, directory: &Path, seconds: u32) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args([
@@ -73,7 +73,8 @@ pub(crate) struct Connections {
     /// Make the server require a login.
     #[arg(long)]
     users: bool,
-    /// Do not measure the memory that the server retains after the connections close, which takes 15 s.
+    /// Do not measure the memory that the server retains after the connections close, which takes
+    /// 15 s.
     #[arg(long)]
     skip_retained: bool,
 }
@@ -85,7 +86,8 @@ pub(super) async fn connections(options: &Connections, directory: &Path) -> Resu
     };
     let server = Server::start_with(ServerKind::Corriere, "tcp", safeguards, directory)?;
     let (factory, mut connections) = (ConnectionFactory::from_url(&server.url)?, Vec::new());
-    // Only the first login needs the memory of a full password hash, so it must not count as a cost per connection.
+    // Only the first login needs the memory of a full password hash, so it must not count as a cost
+    // per connection.
     factory.create_connection().await?.close().await?;
     let idle = resident_mib_after(IDLE_TIME, &server).await?;
     for _ in 0..options.count {
@@ -128,8 +130,8 @@ pub(super) async fn burst(directory: &Path) -> Result<Value> {
     Ok(json!({ "retained_mib": retained, "peak_mib": memory_mib(server.process.0.id(), "VmHWM")? }))
 }
 
-/// Measures throughput with and without simulated web console polling. The two cases run alternately, so that
-/// changes in machine performance affect both equally.
+/// Measures throughput with and without simulated web console polling. The two cases run
+/// alternately, so that changes in machine performance affect both equally.
 pub(super) async fn console(directory: &Path) -> Result<Value> {
     let server = Server::start(ServerKind::Corriere, directory)?;
     fill_backlog(&server, 1_000).await?;
@@ -151,8 +153,8 @@ pub(super) async fn console(directory: &Path) -> Result<Value> {
     Ok(json!({ "closed_per_s": rates[0], "msgs_per_s": rates[1] }))
 }
 
-/// Measures crash recovery. Kills a broker that is under load and has a backlog, then measures the time from
-/// restart to the first delivery.
+/// Measures crash recovery. Kills a broker that is under load and has a backlog, then measures the
+/// time from restart to the first delivery.
 pub(super) async fn crash(directory: &Path) -> Result<Value> {
     let server = Server::start(ServerKind::Corriere, directory)?;
     fill_backlog(&server, 100).await?;

@@ -1,5 +1,5 @@
-//! Measures how long the steps of an embedded broker hold its lock, in CPU time of the calling thread. A thread that
-//! is descheduled during a step therefore does not count.
+//! Measures how long the steps of an embedded broker hold its lock, in CPU time of the calling
+//! thread. A thread that is descheduled during a step therefore does not count.
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! A minimal STOMP 1.2 client for benchmarking Corriere and ActiveMQ. It uses little CPU, so that the results
-//! reflect the broker's performance.
+//! A minimal STOMP 1.2 client for benchmarking Corriere and ActiveMQ. It uses little CPU, so that
+//! the results reflect the broker's performance.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -73,8 +73,8 @@ impl Producer for Sender {
     }
 }
 
-/// Consumes messages and acknowledges each one individually. The acks are buffered, and flushed before
-/// waiting for more input.
+/// Consumes messages and acknowledges each one individually. The acks are buffered, and flushed
+/// before waiting for more input.
 async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
     connection.stream.get_ref().set_nodelay(true)?;
     let mut output =
@@ -94,7 +94,8 @@ async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
     }
 }
 
-/// Benchmarks STOMP with one consumer and the configured number of producers, each on its own connection.
+/// Benchmarks STOMP with one consumer and the configured number of producers, each on its own
+/// connection.
 pub(super) async fn measure(load: &Load) -> Result<Value> {
     let Load {
         shape,

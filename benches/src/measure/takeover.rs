@@ -15,12 +15,12 @@ use crate::process::Background;
 
 const LOCK_INTERVAL_MILLIS: u64 = 100;
 const KILLS: u64 = 4;
-/// The time that the standby gets to start before the master is killed. This keeps JVM startup out of the
-/// measurement.
+/// The time that the standby gets to start before the master is killed. This keeps JVM startup out
+/// of the measurement.
 const STANDBY_STARTUP: Duration = Duration::from_secs(3);
 
-/// Returns the mean time from killing the master until a failover client receives its next message. The queue
-/// has a backlog of 10,000 messages.
+/// Returns the mean time from killing the master until a failover client receives its next message.
+/// The queue has a backlog of 10,000 messages.
 pub(super) async fn measure(kind: ServerKind, directory: &Path) -> Result<Value> {
     let mut urls = [free_address()?, free_address()?].map(|address| format!("tcp://{address}"));
     let url = format!(

@@ -32,9 +32,9 @@ impl Producer for Publisher {
     }
 }
 
-/// Measures publishing when only one of `bindings` wildcard subscriptions matches. The non-matching patterns
-/// share name segments with the published topics, so the broker cannot rule them out by the first segment
-/// alone.
+/// Measures publishing when only one of `bindings` wildcard subscriptions matches. The non-matching
+/// patterns share name segments with the published topics, so the broker cannot rule them out by
+/// the first segment alone.
 pub(super) async fn measure(shape: &Shape, directory: &Path, bindings: u32) -> Result<Value> {
     let broker = BenchBroker::start(directory).await?;
     let new_session = || broker.connection.create_session(AcknowledgeMode::Auto);

@@ -1,4 +1,5 @@
-//! Draws the ratios as bars that start at 1×. The scale is logarithmic, so that half and double have the same length.
+//! Draws the ratios as bars that start at 1×. The scale is logarithmic, so that half and double
+//! have the same length.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-// The actions that change messages and destinations. `source` is the API path of a queue, topic or subscription.
+// The actions that change messages and destinations. `source` is the API path of a queue, topic or
+// subscription.
 
 import { request } from "./shared/api.js";
 import { h } from "./shared/dom.js";

@@ -21,7 +21,10 @@ const RATES = {
   ],
 };
 
-/** Creates the charts of a destination, or of the broker if `refresh` gets no destination. `signal` frees them. */
+/**
+ * Creates the charts of a destination, or of the broker if `refresh` gets no destination. `signal`
+ * frees them.
+ */
 export function historyCharts(signal) {
   const { element, update } = chartPair(DEPTH, RATES, signal);
   return { element, refresh: async (destination) => update(await get("history", { destination })) };

@@ -51,7 +51,10 @@ function inspect(source, name, { message, state, size, failed_deliveries }) {
   });
 }
 
-/** Creates the browser for the queue or subscription at the API path `source`. `cause` selects a dead-letter group. */
+/**
+ * Creates the browser for the queue or subscription at the API path `source`. `cause` selects a
+ * dead-letter group.
+ */
 export function messageBrowser(source, name, cause) {
   const content = h("div", empty("Loading…"));
   const input = h("input.selector", {
@@ -70,7 +73,10 @@ export function messageBrowser(source, name, cause) {
   ];
   let latestLoad = 0;
 
-  /** Displays a page. `cursors` holds the cursor of each page after the first, up to the requested page. */
+  /**
+   * Displays a page. `cursors` holds the cursor of each page after the first, up to the requested
+   * page.
+   */
   async function load(cursors, query = filter()) {
     const current = ++latestLoad;
     const result = await get(`${source}/messages`, { ...query, limit: PAGE_MESSAGES, cursor: cursors.at(-1) }).then(

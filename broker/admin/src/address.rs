@@ -10,9 +10,9 @@ use crate::error::StartError;
 
 /// The address of the admin server: `HOST:PORT`, `http://HOST:PORT` or `https://HOST:PORT`.
 ///
-/// If the broker has no users configured, the server checks the `Host` header of each request to prevent DNS
-/// rebinding. The header must be an IP address, `localhost` or `HOST`. To accept other host names, append
-/// `?allowed_hosts=NAME,NAME` to the address.
+/// If the broker has no users configured, the server checks the `Host` header of each request to
+/// prevent DNS rebinding. The header must be an IP address, `localhost` or `HOST`. To accept other
+/// host names, append `?allowed_hosts=NAME,NAME` to the address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdminAddress {
     pub(crate) authority: Authority,
@@ -33,8 +33,8 @@ impl AdminAddress {
         self.authority.as_str()
     }
 
-    /// Returns whether a `Host` header is an IP address, `localhost` or a configured host name. These values
-    /// are safe from DNS rebinding.
+    /// Returns whether a `Host` header is an IP address, `localhost` or a configured host name.
+    /// These values are safe from DNS rebinding.
     pub(crate) fn is_trusted_host(&self, header: &str) -> bool {
         let names = self
             .allowed_hosts

@@ -27,10 +27,11 @@ impl AuditDetails {
     }
 }
 
-/// The audit record of one request. A request is logged if it can change state, if access was denied, or if
-/// its handler added audit details.
+/// The audit record of one request. A request is logged if it can change state, if access was
+/// denied, or if its handler added audit details.
 ///
-/// The record is logged on drop, so that a partly executed action is audited even if the client disconnects.
+/// The record is logged on drop, so that a partly executed action is audited even if the client
+/// disconnects.
 pub(crate) struct AuditRecord {
     user: Principal,
     peer: SocketAddr,

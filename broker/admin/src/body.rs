@@ -15,8 +15,8 @@ use crate::turns::Turn;
 
 /// The size above which a request must wait for its [`Turn`].
 const SMALL_BODY_BYTES: usize = 16 * 1024;
-/// The maximum number of values in a body. The two bytes `{}` become a message of several hundred bytes, so the size
-/// of a body does not limit the size of its parsed form.
+/// The maximum number of values in a body. The two bytes `{}` become a message of several hundred
+/// bytes, so the size of a body does not limit the size of its parsed form.
 const MAX_VALUES: usize = 100_000;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -32,7 +32,8 @@ impl<T, S: Send + Sync> FromRequest<S> for JsonBody<T> {
 }
 
 impl<T: DeserializeOwned> JsonBody<T> {
-    /// Reads and parses the body. The handler must keep the turn for as long as it keeps the contents.
+    /// Reads and parses the body. The handler must keep the turn for as long as it keeps the
+    /// contents.
     pub(crate) async fn read(self, caller: &Caller) -> ApiResult<(T, Turn)> {
         let (parts, body) = self.0.into_parts();
         let mut turn = Turn::default();

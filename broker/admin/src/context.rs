@@ -58,8 +58,8 @@ impl Context {
         self.broker.clock().moment()
     }
 
-    /// Returns a factory for in-process connections. These connections bypass authorisation, so only an import
-    /// may use them. Other requests use a [`CallerConnection`].
+    /// Returns a factory for in-process connections. These connections bypass authorisation, so
+    /// only an import may use them. Other requests use a [`CallerConnection`].
     pub(crate) fn connection_factory(&self) -> ApiResult<ConnectionFactory> {
         Ok(ConnectionFactory::from_url(&format!(
             "vm://{}",
@@ -68,7 +68,8 @@ impl Context {
     }
 }
 
-/// The authenticated sender of a request. Its methods return only the objects that the user may access.
+/// The authenticated sender of a request. Its methods return only the objects that the user may
+/// access.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     pub(crate) context: Arc<Context>,
@@ -111,7 +112,8 @@ impl Caller {
         Ok(())
     }
 
-    /// Checks that the user is still logged in and still has the permissions that the request has required.
+    /// Checks that the user is still logged in and still has the permissions that the request has
+    /// required.
     pub(crate) fn recheck(&self) -> Result<(), AccessDenied> {
         self.principal.check_login()?;
         self.required
@@ -152,7 +154,8 @@ impl Caller {
         CallerConnection::open(&factory, context.broker.clone(), client).await
     }
 
-    /// Returns the account that pays for the destinations that the request creates. Members of `admins` do not pay.
+    /// Returns the account that pays for the destinations that the request creates. Members of
+    /// `admins` do not pay.
     pub(crate) fn payer(&self) -> Option<Account> {
         if self.principal.is_admin() {
             None
@@ -264,11 +267,11 @@ impl Caller {
         problems
     }
 
-    /// Resolves a destination name from a request path and checks that the user has `permissions` on the
-    /// destination. The destination need not exist.
+    /// Resolves a destination name from a request path and checks that the user has `permissions`
+    /// on the destination. The destination need not exist.
     ///
-    /// Temporary destinations are private to the client that created them, so they are resolved only for
-    /// administrators.
+    /// Temporary destinations are private to the client that created them, so they are resolved
+    /// only for administrators.
     pub(crate) fn destination(
         &self,
         kind: DestinationKind,
@@ -299,16 +302,18 @@ impl Caller {
         let queue = self.destination(DestinationKind::Queue, name, permissions)?;
         match self.broker().queue(name) {
             Ok(handle) if *handle.destination() == queue => Ok(handle),
-            // The broker's error suggests a similar name, which another user may not be allowed to see.
+            // The broker's error suggests a similar name, which another user may not be allowed to
+            // see.
             Err(error) if self.principal.is_admin() => Err(error.into()),
             _ => Err(missing(&queue)),
         }
     }
 
-    /// Looks up a durable subscription and checks that the user has admin permission on its topic. Read
-    /// permission is not enough, because a subscription is private to its subscriber.
+    /// Looks up a durable subscription and checks that the user has admin permission on its topic.
+    /// Read permission is not enough, because a subscription is private to its subscriber.
     ///
-    /// The error is the same as for a missing subscription, so that it reveals neither the subscription nor its topic.
+    /// The error is the same as for a missing subscription, so that it reveals neither the
+    /// subscription nor its topic.
     pub(crate) fn subscription(&self, client_id: &str, name: &str) -> ApiResult<QueueAdmin> {
         if let Ok(handle) = self.broker().subscription(client_id, name) {
             match self.require(Permission::Admin, handle.destination()) {

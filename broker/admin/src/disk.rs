@@ -11,7 +11,8 @@ use crate::model::Storage;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Measures the file system with one thread at a time, because the call blocks while a network mount hangs.
+/// Measures the file system with one thread at a time, because the call blocks while a network
+/// mount hangs.
 #[derive(Debug, Default)]
 pub(crate) struct DiskGauge(Arc<Mutex<()>>);
 

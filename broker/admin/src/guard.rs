@@ -1,4 +1,5 @@
-//! Middleware that authenticates requests and defends against attacks through an operator's browser.
+//! Middleware that authenticates requests and defends against attacks through an operator's
+//! browser.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,8 +21,9 @@ use crate::slots::Slot;
 /// The path of the Jolokia protocol, whose `POST` requests only read.
 pub(crate) const JOLOKIA_PATH: &str = "/api/jolokia";
 
-/// Authenticates a request before its body is read. Also passes the [`Caller`] to the handler and writes the
-/// request's audit record. Cancels the request if the user loses a permission that it depends on.
+/// Authenticates a request before its body is read. Also passes the [`Caller`] to the handler and
+/// writes the request's audit record. Cancels the request if the user loses a permission that it
+/// depends on.
 pub(crate) async fn authenticate(
     State(context): State<Arc<Context>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -60,7 +62,8 @@ pub(crate) async fn authenticate(
             ApiError::new(StatusCode::UNAUTHORIZED, error)
         }
     })?;
-    // A browser sends no credentials to an attacker's host name, so only anonymous requests can be rebound.
+    // A browser sends no credentials to an attacker's host name, so only anonymous requests can be
+    // rebound.
     if principal.user().is_none() {
         check_host(&context, request.headers())?;
     }
@@ -83,8 +86,8 @@ pub(crate) async fn authenticate(
     Ok(response)
 }
 
-/// Validates the `Host` header to block DNS rebinding. In this attack, a malicious site makes its own host
-/// name resolve to the broker's address.
+/// Validates the `Host` header to block DNS rebinding. In this attack, a malicious site makes its
+/// own host name resolve to the broker's address.
 fn check_host(context: &Context, headers: &HeaderMap) -> ApiResult<()> {
     let host = header(headers, "host").unwrap_or_default();
     if context.address.is_trusted_host(host) {

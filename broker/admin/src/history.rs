@@ -12,8 +12,8 @@ use crate::model::{Rates, Sample};
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of samples retained per destination, equivalent to 15 minutes of history.
 const MAX_SAMPLES: usize = 450;
-/// The maximum number of samples retained across all destinations. Because of this limit, a broker with many
-/// destinations keeps a shorter history for each destination.
+/// The maximum number of samples retained across all destinations. Because of this limit, a broker
+/// with many destinations keeps a shorter history for each destination.
 const MAX_TOTAL_SAMPLES: usize = 100_000;
 /// The number of samples over which the current rates are averaged.
 const RATE_SAMPLES: usize = 3;
@@ -34,7 +34,8 @@ struct Series {
 }
 
 impl History {
-    /// Adds a sample for each existing destination and discards the history of deleted destinations.
+    /// Adds a sample for each existing destination and discards the history of deleted
+    /// destinations.
     pub(crate) fn record(
         &mut self,
         now: impl Into<Moment>,
@@ -108,7 +109,8 @@ impl History {
         })
     }
 
-    /// Returns whether a consumer has acknowledged a message from `destination` in the last few seconds.
+    /// Returns whether a consumer has acknowledged a message from `destination` in the last few
+    /// seconds.
     pub(crate) fn is_progressing(
         &self,
         destination: &Destination,

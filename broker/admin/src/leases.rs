@@ -1,7 +1,7 @@
 //! Leases on messages that were received over HTTP.
 //!
-//! A lease owns the connection that received the messages. Dropping the lease closes the connection,
-//! and the broker then redelivers the messages.
+//! A lease owns the connection that received the messages. Dropping the lease closes the
+//! connection, and the broker then redelivers the messages.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -60,8 +60,8 @@ impl Leases {
         id
     }
 
-    /// Removes and returns the lease `id`. Fails with "not found" if the lease does not exist or does not
-    /// belong to `user`.
+    /// Removes and returns the lease `id`. Fails with "not found" if the lease does not exist or
+    /// does not belong to `user`.
     pub(crate) fn take(&self, id: &str, user: Option<&Arc<str>>) -> ApiResult<Lease> {
         let mut leases = self.0.lock();
         let is_owner = leases

@@ -1,8 +1,8 @@
 //! The admin API and web console of the Corriere broker.
 //!
-//! An application usually enables the `broker-admin` feature of `corriere` and sets `broker.admin`. Use
-//! [`AdminServer`] directly only for a broker that is started without an application. The [`model`] module has
-//! the request and response types for clients of the API.
+//! An application usually enables the `broker-admin` feature of `corriere` and sets `broker.admin`.
+//! Use [`AdminServer`] directly only for a broker that is started without an application. The
+//! [`model`] module has the request and response types for clients of the API.
 //!
 //! ```no_run
 //! use corriere_broker_admin::{AdminOptions, AdminServer};

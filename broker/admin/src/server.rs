@@ -40,8 +40,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The optional settings of an [`AdminServer`].
 #[derive(Clone, Debug, Default)]
 pub struct AdminOptions {
-    /// The broker's security settings: users, permissions and TLS certificate. By default no users are
-    /// configured, so the server may bind only to a loopback address.
+    /// The broker's security settings: users, permissions and TLS certificate. By default no users
+    /// are configured, so the server may bind only to a loopback address.
     pub network: Network,
     /// The URLs of the broker's acceptors, which the console displays. Default: none.
     pub listen_urls: Vec<String>,
@@ -58,8 +58,8 @@ pub struct AdminServer {
 }
 
 impl AdminServer {
-    /// Binds `address` and serves the API and the console on the current tokio runtime. This function is
-    /// cancel safe.
+    /// Binds `address` and serves the API and the console on the current tokio runtime. This
+    /// function is cancel safe.
     ///
     /// # Errors
     /// Fails in any of these cases:
@@ -114,8 +114,9 @@ impl AdminServer {
         })
     }
 
-    /// Binds `address` for a member of a cluster that does not lead. `/health` succeeds and `/ready` fails. Any other
-    /// request fails with status 503 and the text from `explain`, without a login. This function is cancel safe.
+    /// Binds `address` for a member of a cluster that does not lead. `/health` succeeds and
+    /// `/ready` fails. Any other request fails with status 503 and the text from `explain`, without
+    /// a login. This function is cancel safe.
     ///
     /// # Errors
     /// See [`AdminServer::start`].
@@ -137,14 +138,15 @@ impl AdminServer {
         })
     }
 
-    /// Returns the base URL, without a trailing slash. A configured port of 0 is replaced by the actual port.
+    /// Returns the base URL, without a trailing slash. A configured port of 0 is replaced by the
+    /// actual port.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Stops the server: closes the listening socket, cancels the requests in progress and releases all
-    /// leased messages for redelivery. The server stops even if the returned future is dropped.
+    /// Stops the server: closes the listening socket, cancels the requests in progress and releases
+    /// all leased messages for redelivery. The server stops even if the returned future is dropped.
     pub async fn stop(self) {
         drop(self.stop);
         if let Err(error) = self.task.await {

@@ -1,7 +1,8 @@
 //! Shares the server's connections, so that no client can lock out health probes or another user.
 //!
-//! Requests can occupy only some of the connections, and a user gets at most half of those that others leave free.
-//! A full server therefore always has a connection without a request, which it closes to admit a new client.
+//! Requests can occupy only some of the connections, and a user gets at most half of those that
+//! others leave free. A full server therefore always has a connection without a request, which it
+//! closes to admit a new client.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -16,13 +17,13 @@ use tokio::time::Instant;
 
 use crate::error::{ApiError, ApiResult};
 
-/// The maximum number of open HTTP connections, apart from the one that was just accepted. The limit prevents HTTP
-/// clients from exhausting the file descriptors that the message store needs.
+/// The maximum number of open HTTP connections, apart from the one that was just accepted. The
+/// limit prevents HTTP clients from exhausting the file descriptors that the message store needs.
 pub(crate) const MAX_CONNECTIONS: usize = 64;
 /// The maximum number of authenticated requests in progress.
 const MAX_REQUESTS: usize = 56;
-/// The time that a new connection has to authenticate or to complete a public request before it can be
-/// evicted. It is well below the 1 s default timeout of a Kubernetes probe.
+/// The time that a new connection has to authenticate or to complete a public request before it can
+/// be evicted. It is well below the 1 s default timeout of a Kubernetes probe.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,8 +69,8 @@ impl Slots {
         self.0.lock().len() > MAX_CONNECTIONS
     }
 
-    /// Evicts the longest idle connection of the client that has the most, or waits for the end of that
-    /// connection's grace period. This method is cancel safe.
+    /// Evicts the longest idle connection of the client that has the most, or waits for the end of
+    /// that connection's grace period. This method is cancel safe.
     pub(crate) async fn make_room(&self) {
         if let Some(deadline) = self.evict() {
             tokio::time::sleep_until(deadline).await;
@@ -109,7 +110,8 @@ impl Slot {
         self.eviction.notified().await;
     }
 
-    /// Protects the connection from eviction until the guard is dropped. Fails if `user` has too many requests.
+    /// Protects the connection from eviction until the guard is dropped. Fails if `user` has too
+    /// many requests.
     pub(crate) fn begin_request(
         self: &Arc<Self>,
         user: Option<&Arc<str>>,

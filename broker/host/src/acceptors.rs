@@ -1,7 +1,7 @@
 //! The embedded broker's acceptors, which accept connections from remote clients.
 //!
-//! Acceptors bind their ports after the store has recovered and before any message listener starts. At
-//! shutdown, they stop before the broker does.
+//! Acceptors bind their ports after the store has recovered and before any message listener starts.
+//! At shutdown, they stop before the broker does.
 
 use std::sync::Arc;
 
@@ -96,8 +96,8 @@ impl Acceptors {
         None
     }
 
-    /// Starts an acceptor on each configured address. If an address cannot be bound, stops the acceptors that
-    /// were already started.
+    /// Starts an acceptor on each configured address. If an address cannot be bound, stops the
+    /// acceptors that were already started.
     pub(crate) async fn start(
         mut self,
         table: &EmbeddedBrokerConfig,
@@ -148,8 +148,8 @@ impl Acceptors {
         &self.network
     }
 
-    /// Returns the URLs that the acceptors listen on. A configured port of 0 is replaced by the port that the
-    /// OS assigned.
+    /// Returns the URLs that the acceptors listen on. A configured port of 0 is replaced by the
+    /// port that the OS assigned.
     pub(crate) fn urls(&self) -> Vec<String> {
         self.acceptors
             .iter()
@@ -157,8 +157,9 @@ impl Acceptors {
             .collect()
     }
 
-    /// Stops all acceptors and closes their connections gracefully. The acceptors stop concurrently, so that
-    /// a failover client cannot reconnect to another acceptor that is about to stop.
+    /// Stops all acceptors and closes their connections gracefully. The acceptors stop
+    /// concurrently, so that a failover client cannot reconnect to another acceptor that is about
+    /// to stop.
     pub(crate) async fn stop(self) {
         futures_util::future::join_all(self.acceptors.iter().map(Listener::stop)).await;
     }

@@ -1,7 +1,7 @@
 //! The admin API and web console of the embedded broker.
 //!
-//! The server starts before the listeners, so that a port conflict fails startup before any message is processed.
-//! It stops after the listeners, so that an operator can watch a slow shutdown.
+//! The server starts before the listeners, so that a port conflict fails startup before any message
+//! is processed. It stops after the listeners, so that an operator can watch a slow shutdown.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};

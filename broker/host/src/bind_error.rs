@@ -12,8 +12,8 @@ pub(crate) fn invalid_address(location: Location, error: &BindError) -> ConfigEr
     ConfigError::listen(location, description)
 }
 
-/// Formats a bind error for display directly after `location`, the place where the address was configured.
-/// The listen address is redacted if it may contain a secret.
+/// Formats a bind error for display directly after `location`, the place where the address was
+/// configured. The listen address is redacted if it may contain a secret.
 pub(crate) fn describe_bind_error(location: &Location, error: &BindError) -> String {
     match location.redaction() {
         None => format!(": {error}"),

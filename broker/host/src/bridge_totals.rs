@@ -67,8 +67,9 @@ impl BridgeTotals {
 pub(crate) struct DiscoveredBridges {
     /// Each bridge, with its component name in health reports.
     pub(crate) statuses: Vec<(String, BridgeStatus)>,
-    /// The totals of each `discovery:` URL, with its name in the configuration. A `metrics` recorder never forgets a
-    /// label, and any machine can announce new names, so it does not get the single bridges.
+    /// The totals of each `discovery:` URL, with its name in the configuration. A `metrics`
+    /// recorder never forgets a label, and any machine can announce new names, so it does not get
+    /// the single bridges.
     #[cfg_attr(
         not(feature = "metrics"),
         allow(dead_code, reason = "only the metrics read the totals")

@@ -11,8 +11,8 @@ use futures_util::future::join_all;
 
 use crate::config::{BridgeConfig, BridgeDirection, EmbeddedBrokerConfig};
 
-/// The running bridges, each paired with its component name in health reports. Dropping this value stops the
-/// bridges abruptly.
+/// The running bridges, each paired with its component name in health reports. Dropping this value
+/// stops the bridges abruptly.
 #[derive(Debug, Default)]
 pub(crate) struct Bridges(Vec<(String, Bridge)>);
 
@@ -23,7 +23,8 @@ impl Bridges {
             .for_each(|error| problems.push(error));
     }
 
-    /// Makes the broker collect the static topics of its outbound bridges. This must precede the first publication.
+    /// Makes the broker collect the static topics of its outbound bridges. This must precede the
+    /// first publication.
     pub(crate) async fn prepare(table: &EmbeddedBrokerConfig) -> Result<(), ConfigError> {
         for config in
             configured(table).filter(|config| config.direction != BridgeDirection::Inbound)
@@ -76,8 +77,8 @@ impl Bridges {
     }
 }
 
-/// Returns the bridges that name their broker. Without the `discovery` feature, a `discovery:` URL is included so
-/// that it is reported as an error.
+/// Returns the bridges that name their broker. Without the `discovery` feature, a `discovery:` URL
+/// is included so that it is reported as an error.
 fn configured(table: &EmbeddedBrokerConfig) -> impl Iterator<Item = &BridgeConfig> {
     table
         .bridges

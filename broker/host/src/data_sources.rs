@@ -1,4 +1,5 @@
-//! Keeps an outbox from feeding a broker that forgets its messages. The outbox deletes a row once the broker has it.
+//! Keeps an outbox from feeding a broker that forgets its messages. The outbox deletes a row once
+//! the broker has it.
 
 use corriere_config::internal::ConfigErrorInternals;
 use corriere_config::{ConfigError, ConfigErrors, Configuration, Setting};
@@ -8,7 +9,8 @@ use corriere_sql::{DataSource, Dialect};
 
 use crate::config::EmbeddedBrokerConfig;
 
-/// Gives a generated broker a store in or beside the application's only data source. PostgreSQL needs no broker.
+/// Gives a generated broker a store in or beside the application's only data source. PostgreSQL
+/// needs no broker.
 pub(crate) fn add_store(table: &mut EmbeddedBrokerConfig, configuration: &Configuration) {
     let [data_source] = configuration.data_sources.values().collect::<Vec<_>>()[..] else {
         return;
@@ -36,7 +38,8 @@ pub(crate) fn add_store(table: &mut EmbeddedBrokerConfig, configuration: &Config
     }
 }
 
-/// Rejects each data source that feeds the broker of `table`, if that keeps its messages in memory without saying so.
+/// Rejects each data source that feeds the broker of `table`, if that keeps its messages in memory
+/// without saying so.
 pub(crate) fn check(table: &EmbeddedBrokerConfig, plan: &Planned<'_>, problems: &mut ConfigErrors) {
     if table.has_store() || table.persistent.is_some() {
         return;

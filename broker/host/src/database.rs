@@ -24,8 +24,8 @@ pub(crate) fn options(
     options.validate().map(|()| options)
 }
 
-/// Opens the SQL store at `url`. A standby broker waits here, also during a database outage, until it acquires
-/// the lease.
+/// Opens the SQL store at `url`. A standby broker waits here, also during a database outage, until
+/// it acquires the lease.
 pub(crate) async fn open(
     table: &EmbeddedBrokerConfig,
     url: &str,
@@ -55,7 +55,8 @@ pub(crate) async fn open(
                 if table.standby
                     && (error.is_transient() || matches!(error, SqlStoreError::LeaseLost(_))) =>
             {
-                // A wrong host or port looks like an outage, so the operator must see each new cause.
+                // A wrong host or port looks like an outage, so the operator must see each new
+                // cause.
                 if error.to_string() != last_outage {
                     tracing::warn!(
                         "waiting for the database; check `broker.store.url` if it is running: {error}"

@@ -1,5 +1,5 @@
-//! Announces the embedded broker, bridges it to the brokers that it discovers, and tells failover clients about
-//! the network of brokers.
+//! Announces the embedded broker, bridges it to the brokers that it discovers, and tells failover
+//! clients about the network of brokers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -199,7 +199,8 @@ fn multicast_error(location: &Location, error: &io::Error) -> ConfigError {
     )
 }
 
-/// Returns a discovery bridge's group, and a factory that has the bridge's options and a placeholder address.
+/// Returns a discovery bridge's group, and a factory that has the bridge's options and a
+/// placeholder address.
 fn parse_bridge(config: &BridgeConfig) -> Result<(Group, ConnectionFactory), String> {
     let (address, options) = split_options(&config.url.value);
     let factory = ConnectionFactory::from_url(&format!("ssl://discovered:1?{options}"));
@@ -232,8 +233,8 @@ fn check_bridge(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(
     Ok(())
 }
 
-/// Returns the URLs at which other machines reach the OpenWire acceptors. A host stays as it is configured, because
-/// a certificate names it. A wildcard becomes this machine's address.
+/// Returns the URLs at which other machines reach the OpenWire acceptors. A host stays as it is
+/// configured, because a certificate names it. A wildcard becomes this machine's address.
 fn published_urls(
     table: &EmbeddedBrokerConfig,
     acceptors: &Acceptors,
@@ -413,7 +414,8 @@ impl Task {
         }
     }
 
-    /// Returns whether a bridge has this broker's name or address. A second one would duplicate topic messages.
+    /// Returns whether a bridge has this broker's name or address. A second one would duplicate
+    /// topic messages.
     fn is_bridged(&self, broker: &Broker) -> bool {
         let mut members = self.meshes.iter().flat_map(|mesh| &mesh.members);
         members.any(|(name, member)| *name == broker.name || member.url == broker.url)
@@ -442,7 +444,8 @@ impl Task {
                     totals.add(&bridge.status());
                     discovered.statuses.push((name.clone(), bridge.status()));
                 }
-                // Clients take their credentials to these addresses, so an announcement alone is not enough.
+                // Clients take their credentials to these addresses, so an announcement alone is
+                // not enough.
                 if member.is_connected() {
                     urls.push(member.url.clone());
                 }

@@ -31,11 +31,12 @@ use crate::settings::{broker_settings, local_journal};
 use crate::standby::Standby;
 use crate::{BrokerError, check};
 
-/// The application's embedded broker and its acceptors. Both are stopped when this value is dropped.
+/// The application's embedded broker and its acceptors. Both are stopped when this value is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct EmbeddedBroker {
-    /// The acceptors for remote clients, or `None` if they are not running. They are stopped before the
-    /// broker.
+    /// The acceptors for remote clients, or `None` if they are not running. They are stopped before
+    /// the broker.
     acceptors: Option<Acceptors>,
     #[cfg(feature = "admin")]
     pub(crate) admin: Option<admin::Admin>,
@@ -128,7 +129,8 @@ impl EmbeddedBroker {
         let (store, description) = open_store(table, standby, cluster).await?;
         let temp_directory =
             local_journal(table).map(|journal| journal.directory.join("tmp-storage"));
-        // The broker needs the users first, because it delivers overdue scheduled messages as soon as it starts.
+        // The broker needs the users first, because it delivers overdue scheduled messages as soon
+        // as it starts.
         let acceptors = Acceptors::prepare(
             table,
             startup.document.clone(),
@@ -286,7 +288,8 @@ async fn open_store(
     };
     let description = format!("data directory {}", options.directory.display());
     loop {
-        // The master's directory may be in the middle of a swap. Creating it would hide all its messages.
+        // The master's directory may be in the middle of a swap. Creating it would hide all its
+        // messages.
         if standby.entered.is_cancelled() && !options.directory.exists() {
             let reason = format!(
                 "{description} has disappeared; restore it, or restart this broker to begin with an empty store"

@@ -6,8 +6,8 @@ use corriere_config::Location;
 use corriere_container::application::Error;
 use corriere_core::provider::ProviderError;
 
-/// Why the embedded broker could not start, has stopped or is not there. An application reports it as
-/// [`Error::Extension`].
+/// Why the embedded broker could not start, has stopped or is not there. An application reports it
+/// as [`Error::Extension`].
 // thiserror does not return an `r#source` field from `source()`. The message already includes it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -44,14 +44,15 @@ pub enum BrokerError {
     Listen {
         /// The location of the configuration key that sets the listen address.
         location: Location,
-        /// The bind error. It is not exposed through `Error::source`, because its message may contain a
-        /// secret from an environment variable.
+        /// The bind error. It is not exposed through `Error::source`, because its message may
+        /// contain a secret from an environment variable.
         error: Box<corriere_broker_net::BindError>,
     },
     /// The broker failed at runtime and has stopped.
     #[error("the embedded broker failed: {0}")]
     Failed(ProviderError),
-    /// The standalone broker's member of a replicated cluster has stopped, for example because its disk is full.
+    /// The standalone broker's member of a replicated cluster has stopped, for example because its
+    /// disk is full.
     #[error("this member of the cluster has stopped: {0}")]
     MemberFailed(Box<dyn StdError + Send + Sync>),
 }

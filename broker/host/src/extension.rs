@@ -149,8 +149,8 @@ fn has_remote_clients(table: &EmbeddedBrokerConfig) -> bool {
         || table.replication.is_some()
 }
 
-/// Rejects the redelivery and dead-letter settings of a broker without consumers. They look as if they applied to the
-/// application's listeners.
+/// Rejects the redelivery and dead-letter settings of a broker without consumers. They look as if
+/// they applied to the application's listeners.
 fn reject_delivery_settings(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
     let mut keys = vec![
         "redelivery",
@@ -181,8 +181,8 @@ fn handles_failures(policy: &PolicyConfig) -> bool {
         || policy.expiry_queue.is_some()
 }
 
-/// Rejects a `vm:` URL that names neither a running broker nor the application's embedded broker. Listeners
-/// that use such a URL would wait forever to connect.
+/// Rejects a `vm:` URL that names neither a running broker nor the application's embedded broker.
+/// Listeners that use such a URL would wait forever to connect.
 fn check_reachable(
     table: Option<&EmbeddedBrokerConfig>,
     factories: &[NamedFactory],

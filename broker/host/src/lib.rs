@@ -1,7 +1,8 @@
 //! Runs the broker inside an application, from the `[broker]` table in [`config`].
 //!
-//! The crate registers itself with the container as an extension, so linking it is enough. It opens the store, starts the
-//! broker, and then the acceptors, the admin API and the bridges. They stop in reverse order.
+//! The crate registers itself with the container as an extension, so linking it is enough. It opens
+//! the store, starts the broker, and then the acceptors, the admin API and the bridges. They stop
+//! in reverse order.
 
 #[cfg_attr(not(feature = "openwire"), path = "no_acceptors.rs")]
 mod acceptors;

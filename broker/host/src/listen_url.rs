@@ -8,8 +8,9 @@ use crate::config::EmbeddedBrokerConfig;
 
 /// Adds the defaults that depend on the store to a configured listen URL.
 ///
-/// A standby or another member can replace a frozen master within seconds, but clients leave that master only when
-/// its silence exceeds the negotiated inactivity timeout. ActiveMQ's client needs up to two such periods to notice.
+/// A standby or another member can replace a frozen master within seconds, but clients leave that
+/// master only when its silence exceeds the negotiated inactivity timeout. ActiveMQ's client needs
+/// up to two such periods to notice.
 pub(crate) fn with_defaults(configured: &str, table: &EmbeddedBrokerConfig) -> String {
     let mut url = configured.to_owned();
     let offers_openwire = matches!(
@@ -41,7 +42,8 @@ pub(crate) fn with_defaults(configured: &str, table: &EmbeddedBrokerConfig) -> S
     url
 }
 
-/// Returns how long clients should wait for a frozen master, or `None` if no other broker can replace it.
+/// Returns how long clients should wait for a frozen master, or `None` if no other broker can
+/// replace it.
 fn frozen_master_timeout(table: &EmbeddedBrokerConfig) -> Option<Duration> {
     if let Some(replication) = &table.replication {
         // An election is faster than the pauses that a client's garbage collector can cause.

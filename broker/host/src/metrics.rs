@@ -1,4 +1,5 @@
-//! Converts the statistics of the embedded broker to metrics. The admin API uses the same names and labels.
+//! Converts the statistics of the embedded broker to metrics. The admin API uses the same names and
+//! labels.
 
 use std::collections::HashMap;
 
@@ -78,9 +79,9 @@ const COUNTERS: &[Metric<DestinationStats>] = &[
 
 /// Publishes broker statistics as metrics.
 ///
-/// Each counter is incremented by the change since the previous sample. Absolute values would be wrong,
-/// because several destinations can share a label and a recreated destination restarts its statistics at
-/// zero.
+/// Each counter is incremented by the change since the previous sample. Absolute values would be
+/// wrong, because several destinations can share a label and a recreated destination restarts its
+/// statistics at zero.
 #[derive(Debug, Default)]
 pub(crate) struct BrokerMetrics {
     previous: HashMap<Destination, DestinationStats>,
@@ -109,7 +110,8 @@ impl BrokerMetrics {
         }
 
         let previous = std::mem::take(&mut self.previous);
-        // A recorder cannot remove a series, so the gauges of a deleted destination are set to zero.
+        // A recorder cannot remove a series, so the gauges of a deleted destination are set to
+        // zero.
         let mut groups: HashMap<_, _> = previous
             .keys()
             .map(|known| (destination_labels(known), Vec::new()))

@@ -17,8 +17,8 @@ use crate::config::EmbeddedBrokerConfig;
 #[cfg(any(feature = "security", feature = "tls"))]
 use crate::config::NetworkConfig;
 
-/// Builds the connection limits, users and certificates that the acceptors share. This function blocks,
-/// because it reads files and hashes passwords.
+/// Builds the connection limits, users and certificates that the acceptors share. This function
+/// blocks, because it reads files and hashes passwords.
 pub(crate) fn build(broker: &EmbeddedBrokerConfig) -> Result<Network, ConfigError> {
     let config = &broker.network;
     let default = NetworkOptions::default();

@@ -14,8 +14,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::config::EmbeddedBrokerConfig;
 use crate::config::NetworkConfig;
 
-/// The interval between checks for changes to the files. The files are polled rather than watched, because polling
-/// works on every file system and detects the symlink swap with which Kubernetes updates a secret.
+/// The interval between checks for changes to the files. The files are polled rather than watched,
+/// because polling works on every file system and detects the symlink swap with which Kubernetes
+/// updates a secret.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -48,12 +49,14 @@ impl Reloader {
             has_rules,
             has_changed: true,
         };
-        // A standby may have read its configuration long ago. The task logs any error that persists.
+        // A standby may have read its configuration long ago. The task logs any error that
+        // persists.
         reloader.reload();
         reloader
     }
 
-    /// Spawns a task that reloads the files when they change. The task checks periodically and on SIGHUP.
+    /// Spawns a task that reloads the files when they change. The task checks periodically and on
+    /// SIGHUP.
     pub(crate) fn spawn(mut self, broker: Broker) -> AbortOnDropHandle<()> {
         #[cfg(unix)]
         let mut hangups =
@@ -103,8 +106,8 @@ impl Reloader {
         }))
     }
 
-    /// Reloads the files, and returns any errors. An error in one file does not prevent the others from being
-    /// reloaded.
+    /// Reloads the files, and returns any errors. An error in one file does not prevent the others
+    /// from being reloaded.
     fn reload(&mut self) -> Vec<String> {
         let errors: &[Option<String>] = &[
             #[cfg(feature = "security")]
@@ -144,7 +147,8 @@ impl Reloader {
         let rules = broker
             .map(|it| crate::network::rules(&it.network))
             .unwrap_or_default();
-        // Editors truncate a file before they write it. That must not open every destination to every user.
+        // Editors truncate a file before they write it. That must not open every destination to
+        // every user.
         if rules.is_empty() && self.has_rules {
             return Err(
                 "`broker.permissions` has no rules, which would permit everything; restart the broker to \
@@ -158,7 +162,8 @@ impl Reloader {
     }
 }
 
-/// Keeps the directory entries of the owners of schedules current, and resumes the schedules that they permit again.
+/// Keeps the directory entries of the owners of schedules current, and resumes the schedules that
+/// they permit again.
 #[cfg(feature = "ldap")]
 async fn watch_directory(network: Network, broker: Broker) {
     loop {
@@ -169,8 +174,9 @@ async fn watch_directory(network: Network, broker: Broker) {
     }
 }
 
-/// Warns about the durable subscriptions that collect messages although no user can resume them. The first call is
-/// one [`POLL_INTERVAL`] after the start, when the application's own listeners have resumed their subscriptions.
+/// Warns about the durable subscriptions that collect messages although no user can resume them.
+/// The first call is one [`POLL_INTERVAL`] after the start, when the application's own listeners
+/// have resumed their subscriptions.
 #[cfg(feature = "security")]
 fn warn_about_unowned_subscriptions(network: &Network, broker: &Broker) {
     if !network.has_users() {

@@ -16,8 +16,8 @@ use crate::config::{
 /// Journal segment lengths are rounded down to a multiple of this size.
 const PAGE_BYTES: u64 = 4096;
 
-/// Returns the options for a journal in `<data directory>/<broker name>`, or `None` if no data directory is
-/// configured.
+/// Returns the options for a journal in `<data directory>/<broker name>`, or `None` if no data
+/// directory is configured.
 pub(crate) fn local_journal(table: &EmbeddedBrokerConfig) -> Option<JournalOptions> {
     let configured = &table.data_directory.as_ref()?.value;
     // Use an absolute path so that logs and errors show the actual directory.

@@ -1,7 +1,9 @@
-# Sample Prometheus alert rules. They assume that the scrape job is named `corriere`. Name the job of a replicated cluster
-# `corriere-cluster` instead, because only its leader serves metrics on the admin port.
+# Sample Prometheus alert rules. They assume that the scrape job is named `corriere`. Name the job
+# of a replicated cluster `corriere-cluster` instead, because only its leader serves metrics on the
+# admin port.
 #
-# Each `runbook_url` is a path in the repository, and in /usr/share/doc/corriere. Put the address of your copy before it.
+# Each `runbook_url` is a path in the repository, and in /usr/share/doc/corriere. Put the address of
+# your copy before it.
 groups:
   - name: corriere
     rules:

@@ -1,4 +1,5 @@
-# Scales the Deployment `order-service` by the depth of the queue `orders`. See "Kubernetes" in the guide.
+# Scales the Deployment `order-service` by the depth of the queue `orders`. See "Kubernetes" in the
+# guide.
 # This file has not been run with KEDA.
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication

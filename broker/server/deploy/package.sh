@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Packages a `corriere` binary as an archive and, if dpkg's tools are installed, as a Debian package.
-# `cargo xtask dist` calls this script. It runs the binary, so it cannot package one for another architecture.
+# Packages a `corriere` binary as an archive and, if dpkg's tools are installed, as a Debian
+# package.
+# `cargo xtask dist` calls this script. It runs the binary, so it cannot package one for another
+# architecture.
 #
 # Usage: package.sh BINARY OUTPUT_DIRECTORY [--fast]
 set -euo pipefail

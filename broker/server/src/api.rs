@@ -23,8 +23,8 @@ const LONG_SILENCE_LIMIT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Login {
-    /// User name. The password is read from the `CORRIERE_PASSWORD` variable, or from the terminal. Without
-    /// a user name, an access token is read from the `CORRIERE_TOKEN` variable.
+    /// User name. The password is read from the `CORRIERE_PASSWORD` variable, or from the terminal.
+    /// Without a user name, an access token is read from the `CORRIERE_TOKEN` variable.
     #[arg(
         long,
         short,
@@ -36,8 +36,8 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    /// Returns the user name and password. The password cannot be passed as a command-line option, because
-    /// other local users could see it in the process list.
+    /// Returns the user name and password. The password cannot be passed as a command-line option,
+    /// because other local users could see it in the process list.
     pub(crate) fn credentials(&self) -> Result<Option<(String, String)>> {
         let Some(user) = &self.user else {
             return Ok(None);
@@ -91,7 +91,8 @@ pub(crate) struct Endpoint {
         help_heading = "Connection"
     )]
     certificate: Option<PathBuf>,
-    /// Fail if the broker is silent for this long. Default: 60, or 300 for operations that can take long.
+    /// Fail if the broker is silent for this long. Default: 60, or 300 for operations that can take
+    /// long.
     #[arg(
         long,
         global = true,
@@ -157,7 +158,8 @@ impl Endpoint {
     }
 }
 
-/// Returns the certificates in a PEM file, of which there must be at least one, and its private key.
+/// Returns the certificates in a PEM file, of which there must be at least one, and its private
+/// key.
 fn read_pem(path: &Path) -> Result<(Vec<Certificate<'static>>, Option<PrivateKey<'static>>)> {
     let pem = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let (mut certificates, mut key) = (Vec::new(), None);
@@ -194,7 +196,8 @@ impl Api {
         }
     }
 
-    /// Applies [`SILENCE_LIMIT`] to modifying requests too, for operations that a working broker answers promptly.
+    /// Applies [`SILENCE_LIMIT`] to modifying requests too, for operations that a working broker
+    /// answers promptly.
     pub(crate) fn with_silence_limit(self) -> Self {
         Self {
             silence_limit: self.silence_limit.or(Some(SILENCE_LIMIT)),
@@ -214,7 +217,8 @@ impl Api {
         parse(self.request(Method::POST, path, serde_json::to_vec(body)?)?)
     }
 
-    /// Sends a request and returns the body of a successful response. `path` is relative to `/api/v1/`.
+    /// Sends a request and returns the body of a successful response. `path` is relative to
+    /// `/api/v1/`.
     pub(crate) fn request(
         &self,
         method: Method,
@@ -282,7 +286,8 @@ fn advice(error: &ureq::Error) -> &'static str {
         ureq::Error::Io(error) if error.kind() == InvalidData => {
             "check that the port uses TLS, and pass --ca if its certificate has a private issuer"
         }
-        // The broker closes the connection without reading the rest of an upload that it has rejected.
+        // The broker closes the connection without reading the rest of an upload that it has
+        // rejected.
         ureq::Error::Io(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => {
             "the broker may have rejected the login, the operation or the size of the request; see its log"
         }
@@ -297,7 +302,8 @@ pub(crate) fn parse<T: DeserializeOwned>(body: Body) -> Result<T> {
 
 /// Percent-encodes a path segment or a query value.
 pub(crate) fn encode(text: &str) -> String {
-    // The audit log records the encoded path, in which operators search for names such as `DLQ.orders`.
+    // The audit log records the encoded path, in which operators search for names such as
+    // `DLQ.orders`.
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
     utf8_percent_encode(text, ESCAPED).to_string()
 }
@@ -310,7 +316,8 @@ pub(crate) fn query(parameters: &[(&str, Option<&str>)]) -> String {
     pairs.collect::<Vec<_>>().join("&")
 }
 
-/// Returns the admin API path for the queue `name`. Accepts the name with or without the `queue://` prefix.
+/// Returns the admin API path for the queue `name`. Accepts the name with or without the `queue://`
+/// prefix.
 pub(crate) fn queue_path(name: &str) -> Result<String> {
     ensure!(
         !name.starts_with("topic://"),

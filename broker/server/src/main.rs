@@ -48,7 +48,8 @@ enum Command {
     /// Inspect or change a replicated cluster.
     #[cfg(feature = "replication")]
     Cluster(commands::cluster::Options),
-    /// Print a summary of a running broker: its load, its use of memory and disk, and its stalled queues.
+    /// Print a summary of a running broker: its load, its use of memory and disk, and its stalled
+    /// queues.
     Status(status::Status),
     /// Send messages to a queue or topic.
     Send(messages::Send),
@@ -118,7 +119,8 @@ fn report(result: Result<()>, terminal: Terminal) -> ExitCode {
     ExitCode::from(if error.is::<Incomplete>() { 1 } else { 2 })
 }
 
-/// Returns whether the reader of the output has left, as `head` does. Network errors have a context or another type.
+/// Returns whether the reader of the output has left, as `head` does. Network errors have a context
+/// or another type.
 fn is_closed_output(error: &anyhow::Error) -> bool {
     let outermost = error
         .chain()

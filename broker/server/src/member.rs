@@ -1,7 +1,7 @@
 //! Runs the broker as a member of a replicated cluster.
 //!
-//! The member runs for the life of the process. The application, which owns the broker and its ports, is started
-//! again whenever the member becomes the leader.
+//! The member runs for the life of the process. The application, which owns the broker and its
+//! ports, is started again whenever the member becomes the leader.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

@@ -1,7 +1,7 @@
 //! Runs the standalone broker until a signal stops it.
 //!
-//! The broker is the only part of an [`Application`] that has no listeners, which gives it the same configuration, health
-//! checks and metrics as an embedded one.
+//! The broker is the only part of an [`Application`] that has no listeners, which gives it the same
+//! configuration, health checks and metrics as an embedded one.
 
 use anyhow::{Result, bail};
 use corriere::broker::BrokerAccess;
@@ -17,7 +17,8 @@ use crate::terminal::Terminal;
 #[derive(Debug)]
 pub(crate) struct Server {
     terminal: Terminal,
-    /// The handlers outlive each broker, so that no signal is lost while a standby or a member takes over.
+    /// The handlers outlive each broker, so that no signal is lost while a standby or a member
+    /// takes over.
     signals: Signals,
 }
 
@@ -64,7 +65,8 @@ impl Server {
         }
     }
 
-    /// Prints the broker's URLs, and waits for a signal or for the broker's failure, which it returns.
+    /// Prints the broker's URLs, and waits for a signal or for the broker's failure, which it
+    /// returns.
     pub(crate) async fn serve(&mut self, app: &Application) -> Result<Option<ProviderError>> {
         let broker = app.broker()?;
         tracing::info!("broker is running until it receives Ctrl-C or SIGTERM");

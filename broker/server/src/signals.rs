@@ -9,8 +9,8 @@ use tempfile::NamedTempFile;
 
 use crate::terminal::Terminal;
 
-/// Creates a temporary file in `directory`. From then on, Ctrl-C or SIGTERM removes the file, unless it has been
-/// renamed, and ends the program with exit code 2.
+/// Creates a temporary file in `directory`. From then on, Ctrl-C or SIGTERM removes the file,
+/// unless it has been renamed, and ends the program with exit code 2.
 pub(crate) fn temporary_file(directory: &Path, terminal: Terminal) -> io::Result<NamedTempFile> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,4 +1,5 @@
-//! Human-readable and machine-readable output: tables, JSON, progress bars and confirmation prompts.
+//! Human-readable and machine-readable output: tables, JSON, progress bars and confirmation
+//! prompts.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -27,7 +28,8 @@ impl Terminal {
         if self.json {
             writeln!(out, "{}", serde_json::to_string(value)?)?;
         } else if out.is_terminal() {
-            // Names and bodies come from clients, which must not be able to send commands to the terminal.
+            // Names and bodies come from clients, which must not be able to send commands to the
+            // terminal.
             let is_unsafe = |c: char| c.is_control() && c != '\n' && c != '\t';
             writeln!(out, "{}", text.to_string().replace(is_unsafe, "\u{fffd}"))?;
         } else {
@@ -46,8 +48,8 @@ impl Terminal {
         self.print(&items, format_table(items, header, row))
     }
 
-    /// Asks the user to confirm `action`, such as "delete queue orders". Fails if the user declines, or if
-    /// there is no terminal and `--yes` is not set.
+    /// Asks the user to confirm `action`, such as "delete queue orders". Fails if the user
+    /// declines, or if there is no terminal and `--yes` is not set.
     pub(crate) fn confirm(self, action: &str) -> Result<()> {
         if self.yes {
             return Ok(());
@@ -109,8 +111,8 @@ pub(crate) fn format_table<T>(
     table.trim_fmt()
 }
 
-/// Shows a progress bar on standard error until the returned value is dropped. Shows a spinner instead if
-/// `total` is `None`. Nothing is shown if standard error is not a terminal.
+/// Shows a progress bar on standard error until the returned value is dropped. Shows a spinner
+/// instead if `total` is `None`. Nothing is shown if standard error is not a terminal.
 pub(crate) fn progress(activity: &'static str, total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (

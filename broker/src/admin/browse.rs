@@ -19,21 +19,22 @@ use crate::status::MessageState;
 
 /// Maximum number of messages fetched per acquisition of the broker lock.
 const PAGE_SIZE: usize = 256;
-/// Maximum number of messages loaded in one store read. A read also has a size limit in bytes, but always
-/// loads at least one message.
+/// Maximum number of messages loaded in one store read. A read also has a size limit in bytes, but
+/// always loads at least one message.
 const MAX_LOAD_MESSAGES: usize = 16;
 const MAX_LOAD_BYTES: u64 = 1024 * 1024;
 
 /// A cursor over a queue's pending messages, in delivery order.
 ///
-/// The cursor includes in-flight and delayed messages, but not messages that arrive after the cursor was
-/// created. The cursor keeps the broker alive.
+/// The cursor includes in-flight and delayed messages, but not messages that arrive after the
+/// cursor was created. The cursor keeps the broker alive.
 #[derive(Debug)]
 pub struct QueueCursor {
     runtime: Arc<BrokerRuntime>,
     source: Recipient,
     cursor: Option<BrowseCursor>,
-    /// The hashes of the job ids that remain to be looked up, for a cursor that searches scheduled messages.
+    /// The hashes of the job ids that remain to be looked up, for a cursor that searches scheduled
+    /// messages.
     job_keys: BTreeSet<u32>,
     /// The newest message that such a search may find. A later message can have the same job id.
     last_job: StoredId,
@@ -103,7 +104,8 @@ impl QueueCursor {
         }
     }
 
-    /// Creates a cursor over the scheduled messages that have one of the job `ids`, and possibly a few others.
+    /// Creates a cursor over the scheduled messages that have one of the job `ids`, and possibly a
+    /// few others.
     pub(super) fn over_jobs(
         runtime: Arc<BrokerRuntime>,
         source: Recipient,
@@ -128,8 +130,9 @@ impl QueueCursor {
 
     /// Returns the next message, or `None` at the end of the queue.
     ///
-    /// Messages that were removed from the queue during browsing are skipped. If a message cannot be loaded,
-    /// this method returns the error and the next call continues with the following message.
+    /// Messages that were removed from the queue during browsing are skipped. If a message cannot
+    /// be loaded, this method returns the error and the next call continues with the following
+    /// message.
     ///
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Arc<Message>, ProviderError>> {
@@ -141,8 +144,8 @@ impl QueueCursor {
         })
     }
 
-    /// Fetches the entries of the scheduled messages whose job ids have the hash `key`. If the ids have not been
-    /// indexed since the restart, advances the indexing instead.
+    /// Fetches the entries of the scheduled messages whose job ids have the hash `key`. If the ids
+    /// have not been indexed since the restart, advances the indexing instead.
     async fn fetch_jobs(&mut self, key: u32) {
         tokio::task::coop::consume_budget().await;
         let Some(candidates) = self
@@ -182,7 +185,8 @@ impl QueueCursor {
         self.job_keys.remove(&key);
     }
 
-    /// Fetches the next page of entries into `self.entries`. Returns `None` at the end of the queue.
+    /// Fetches the next page of entries into `self.entries`. Returns `None` at the end of the
+    /// queue.
     async fn fetch_page(&mut self) -> Option<()> {
         let cursor = self.cursor?;
         let fetched = self
@@ -234,8 +238,8 @@ impl QueueCursor {
 #[ext(QueueCursorInternals)]
 pub impl QueueCursor {
     /// Returns a pagination token for the position after `message`. Pass the token to
-    /// [`QueueAdmin::browse_from`](crate::QueueAdmin::browse_from) to resume browsing from that position.
-    /// The token is valid until the broker restarts.
+    /// [`QueueAdmin::browse_from`](crate::QueueAdmin::browse_from) to resume browsing from that
+    /// position. The token is valid until the broker restarts.
     ///
     /// Returns `None` if the broker has stopped.
     fn token_after(&self, message: &PendingMessage) -> Option<String> {

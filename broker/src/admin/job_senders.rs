@@ -1,7 +1,8 @@
-//! Charges the scheduled messages that were recovered from the store to the quotas of their senders.
+//! Charges the scheduled messages that were recovered from the store to the quotas of their
+//! senders.
 //!
-//! Only a message's body names its sender, and startup reads no bodies. A background task therefore browses the
-//! scheduled messages once, when the first user connects.
+//! Only a message's body names its sender, and startup reads no bodies. A background task therefore
+//! browses the scheduled messages once, when the first user connects.
 
 use std::sync::Arc;
 

@@ -20,12 +20,12 @@ use crate::runtime::BrokerRuntime;
 use crate::status::operation_counts::OperationCounts;
 use crate::status::stats::DestinationStats;
 
-/// Maximum number of messages in one batch of an admin operation. A batch also has a size limit in bytes, but
-/// always contains at least one message.
+/// Maximum number of messages in one batch of an admin operation. A batch also has a size limit in
+/// bytes, but always contains at least one message.
 const MAX_BATCH_MESSAGES: usize = 128;
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
-/// The maximum number of consecutive retries when an import finds the broker's memory or store full. Retrying
-/// gives the broker time to free memory by writing messages to disk.
+/// The maximum number of consecutive retries when an import finds the broker's memory or store
+/// full. Retrying gives the broker time to free memory by writing messages to disk.
 const MAX_IMPORT_RETRIES: u32 = 250;
 const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -115,7 +115,8 @@ impl QueueAdmin {
         }
     }
 
-    /// Returns the `Destination` that identifies this queue, or the topic of a durable subscription.
+    /// Returns the `Destination` that identifies this queue, or the topic of a durable
+    /// subscription.
     #[must_use]
     pub fn destination(&self) -> &Destination {
         &self.destination
@@ -129,8 +130,8 @@ impl QueueAdmin {
             .0
     }
 
-    /// Returns the queue's lifetime statistics, which cover all persistent messages since the store was
-    /// created.
+    /// Returns the queue's lifetime statistics, which cover all persistent messages since the store
+    /// was created.
     #[must_use]
     pub fn totals(&self) -> LifetimeStats {
         self.runtime
@@ -144,8 +145,8 @@ impl QueueAdmin {
         QueueCursor::new(Arc::clone(&self.runtime), self.source.clone())
     }
 
-    /// Returns a cursor that resumes browsing at the position encoded in `token`. Returns `None` if `token`
-    /// was not produced by [`QueueCursor::token_after`].
+    /// Returns a cursor that resumes browsing at the position encoded in `token`. Returns `None` if
+    /// `token` was not produced by [`QueueCursor::token_after`].
     #[must_use]
     pub fn browse_from(&self, token: &str) -> Option<QueueCursor> {
         let cursor = BrowseCursor::from_token(token)?;
@@ -180,8 +181,8 @@ impl QueueAdmin {
     /// Removes the messages that match `filter`.
     ///
     /// # Errors
-    /// Returns [`QueueError::Broker`] if the broker or its store stops. The operation may have been partly
-    /// applied.
+    /// Returns [`QueueError::Broker`] if the broker or its store stops. The operation may have been
+    /// partly applied.
     pub async fn purge(
         &self,
         filter: impl Fn(&Message) -> bool,
@@ -209,8 +210,8 @@ impl QueueAdmin {
         self.apply(AdminAction::Retry, filter).await
     }
 
-    /// Moves the messages that match `filter` to another queue or topic. A target queue is created if it does
-    /// not exist.
+    /// Moves the messages that match `filter` to another queue or topic. A target queue is created
+    /// if it does not exist.
     ///
     /// Each message is enqueued at the tail. Only its destination header changes.
     ///
@@ -274,11 +275,12 @@ impl QueueAdmin {
         Ok(())
     }
 
-    /// Sets the default prefetch for the queue's current and future consumers. A prefetch set on a consumer
-    /// or its connection factory takes precedence.
+    /// Sets the default prefetch for the queue's current and future consumers. A prefetch set on a
+    /// consumer or its connection factory takes precedence.
     ///
-    /// A value of 0 is treated as 1. If the value is lowered, consumers keep the messages that they have
-    /// already prefetched. The setting is not persisted, and it does not apply to durable subscriptions.
+    /// A value of 0 is treated as 1. If the value is lowered, consumers keep the messages that they
+    /// have already prefetched. The setting is not persisted, and it does not apply to durable
+    /// subscriptions.
     pub fn set_prefetch(&self, prefetch: u32) {
         self.runtime
             .set_prefetch(self.destination.clone(), prefetch);
@@ -371,13 +373,14 @@ impl QueueAdmin {
 /// The methods of [`QueueAdmin`] that only Corriere's own crates call.
 #[ext(QueueAdminInternals)]
 pub impl QueueAdmin {
-    /// Returns a handle that charges `payer` for the destinations that [`QueueAdmin::retry`] creates.
+    /// Returns a handle that charges `payer` for the destinations that [`QueueAdmin::retry`]
+    /// creates.
     fn with_payer(self, payer: Option<Account>) -> Self {
         Self { payer, ..self }
     }
 
-    /// Like [`QueueAdmin::import`], but skips a message if its duplicate id has been imported into this queue
-    /// before. A skipped message counts as imported.
+    /// Like [`QueueAdmin::import`], but skips a message if its duplicate id has been imported into
+    /// this queue before. A skipped message counts as imported.
     async fn import_with_ids(
         &self,
         messages: Vec<(Message, Option<Arc<str>>)>,
@@ -424,7 +427,8 @@ pub impl QueueAdmin {
                 retries += 1;
                 tokio::time::sleep(IMPORT_RETRY_DELAY).await;
             }
-            // A duplicate is done even if the store rejects an earlier message, so such a batch is repeated whole.
+            // A duplicate is done even if the store rejects an earlier message, so such a batch is
+            // repeated whole.
             if done == count || !has_ids {
                 imported += done;
             }
@@ -432,8 +436,9 @@ pub impl QueueAdmin {
         Ok(imported)
     }
 
-    /// Like [`QueueAdmin::retry`] for one browsed message, which is replaced by `edited` in the same atomic step.
-    /// `edited` must keep the headers and the dead-letter properties of the original.
+    /// Like [`QueueAdmin::retry`] for one browsed message, which is replaced by `edited` in the
+    /// same atomic step. `edited` must keep the headers and the dead-letter properties of the
+    /// original.
     ///
     /// # Errors
     /// Fails if the properties of `edited` are too large. See also [`QueueAdmin::purge`].

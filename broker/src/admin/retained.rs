@@ -13,7 +13,8 @@ use crate::runtime::BrokerRuntime;
 const MAX_RETRIES: u32 = 250;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Returns the message that `topic` retains. One that is paged out is read from the store, and is not cached.
+/// Returns the message that `topic` retains. One that is paged out is read from the store, and is
+/// not cached.
 pub(crate) async fn load(
     runtime: &BrokerRuntime,
     topic: &Destination,

@@ -1,6 +1,7 @@
 //! Executes the requests that clients send to ActiveMQ's scheduler management topic.
 //!
-//! A request may have to read every scheduled message from the store, so it runs in a task of its own.
+//! A request may have to read every scheduled message from the store, so it runs in a task of its
+//! own.
 
 use std::sync::Arc;
 
@@ -15,8 +16,8 @@ use crate::reserved_names;
 use crate::runtime::BrokerRuntime;
 use crate::status::operation_counts::OperationCounts;
 
-/// Starts executing `request`, which was parsed from `message`. The receipt resolves when the request is
-/// complete.
+/// Starts executing `request`, which was parsed from `message`. The receipt resolves when the
+/// request is complete.
 pub(crate) fn submit_scheduler_request(
     runtime: &Arc<BrokerRuntime>,
     request: SchedulerRequest,
@@ -127,7 +128,8 @@ async fn browse(
                 .as_ref()
                 .map(ToString::to_string)
             {
-                // OpenWire transmits this property as the original destination, in which ActiveMQ reports the target.
+                // OpenWire transmits this property as the original destination, in which ActiveMQ
+                // reports the target.
                 reply
                     .properties_mut_unchecked()
                     .set_unchecked("dlqOriginalDestination", target.as_str().into());

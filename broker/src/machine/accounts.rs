@@ -1,7 +1,8 @@
 //! Divides a resource that is short among the users, so that no user can block another.
 //!
-//! Memory and the store have one [`SpaceAccount`] each. Nothing is charged while the resource has room. A [`Debit`]
-//! travels with its message, also to another queue and after its sender has disconnected.
+//! Memory and the store have one [`SpaceAccount`] each. Nothing is charged while the resource has
+//! room. A [`Debit`] travels with its message, also to another queue and after its sender has
+//! disconnected.
 
 use std::sync::Arc;
 
@@ -16,8 +17,8 @@ const STORE_SHARES: u64 = 16;
 /// Bounds the memory for the debits of a very large store.
 const MAX_STORE_SHARE_BYTES: u64 = 64 << 20;
 
-/// The space that is left of one resource, and who has taken it. In-process and anonymous clients count as the user
-/// with the empty name.
+/// The space that is left of one resource, and who has taken it. In-process and anonymous clients
+/// count as the user with the empty name.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceAccount {
     /// `None` while the resource is not divided.
@@ -31,12 +32,14 @@ pub(crate) struct Terms {
     pub(crate) limit: u64,
     /// The bytes that one user may take.
     pub(crate) share: u64,
-    /// The share of the user with the empty name, who stands for every client on a broker without users.
+    /// The share of the user with the empty name, who stands for every client on a broker without
+    /// users.
     pub(crate) unnamed_share: u64,
 }
 
 impl Terms {
-    /// Returns the terms for a store that has `reserve` bytes left. The store enforces its limit itself.
+    /// Returns the terms for a store that has `reserve` bytes left. The store enforces its limit
+    /// itself.
     pub(crate) fn for_store(reserve: u64) -> Self {
         let share = (reserve / STORE_SHARES).min(MAX_STORE_SHARE_BYTES);
         Self {
@@ -82,7 +85,8 @@ impl SpaceAccount {
         self.balances.lock().by_user.get(user).copied().unwrap_or(0)
     }
 
-    /// Returns how many more bytes `user` may take, which is `u64::MAX` while the resource is not divided.
+    /// Returns how many more bytes `user` may take, which is `u64::MAX` while the resource is not
+    /// divided.
     pub(crate) fn remaining(&self, user: &str) -> u64 {
         let Some(terms) = self.terms else {
             return u64::MAX;
@@ -139,10 +143,12 @@ pub(crate) struct Ticket {
     pub(crate) store_payer: Option<Arc<str>>,
 }
 
-/// Returns the usage of a shared `limit` up to which the overdraft admits sends to a destination that has `held` of it.
+/// Returns the usage of a shared `limit` up to which the overdraft admits sends to a destination
+/// that has `held` of it.
 ///
-/// A destination leaves as much of the overdraft unused as it holds, so the next stage of a pipeline finds room. The
-/// cap leaves some overdraft to a handler that sends to its own, full queue.
+/// A destination leaves as much of the overdraft unused as it holds, so the next stage of a
+/// pipeline finds room. The cap leaves some overdraft to a handler that sends to its own, full
+/// queue.
 pub(crate) fn overdraft_ceiling(limit: u64, held: u64) -> u64 {
     limit.saturating_mul(OVERDRAFT_FACTOR) - held.min(limit / 2)
 }

@@ -1,8 +1,8 @@
 //! The subscribers of advisory topics, and the advisories that are waiting to be enqueued for them.
 //!
-//! An advisory goes directly to the private queues of its subscribers. It creates no topic and is exempt from
-//! flow control. If there are no subscribers, the broker builds no advisories and only tracks which consumers
-//! and producers are open.
+//! An advisory goes directly to the private queues of its subscribers. It creates no topic and is
+//! exempt from flow control. If there are no subscribers, the broker builds no advisories and only
+//! tracks which consumers and producers are open.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -47,7 +47,8 @@ pub(crate) fn subscribed_topics(subscribe: &Subscribe) -> impl Iterator<Item = D
     subscribe.destination.members().filter(is_advisory_topic)
 }
 
-/// Fails if a consumer requests an unsupported advisory topic, or a durable or shared advisory subscription.
+/// Fails if a consumer requests an unsupported advisory topic, or a durable or shared advisory
+/// subscription.
 pub(crate) fn check_subscription(subscribe: &Subscribe) -> Result<(), ProviderError> {
     for topic in subscribed_topics(subscribe) {
         let name = topic.name().strip_prefix(TOPIC_PREFIX).unwrap_or_default();
@@ -88,8 +89,8 @@ pub(crate) struct Notice {
 }
 
 impl Notice {
-    /// Creates an advisory about the destination `subject`. Returns `None` if `subject` is itself an advisory
-    /// topic, or if its name is too long to be part of an advisory topic's name.
+    /// Creates an advisory about the destination `subject`. Returns `None` if `subject` is itself
+    /// an advisory topic, or if its name is too long to be part of an advisory topic's name.
     pub(crate) fn new(
         family: AdvisoryTopic,
         subject: &Destination,
@@ -124,8 +125,9 @@ impl Notice {
             .filter(|_| subject.is_physical())
     }
 
-    /// Returns whether this advisory reports that a connection, destination, consumer or producer was added
-    /// or removed. A subscriber that tracks the broker's state must not miss such an advisory.
+    /// Returns whether this advisory reports that a connection, destination, consumer or producer
+    /// was added or removed. A subscriber that tracks the broker's state must not miss such an
+    /// advisory.
     pub(crate) fn is_state_change(&self) -> bool {
         use Advisory::{DeadLettered, Expired, Full, SlowConsumer};
         !matches!(
@@ -222,13 +224,13 @@ impl Endpoint {
 pub(crate) struct Advisories {
     subscribers: BTreeMap<ConsumerKey, Subscriber>,
     endpoints: BTreeMap<EndpointKey, Endpoint>,
-    /// The number of open consumers or producers on each destination. The string in the key is the name of
-    /// the advisory message property that reports the count, such as `consumerCount`.
+    /// The number of open consumers or producers on each destination. The string in the key is the
+    /// name of the advisory message property that reports the count, such as `consumerCount`.
     counts: LookupMap<(&'static str, Destination), i32>,
     pending: VecDeque<Notice>,
     last_id: Option<MessageId>,
-    /// The consumers that were lagging at the last slow-consumer check. The value is `true` if the consumer
-    /// has already been reported as slow.
+    /// The consumers that were lagging at the last slow-consumer check. The value is `true` if the
+    /// consumer has already been reported as slow.
     lagging: LookupMap<ConsumerKey, bool>,
     is_check_scheduled: bool,
 }
@@ -266,8 +268,8 @@ impl Advisories {
         self.endpoints.insert(key, endpoint);
     }
 
-    /// Queues the advisories that announce a closed consumer or producer. Does nothing if `key` is not
-    /// registered as open.
+    /// Queues the advisories that announce a closed consumer or producer. Does nothing if `key` is
+    /// not registered as open.
     pub(crate) fn close(&mut self, key: EndpointKey) {
         let Some(endpoint) = self.endpoints.remove(&key) else {
             return;
@@ -285,15 +287,16 @@ impl Advisories {
             .extend(self.endpoint_notices(key, &endpoint, false));
     }
 
-    /// Returns the advisories that tell a new subscriber which consumers and producers are already open.
+    /// Returns the advisories that tell a new subscriber which consumers and producers are already
+    /// open.
     pub(crate) fn existing_endpoints(&self) -> impl Iterator<Item = Notice> {
         self.endpoints
             .iter()
             .flat_map(|(key, endpoint)| self.endpoint_notices(*key, endpoint, true))
     }
 
-    /// Returns the advisories that announce that a consumer or producer has opened (`is_open`) or closed. A
-    /// composite destination yields one advisory per member.
+    /// Returns the advisories that announce that a consumer or producer has opened (`is_open`) or
+    /// closed. A composite destination yields one advisory per member.
     fn endpoint_notices(
         &self,
         key: EndpointKey,
@@ -346,14 +349,15 @@ impl Advisories {
         endpoint.destination.members().filter_map(notice).collect()
     }
 
-    /// Marks the next slow-consumer check as scheduled. Returns `true` if the caller must set a timer for it,
-    /// or `false` if a check is already scheduled or the advisories have no subscribers.
+    /// Marks the next slow-consumer check as scheduled. Returns `true` if the caller must set a
+    /// timer for it, or `false` if a check is already scheduled or the advisories have no
+    /// subscribers.
     pub(crate) fn schedule_check(&mut self) -> bool {
         self.has_subscribers() && !std::mem::replace(&mut self.is_check_scheduled, true)
     }
 
-    /// Publishes a slow-consumer advisory for each of `consumers` that was also lagging at the previous
-    /// check. A consumer is not reported again until it has caught up.
+    /// Publishes a slow-consumer advisory for each of `consumers` that was also lagging at the
+    /// previous check. A consumer is not reported again until it has caught up.
     pub(crate) fn report_lagging(
         &mut self,
         consumers: impl Iterator<Item = (ConsumerKey, Destination)>,
@@ -375,9 +379,9 @@ impl Advisories {
         }
     }
 
-    /// Builds the advisory message for `notice`, and returns it with the queues of the subscribers that
-    /// should receive it. `only` restricts the recipients to one subscriber. Returns `None` if the advisory
-    /// topic has no such subscribers.
+    /// Builds the advisory message for `notice`, and returns it with the queues of the subscribers
+    /// that should receive it. `only` restricts the recipients to one subscriber. Returns `None` if
+    /// the advisory topic has no such subscribers.
     pub(crate) fn route(
         &mut self,
         notice: &Notice,
@@ -395,7 +399,8 @@ impl Advisories {
             .filter(is_subscribed)
             .peekable();
         subscribers.peek()?;
-        // The time keeps the ids unique across restarts, because a failover client discards repeated ids.
+        // The time keeps the ids unique across restarts, because a failover client discards
+        // repeated ids.
         let id = self
             .last_id
             .get_or_insert_with(|| MessageId::new(format!("ID:advisory-{}:0:0", now.0).into(), 0));

@@ -1,22 +1,24 @@
-//! Records which messages are being processed by consumers, so that recovery can increment the delivery
-//! counts of those messages after a crash.
+//! Records which messages are being processed by consumers, so that recovery can increment the
+//! delivery counts of those messages after a crash.
 //!
-//! Each consumer has an *attempt slot*: a small record in the store that identifies the last redelivered
-//! message passed to the application. For performance, first deliveries are not recorded. If a crash
-//! interrupts a first delivery, recovery flags the message as redelivered, so its next delivery is recorded.
+//! Each consumer has an *attempt slot*: a small record in the store that identifies the last
+//! redelivered message passed to the application. For performance, first deliveries are not
+//! recorded. If a crash interrupts a first delivery, recovery flags the message as redelivered, so
+//! its next delivery is recorded.
 //!
-//! A slot is not cleared on a normal acknowledgement, because recovery ignores slots that refer to removed
-//! messages. A slot is cleared only when recovery would otherwise increment a delivery count by mistake:
+//! A slot is not cleared on a normal acknowledgement, because recovery ignores slots that refer to
+//! removed messages. A slot is cleared only when recovery would otherwise increment a delivery
+//! count by mistake:
 //!
 //! - The message is requeued with its delivery count unchanged.
 //! - A prepared transaction acknowledges the message.
 //!
-//! A crash may also be caused by an earlier message that is still unacknowledged. Each consumer therefore has
-//! a second slot, which records its oldest unacknowledged message.
+//! A crash may also be caused by an earlier message that is still unacknowledged. Each consumer
+//! therefore has a second slot, which records its oldest unacknowledged message.
 //!
-//! The second slot is written only if the latest message already has a failed delivery. The latest message's
-//! delivery count therefore starts to rise first. If that message is causing the crashes, it reaches the
-//! redelivery limit before the older message does.
+//! The second slot is written only if the latest message already has a failed delivery. The latest
+//! message's delivery count therefore starts to rise first. If that message is causing the crashes,
+//! it reaches the redelivery limit before the older message does.
 
 use std::collections::BTreeSet;
 
@@ -31,11 +33,11 @@ use super::io::SlotUpdate;
 
 #[derive(Debug, Default)]
 pub(crate) struct AttemptTracker {
-    /// The two attempt slots (see the module docs) of each consumer. One records its latest delivery, and the
-    /// other its oldest unacknowledged delivery.
+    /// The two attempt slots (see the module docs) of each consumer. One records its latest
+    /// delivery, and the other its oldest unacknowledged delivery.
     slots: LookupMap<ConsumerKey, [Slot; 2]>,
-    /// The consumers whose attempt slots may be out of date. Their slots are updated at the end of the
-    /// current state machine step.
+    /// The consumers whose attempt slots may be out of date. Their slots are updated at the end of
+    /// the current state machine step.
     dirty: Vec<ConsumerKey>,
     writer: SlotWriter,
 }
@@ -54,8 +56,8 @@ struct SlotValue {
     attempt: Attempt,
 }
 
-/// Allocates the store slots that record delivery attempts. Collects the slot updates made during the current
-/// state machine step.
+/// Allocates the store slots that record delivery attempts. Collects the slot updates made during
+/// the current state machine step.
 #[derive(Debug, Default)]
 struct SlotWriter {
     free: BTreeSet<AttemptSlot>,
@@ -76,8 +78,8 @@ impl AttemptTracker {
         self.dirty.pop()
     }
 
-    /// Updates the store records (attempt slots) that identify the redelivered messages that `consumer` is
-    /// currently processing.
+    /// Updates the store records (attempt slots) that identify the redelivered messages that
+    /// `consumer` is currently processing.
     pub(crate) fn refresh(
         &mut self,
         consumer: &Consumer,
@@ -106,8 +108,8 @@ impl AttemptTracker {
         }
     }
 
-    /// Clears the store's record that `consumer` is processing the message `at`, so that crash recovery does
-    /// not increment that message's delivery count.
+    /// Clears the store's record that `consumer` is processing the message `at`, so that crash
+    /// recovery does not increment that message's delivery count.
     pub(crate) fn clear(&mut self, consumer: &Consumer, at: EntryKey) {
         for slot in self.slots.get_mut(&consumer.key()).into_iter().flatten() {
             if slot.value.is_some_and(|value| value.at == at) {
@@ -116,8 +118,8 @@ impl AttemptTracker {
         }
     }
 
-    /// Frees the store slots that recorded a removed consumer's delivery attempts, so that other consumers
-    /// can reuse them.
+    /// Frees the store slots that recorded a removed consumer's delivery attempts, so that other
+    /// consumers can reuse them.
     pub(crate) fn release(&mut self, consumer: &Consumer, destinations: &Destinations) {
         for mut slot in self.slots.remove(&consumer.key()).into_iter().flatten() {
             self.writer
@@ -155,8 +157,8 @@ impl SlotWriter {
         self.waiting.push(consumer.key());
     }
 
-    /// Clears `slot` if its message was requeued with an unchanged delivery count. If the slot were left as
-    /// it is, crash recovery would find the message there and wrongly increment the count.
+    /// Clears `slot` if its message was requeued with an unchanged delivery count. If the slot were
+    /// left as it is, crash recovery would find the message there and wrongly increment the count.
     fn clear_if_overcounting(
         &mut self,
         slot: &mut Slot,
@@ -179,11 +181,12 @@ impl SlotWriter {
     }
 }
 
-/// Returns the value that records `delivery` in its consumer's attempt slot (see the module docs). Returns
-/// `None` if this is the message's first delivery, which is not recorded.
+/// Returns the value that records `delivery` in its consumer's attempt slot (see the module docs).
+/// Returns `None` if this is the message's first delivery, which is not recorded.
 ///
-/// Also returns `None` if the message was acknowledged in an in-doubt XA transaction. Recording such a
-/// delivery could increment its delivery count twice: once during crash recovery and again on rollback.
+/// Also returns `None` if the message was acknowledged in an in-doubt XA transaction. Recording
+/// such a delivery could increment its delivery count twice: once during crash recovery and again
+/// on rollback.
 fn slot_value(
     delivery: Option<(u64, &Unacked)>,
     destinations: &Destinations,

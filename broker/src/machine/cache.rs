@@ -1,7 +1,8 @@
 //! The in-memory message cache and its memory accounting.
 //!
-//! The recipients of a message share its memory. The message counts once towards the broker's memory limit, and
-//! once towards the limit of each destination that holds it. Each further recipient adds [`ENTRY_BYTES`] to both.
+//! The recipients of a message share its memory. The message counts once towards the broker's
+//! memory limit, and once towards the limit of each destination that holds it. Each further
+//! recipient adds [`ENTRY_BYTES`] to both.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, hash_map};
@@ -31,11 +32,11 @@ const HEADROOM_UNIT_BYTES: u64 = 32 * 1024;
 /// The memory that each further destination of a shared message needs for its own headers.
 pub(crate) const HEADER_BYTES: u64 = 256;
 
-/// The memory of an *extra entry*: the queue entry and reference of each recipient of a body after the first, and
-/// the records that its consumer and its acceptor keep once it is dispatched.
+/// The memory of an *extra entry*: the queue entry and reference of each recipient of a body after
+/// the first, and the records that its consumer and its acceptor keep once it is dispatched.
 pub(crate) const ENTRY_BYTES: u64 = 512;
-/// The number of extra entries in the broker that are not charged, so that a low memory limit still allows a topic to
-/// have many subscribers.
+/// The number of extra entries in the broker that are not charged, so that a low memory limit still
+/// allows a topic to have many subscribers.
 const FREE_ENTRIES: u64 = 16_384;
 /// The bookkeeping of each further destination of a shared message, in extra entries.
 const ENTRIES_PER_COPY: u64 = 2;
@@ -50,8 +51,8 @@ pub(crate) enum SpillState {
 
 /// One recipient's reference to a message whose body may be paged out.
 ///
-/// Always release a reference with [`MessageCache::release`], because simply dropping it does not update the
-/// cache's memory accounting.
+/// Always release a reference with [`MessageCache::release`], because simply dropping it does not
+/// update the cache's memory accounting.
 #[derive(Debug)]
 pub(crate) struct MessageRef {
     id: StoredId,
@@ -69,23 +70,25 @@ pub(crate) struct MessageRef {
     job_key: u32,
 }
 
-/// A message held in memory for one destination. Its size is added to the destination's memory usage only once,
-/// no matter how many references share it.
+/// A message held in memory for one destination. Its size is added to the destination's memory
+/// usage only once, no matter how many references share it.
 #[derive(Debug)]
 struct Body {
     message: Arc<Message>,
     target: Target,
     size: u64,
-    /// The key of the [`Content`] that the body is part of. Unset if nothing else can share the message.
+    /// The key of the [`Content`] that the body is part of. Unset if nothing else can share the
+    /// message.
     content: OnceLock<u64>,
     /// The number of extra entries that are released with the body.
     entries: u64,
 }
 
-/// A message in memory that several destinations can share. Their bodies differ only in `JMSDestination`.
+/// A message in memory that several destinations can share. Their bodies differ only in
+/// `JMSDestination`.
 ///
-/// Content is found by comparison and not by id, so that copies share it again when they are paged in, wherever
-/// they were read from.
+/// Content is found by comparison and not by id, so that copies share it again when they are paged
+/// in, wherever they were read from.
 #[derive(Debug)]
 struct Content {
     message: Arc<Message>,
@@ -99,15 +102,17 @@ struct Content {
 pub(crate) struct RoutedMessage {
     pub(crate) target: Target,
     pub(crate) message: MessageRef,
-    /// One reference to the message for each durable subscription that matched the message when it was sent.
+    /// One reference to the message for each durable subscription that matched the message when it
+    /// was sent.
     pub(crate) copies: Vec<(QueueKey, MessageRef)>,
-    /// The copies for the additional destinations that the message reaches through a composite, wildcard or
-    /// virtual topic, sorted by id. Their own `forwards` lists are empty. The copies that are stored, here and
-    /// in `copies`, have consecutive ids.
+    /// The copies for the additional destinations that the message reaches through a composite,
+    /// wildcard or virtual topic, sorted by id. Their own `forwards` lists are empty. The copies
+    /// that are stored, here and in `copies`, have consecutive ids.
     pub(crate) forwards: Vec<RoutedMessage>,
     /// The quota charge of a scheduled message, which its queue takes over.
     pub(crate) charge: Option<Box<Charge>>,
-    /// The charge to the sender's share of a nearly full store. Each queue that stores the message keeps a reference.
+    /// The charge to the sender's share of a nearly full store. Each queue that stores the message
+    /// keeps a reference.
     pub(crate) store_charge: Option<Arc<Debit>>,
     pub(crate) _usage: UsageToken,
 }
@@ -128,8 +133,8 @@ impl RoutedMessage {
 }
 
 impl MessageRef {
-    /// Creates a reference to a message found during recovery. The body stays in the store until it is
-    /// needed.
+    /// Creates a reference to a message found during recovery. The body stays in the store until it
+    /// is needed.
     pub(crate) fn recovered(recovered: &RecoveredMessage, target: Target) -> Self {
         Self {
             id: recovered.stored,
@@ -189,8 +194,8 @@ impl MessageRef {
     }
 }
 
-/// Computes how much memory would be freed by removing a set of queue entries. A shared body counts only if
-/// all entries that refer to it are in the set.
+/// Computes how much memory would be freed by removing a set of queue entries. A shared body counts
+/// only if all entries that refer to it are in the set.
 #[derive(Debug, Default)]
 pub(crate) struct ReleasePlan {
     /// The entries whose bodies would be freed.
@@ -220,7 +225,8 @@ pub(crate) struct MessageCache {
     /// The shareable messages in memory, keyed by a hash of their headers.
     contents: HashMap<u64, Content, DefaultHashBuilder>,
     used_by_target: HashMap<Target, u64, DefaultHashBuilder>,
-    /// The debits of the bodies that were admitted while memory was short, keyed by the address of the body.
+    /// The debits of the bodies that were admitted while memory was short, keyed by the address of
+    /// the body.
     debits: LookupMap<usize, Vec<Arc<Debit>>>,
     /// The number of extra entries that are not charged. At most [`FREE_ENTRIES`].
     free_entries: u64,
@@ -253,8 +259,8 @@ impl MessageCache {
 
     /// Returns `true` if the cache is full enough that idle message bodies should be paged out.
     ///
-    /// Both the total size and the number of bodies are checked, because size accounting underestimates the
-    /// header and index overhead of small messages.
+    /// Both the total size and the number of bodies are checked, because size accounting
+    /// underestimates the header and index overhead of small messages.
     pub(crate) fn exceeds_paging_threshold(&self) -> bool {
         const LIMIT_BYTES_PER_BODY: u64 = 2_048;
         const MIN_BODIES: u64 = 32_768;
@@ -270,8 +276,9 @@ impl MessageCache {
         self.used
     }
 
-    /// Returns the size of the backlog beyond which a subscription that may drop messages does so. It shrinks with the free
-    /// memory, so that several slow consumers do not block the publishers either.
+    /// Returns the size of the backlog beyond which a subscription that may drop messages does so.
+    /// It shrinks with the free memory, so that several slow consumers do not block the publishers
+    /// either.
     pub(crate) fn shedding_threshold(&self) -> u64 {
         (self.limit.saturating_sub(self.used) / 2).max(self.limit / 64)
     }
@@ -285,7 +292,8 @@ impl MessageCache {
         self.limit - self.headroom()
     }
 
-    /// Returns whether `size` more bytes fit within the shared limit. An empty cache accepts any size.
+    /// Returns whether `size` more bytes fit within the shared limit. An empty cache accepts any
+    /// size.
     pub(crate) fn fits(&self, size: u64) -> bool {
         self.used == 0 || self.used.saturating_add(size) <= self.shared_limit()
     }
@@ -329,8 +337,8 @@ impl MessageCache {
         self.last_id = self.last_id.max(last.0);
     }
 
-    /// Adds a message to the cache and assigns it an id. Adds the message's size to the memory usage of
-    /// `target`, without checking the memory limit.
+    /// Adds a message to the cache and assigns it an id. Adds the message's size to the memory
+    /// usage of `target`, without checking the memory limit.
     #[inline]
     pub(crate) fn insert(&mut self, message: Arc<Message>, target: Target) -> MessageRef {
         let size = message.size() as u64;
@@ -338,8 +346,8 @@ impl MessageCache {
         self.refer_to(body)
     }
 
-    /// Like [`Self::insert`], for one of several destinations of `message`. That destination's consumers see
-    /// `header` as the `JMSDestination`.
+    /// Like [`Self::insert`], for one of several destinations of `message`. That destination's
+    /// consumers see `header` as the `JMSDestination`.
     pub(crate) fn insert_shared(
         &mut self,
         message: &Arc<Message>,
@@ -367,7 +375,8 @@ impl MessageCache {
         }
     }
 
-    /// Returns the same `Arc` for all references that share their memory, or `None` if `message` is paged out.
+    /// Returns the same `Arc` for all references that share their memory, or `None` if `message` is
+    /// paged out.
     pub(crate) fn shared_message<'a>(
         &'a self,
         message: &'a MessageRef,
@@ -387,8 +396,8 @@ impl MessageCache {
         copy
     }
 
-    /// Like [`Self::share`], for a recipient that does not store the message. It uses up no id, so that the ids of
-    /// stored messages stay dense however many subscribers a topic has.
+    /// Like [`Self::share`], for a recipient that does not store the message. It uses up no id, so
+    /// that the ids of stored messages stay dense however many subscribers a topic has.
     pub(crate) fn share_with_id(&mut self, original: &MessageRef) -> MessageRef {
         if let Some(body) = &original.body {
             self.add_entries(body.target, 1);
@@ -450,7 +459,8 @@ impl MessageCache {
         std::mem::take(&mut self.released_spills)
     }
 
-    /// Sets the spill state of `message`. This can change its id, because each spilled copy needs its own.
+    /// Sets the spill state of `message`. This can change its id, because each spilled copy needs
+    /// its own.
     pub(crate) fn set_spill_state(&mut self, message: &mut MessageRef, state: SpillState) {
         self.give_own_id(message);
         message.spill = state;
@@ -468,7 +478,8 @@ impl MessageCache {
         self.release(routed.message);
     }
 
-    /// Evicts the body of a stored message from memory. Returns `false` if the message is not eligible for paging.
+    /// Evicts the body of a stored message from memory. Returns `false` if the message is not
+    /// eligible for paging.
     pub(crate) fn page_out(&mut self, message: &mut MessageRef) -> bool {
         if !message.can_page_out() {
             return false;
@@ -476,7 +487,8 @@ impl MessageCache {
         if let Some(body) = &message.body
             && Arc::strong_count(body) > 1
         {
-            // Other subscriptions keep the body in memory, so this one can rejoin them when it is paged in.
+            // Other subscriptions keep the body in memory, so this one can rejoin them when it is
+            // paged in.
             self.allow_sharing(&body.message, body);
         }
         self.free(message.body.take());
@@ -504,8 +516,8 @@ impl MessageCache {
         StoredId(self.last_id)
     }
 
-    /// Charges `size` bytes to the destination, and also to the broker unless `message` is a copy that shares the
-    /// memory of another body.
+    /// Charges `size` bytes to the destination, and also to the broker unless `message` is a copy
+    /// that shares the memory of another body.
     #[inline]
     fn allocate(
         &mut self,
@@ -566,8 +578,8 @@ impl MessageCache {
         body
     }
 
-    /// Lets other destinations share `body`, a copy of `message`. Does nothing if a different message with the
-    /// same id is in memory.
+    /// Lets other destinations share `body`, a copy of `message`. Does nothing if a different
+    /// message with the same id is in memory.
     fn allow_sharing(&mut self, message: &Arc<Message>, body: &Arc<Body>) {
         let key = self.content_key(message, body.size);
         if let hash_map::Entry::Vacant(slot) = self.contents.entry(key)
@@ -582,7 +594,8 @@ impl MessageCache {
     }
 
     fn content_key(&self, message: &Message, size: u64) -> u64 {
-        // A scheduled job and a dead letter have the id of their message, but not its size or expiration.
+        // A scheduled job and a dead letter have the id of their message, but not its size or
+        // expiration.
         let Headers {
             message_id,
             timestamp,
@@ -635,7 +648,8 @@ impl MessageCache {
     }
 }
 
-/// Returns whether two messages differ only in the headers that each recipient has its own value for.
+/// Returns whether two messages differ only in the headers that each recipient has its own value
+/// for.
 fn has_same_content(this: &Arc<Message>, that: &Arc<Message>) -> bool {
     if Arc::ptr_eq(this, that) {
         return true;

@@ -1,5 +1,5 @@
-//! The context of one state machine step: the current time, the effects produced so far, and the queues and
-//! consumers that are scheduled for dispatch.
+//! The context of one state machine step: the current time, the effects produced so far, and the
+//! queues and consumers that are scheduled for dispatch.
 
 use std::collections::VecDeque;
 
@@ -15,29 +15,33 @@ use super::queue::Queue;
 pub(crate) struct StepContext {
     now: Moment,
     effects: Box<Effects>,
-    /// Whether the previous input of this step was a store result, whose messages have not been dispatched yet.
+    /// Whether the previous input of this step was a store result, whose messages have not been
+    /// dispatched yet.
     pub(crate) follows_completion: bool,
     limits: StepLimits,
     budget: WorkBudget,
     /// Queues scheduled for dispatch because a message or consumer credit became available.
     due_queues: VecDeque<QueueKey>,
-    /// The consumers and browsers that are scheduled for dispatch. A consumer is scheduled when one of its
-    /// redeliveries may be due. A browser is scheduled when it can continue scanning its queue.
+    /// The consumers and browsers that are scheduled for dispatch. A consumer is scheduled when one
+    /// of its redeliveries may be due. A browser is scheduled when it can continue scanning its
+    /// queue.
     due_consumers: VecDeque<ConsumerKey>,
-    /// The consumers of several queues that have demand again, and whose waiting queues must get their turns.
+    /// The consumers of several queues that have demand again, and whose waiting queues must get
+    /// their turns.
     due_turns: VecDeque<ConsumerKey>,
     /// The number of times that a queue has been scheduled for dispatch.
     dispatch_passes: u64,
 }
 
 impl StepContext {
-    /// Returns the steady time, in which the machine measures durations. It must be converted before it is stored or
-    /// shown.
+    /// Returns the steady time, in which the machine measures durations. It must be converted
+    /// before it is stored or shown.
     pub(crate) fn now(&self) -> Timestamp {
         self.now.steady
     }
 
-    /// Returns the wall-clock time, for message headers, expiry and schedules. It can move backwards.
+    /// Returns the wall-clock time, for message headers, expiry and schedules. It can move
+    /// backwards.
     pub(crate) fn wall(&self) -> Timestamp {
         self.now.wall()
     }

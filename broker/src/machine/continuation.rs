@@ -1,4 +1,5 @@
-//! The actions that the state machine takes when a store batch completes, such as replying to a producer.
+//! The actions that the state machine takes when a store batch completes, such as replying to a
+//! producer.
 
 use std::sync::Arc;
 
@@ -18,22 +19,23 @@ use super::usage::UsageToken;
 
 #[derive(Debug)]
 pub(crate) enum OnStored {
-    /// Enqueue a non-transacted message and reply to the producer. `message` still has the destination that
-    /// the producer specified, so that the send can be retried. Duplicate detection knows it by `id`.
+    /// Enqueue a non-transacted message and reply to the producer. `message` still has the
+    /// destination that the producer specified, so that the send can be retried. Duplicate
+    /// detection knows it by `id`.
     Send {
         routed: RoutedMessage,
         message: Arc<Message>,
         id: MessageId,
         request: SendRequest,
     },
-    /// Enqueue a message on a dead-letter queue. `source` is the entry removed from the original queue, or
-    /// `None` if the original message was not persisted.
+    /// Enqueue a message on a dead-letter queue. `source` is the entry removed from the original
+    /// queue, or `None` if the original message was not persisted.
     DeadLetter {
         routed: RoutedMessage,
         source: Option<Box<RemovedEntry>>,
     },
-    /// Enqueue a message that an admin request moved or copied. For a move, `source` is the entry removed
-    /// from the original queue. For a copy, it is `None`.
+    /// Enqueue a message that an admin request moved or copied. For a move, `source` is the entry
+    /// removed from the original queue. For a copy, it is `None`.
     AdminTransfer {
         request: RequestId,
         routed: RoutedMessage,
@@ -46,8 +48,8 @@ pub(crate) enum OnStored {
         routed: RoutedMessage,
         duplicate_key: Option<Box<DuplicateKey>>,
     },
-    /// Enqueue a scheduled message that is due. Then remove the scheduler job, or set its next delivery time
-    /// if it repeats.
+    /// Enqueue a scheduled message that is due. Then remove the scheduler job, or set its next
+    /// delivery time if it repeats.
     Firing(Box<Firing>),
     /// Remember the duplicate id of a non-transacted send, or forget the id if the write failed.
     DuplicateId(DuplicateKey),
@@ -66,8 +68,8 @@ pub(crate) enum OnStored {
     },
     /// Let the retained message of a topic leave memory.
     Retained(Destination, RetainedIds),
-    /// Confirm a send or commit that has waited for the fact of a retained message. It succeeds even if the fact
-    /// was rejected, because its messages have been enqueued.
+    /// Confirm a send or commit that has waited for the fact of a retained message. It succeeds
+    /// even if the fact was rejected, because its messages have been enqueued.
     Enqueued(RequestId),
     /// Continue a change of a mailbox.
     Mailbox(Box<MailboxWrite>),
@@ -98,20 +100,21 @@ pub(crate) enum OnStored {
     },
 }
 
-/// One delivery of a scheduled message to its destination. The delivery is waiting for its store write to
-/// complete.
+/// One delivery of a scheduled message to its destination. The delivery is waiting for its store
+/// write to complete.
 #[derive(Debug)]
 pub(crate) struct Firing {
     pub(crate) job: EntryKey,
-    /// The message to enqueue, or `None` if it was scheduled for a temporary destination that no longer
-    /// exists.
+    /// The message to enqueue, or `None` if it was scheduled for a temporary destination that no
+    /// longer exists.
     pub(crate) routed: Option<RoutedMessage>,
     /// The time of the scheduled message's next delivery, or `None` if this delivery is the last.
     pub(crate) next: Option<Timestamp>,
-    /// The key of the newest subscription that may receive the message, or `None` for all subscriptions.
+    /// The key of the newest subscription that may receive the message, or `None` for all
+    /// subscriptions.
     pub(crate) newest_subscription: Option<QueueKey>,
-    /// A guard that counts this delivery as a consumer of the queue of scheduled jobs. The scheduler uses
-    /// that queue's consumer count to limit the number of deliveries in progress.
+    /// A guard that counts this delivery as a consumer of the queue of scheduled jobs. The
+    /// scheduler uses that queue's consumer count to limit the number of deliveries in progress.
     pub(crate) _usage: UsageToken,
 }
 
@@ -132,7 +135,8 @@ pub(crate) enum MailboxWrite {
 
 impl Continuation for OnStored {
     fn has_own_request(&self) -> bool {
-        // No request waits for the copies of a replay, so that a full store cannot fail a subscription.
+        // No request waits for the copies of a replay, so that a full store cannot fail a
+        // subscription.
         matches!(
             self,
             Self::Send { .. }

@@ -1,4 +1,5 @@
-//! Helpers for the state machine: constructors for common errors, and a check for lookups that must succeed.
+//! Helpers for the state machine: constructors for common errors, and a check for lookups that must
+//! succeed.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -9,10 +10,11 @@ use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
 use parking_lot::Mutex;
 
-/// Extension trait for asserting that a lookup succeeded. A failure indicates a bug in the state machine.
+/// Extension trait for asserting that a lookup succeeded. A failure indicates a bug in the state
+/// machine.
 pub(crate) trait Expected {
-    /// Asserts in debug builds that `self` is `Some`. In release builds, logs a `None` as an error and
-    /// returns it, so that the caller can skip its operation instead of crashing the broker.
+    /// Asserts in debug builds that `self` is `Some`. In release builds, logs a `None` as an error
+    /// and returns it, so that the caller can skip its operation instead of crashing the broker.
     fn expected(self) -> Self;
 }
 
@@ -31,7 +33,8 @@ impl<T> Expected for Option<T> {
     }
 }
 
-/// Logs a failed lookup directly instead of through an effect, because most callers cannot reach the effects.
+/// Logs a failed lookup directly instead of through an effect, because most callers cannot reach
+/// the effects.
 #[cold]
 #[inline(never)]
 fn log_missing(location: &'static Location<'static>) {
@@ -54,8 +57,9 @@ impl FailedLookups {
         Self(BTreeMap::new())
     }
 
-    /// Counts a failure, and returns the total for `location` if this failure should be logged. The machine has
-    /// no clock, so the log is limited by count: to the 1st, 2nd, 4th, 8th failure and so on.
+    /// Counts a failure, and returns the total for `location` if this failure should be logged. The
+    /// machine has no clock, so the log is limited by count: to the 1st, 2nd, 4th, 8th failure and
+    /// so on.
     fn record(&mut self, location: &'static Location<'static>) -> Option<u64> {
         let count = self.0.entry(location).or_default();
         *count += 1;

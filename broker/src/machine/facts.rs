@@ -1,7 +1,9 @@
-//! The keys of the broker's facts, which persist all state that is neither a message nor a subscription.
+//! The keys of the broker's facts, which persist all state that is neither a message nor a
+//! subscription.
 //!
-//! The component that owns a key also encodes its value. It writes [`FactKey::put`] or [`FactKey::delete`] like any
-//! other store operation, and gets the value back from `handlers/recovery.rs`. `docs/journal-format.md` lists the values.
+//! The component that owns a key also encodes its value. It writes [`FactKey::put`] or
+//! [`FactKey::delete`] like any other store operation, and gets the value back from
+//! `handlers/recovery.rs`. `docs/journal-format.md` lists the values.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,15 +29,18 @@ pub(crate) enum FactKey {
     Mailbox(u64, MailboxPart),
 }
 
-/// A persistent fact about a queue. Any of them recreates the queue after a restart, and all end with the queue.
+/// A persistent fact about a queue. Any of them recreates the queue after a restart, and all end
+/// with the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueueSetting {
     Paused,
     /// An operator has created the queue.
     Created,
-    /// The queue consumes from a virtual topic. The value holds the selectors of a selector-aware queue.
+    /// The queue consumes from a virtual topic. The value holds the selectors of a selector-aware
+    /// queue.
     Virtual,
-    /// The queue has received a message with a replace key, so it must read its messages' keys after a restart.
+    /// The queue has received a message with a replace key, so it must read its messages' keys
+    /// after a restart.
     Keyed,
 }
 

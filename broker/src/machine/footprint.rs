@@ -8,8 +8,9 @@ use corriere_core::{Destination, Selector};
 const UNIT_BYTES: usize = 4_096;
 /// The size of a node in the binding table.
 const SEGMENT_BYTES: usize = 512;
-/// What a mailbox pays for a filter and for each of its levels. The filters of a device share most of their nodes in the
-/// binding table, and eight of five levels must fit into the unit that its subscription has paid for.
+/// What a mailbox pays for a filter and for each of its levels. The filters of a device share most
+/// of their nodes in the binding table, and eight of five levels must fit into the unit that its
+/// subscription has paid for.
 const FILTER_BYTES: usize = 96;
 const FILTER_LEVEL_BYTES: usize = 64;
 /// The size of the state that a consumer and one of its queues keep about each other.
@@ -33,7 +34,8 @@ pub(crate) fn of_destination(destination: &Destination) -> usize {
     name.len() + segments * SEGMENT_BYTES
 }
 
-/// Returns the size of a mailbox's filter, which is in the binding table even if it has no wildcards.
+/// Returns the size of a mailbox's filter, which is in the binding table even if it has no
+/// wildcards.
 pub(crate) fn of_filter(filter: &MailboxFilter) -> usize {
     let name = filter.topic.name();
     name.len()

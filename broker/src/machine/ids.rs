@@ -31,8 +31,8 @@ pub(crate) type ProducerKey = (ConnectionKey, ProducerId);
 
 pub(crate) type TransactionKey = (ConnectionKey, TransactionId);
 
-/// Returns the broker-wide key of a transaction. A local transaction's key includes its connection. An XA
-/// transaction's key does not, because any connection can complete the transaction.
+/// Returns the broker-wide key of a transaction. A local transaction's key includes its connection.
+/// An XA transaction's key does not, because any connection can complete the transaction.
 pub(crate) fn transaction_key(connection: ConnectionKey, id: &TransactionId) -> TransactionKey {
     match id {
         TransactionId::Local(_) => (connection, id.clone()),
@@ -40,8 +40,8 @@ pub(crate) fn transaction_key(connection: ConnectionKey, id: &TransactionId) -> 
     }
 }
 
-/// Identifies a queue. Keys are assigned in creation order and never reused, so the key of a deleted queue
-/// cannot refer to a new queue.
+/// Identifies a queue. Keys are assigned in creation order and never reused, so the key of a
+/// deleted queue cannot refer to a new queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct QueueKey(pub(crate) u64);
 
@@ -67,8 +67,8 @@ pub(crate) enum Target {
 
 /// Sort key of a message in its queue: highest priority first, then arrival order.
 ///
-/// The key is packed into a `u64` to keep the indexes small. The top four bits hold the priority band (9
-/// minus the priority). The remaining bits hold the sequence number.
+/// The key is packed into a `u64` to keep the indexes small. The top four bits hold the priority
+/// band (9 minus the priority). The remaining bits hold the sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Position(u64);
 
@@ -130,8 +130,8 @@ pub(crate) struct EntryKey {
     pub(crate) position: Position,
 }
 
-/// Identifies an index page: a range of a queue's entries that were evicted from memory and can be read back
-/// from the store.
+/// Identifies an index page: a range of a queue's entries that were evicted from memory and can be
+/// read back from the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageKey(pub(super) EntryKey);
 

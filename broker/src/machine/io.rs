@@ -46,8 +46,8 @@ pub enum Input {
     Stored {
         /// The completed batch.
         batch: BatchId,
-        /// The result of the write. If it is [`StoreError::Full`], a non-transacted send in the batch is
-        /// retried when the store has space again.
+        /// The result of the write. If it is [`StoreError::Full`], a non-transacted send in the
+        /// batch is retried when the store has space again.
         outcome: Result<(), StoreError>,
     },
     /// The store finished reading messages requested in [`Effects::load`].
@@ -64,11 +64,11 @@ pub enum Input {
     },
     /// The write requested in [`Effects::spill`] has finished.
     Spilled {
-        /// The number of messages that were written successfully. These are always the first messages in the
-        /// request.
+        /// The number of messages that were written successfully. These are always the first
+        /// messages in the request.
         written: usize,
-        /// The error that prevented the remaining messages from being written, if any. Unwritten messages
-        /// stay in memory.
+        /// The error that prevented the remaining messages from being written, if any. Unwritten
+        /// messages stay in memory.
         error: Option<String>,
     },
     /// The store is full. Persistent sends block until it has space again.
@@ -78,7 +78,8 @@ pub enum Input {
     },
     /// The store has free space again.
     StoreSpaceAvailable,
-    /// The store has started or stopped using its reserve, of which each user may fill only a share.
+    /// The store has started or stopped using its reserve, of which each user may fill only a
+    /// share.
     StoreReserve {
         /// The size of the reserve, or `None` if the store no longer uses it.
         bytes: Option<u64>,
@@ -97,11 +98,11 @@ pub enum Input {
         /// The destination to delete.
         destination: Destination,
     },
-    /// Starts the periodic cleanup of idle destinations and offline durable subscriptions. Sent once the
-    /// broker has started.
+    /// Starts the periodic cleanup of idle destinations and offline durable subscriptions. Sent
+    /// once the broker has started.
     StartCleanup,
-    /// An administrator changed a queue's default prefetch. Consumers that set their own prefetch are not
-    /// affected.
+    /// An administrator changed a queue's default prefetch. Consumers that set their own prefetch
+    /// are not affected.
     SetPrefetch {
         /// The queue whose default prefetch was changed.
         queue: Destination,
@@ -116,9 +117,9 @@ pub enum Input {
 
 /// The side effects that the runtime must perform after a state machine step.
 ///
-/// Perform the effects in the order in which the fields are declared, because clients expect to receive the
-/// messages dispatched for a request before the response to that request. The runtime reuses this value, so it
-/// must empty every field.
+/// Perform the effects in the order in which the fields are declared, because clients expect to
+/// receive the messages dispatched for a request before the response to that request. The runtime
+/// reuses this value, so it must empty every field.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// Whether a store that was full should accept appends again. If `true`, the runtime must set
@@ -126,21 +127,24 @@ pub struct Effects {
     pub resume_appends: bool,
     /// Batches to submit to the store. Report each result with [`Input::Stored`].
     pub store: Vec<Batch>,
-    /// Changes to the recorded delivery attempts. The caller must pass them to `OpenedStore::attempts`.
+    /// Changes to the recorded delivery attempts. The caller must pass them to
+    /// `OpenedStore::attempts`.
     pub attempts: Vec<SlotUpdate>,
-    /// The changed bitmaps that record which messages were dispatched. Each is paired with the number of the
-    /// store slot to write it to. The caller must pass them to `OpenedStore::dispatches`.
+    /// The changed bitmaps that record which messages were dispatched. Each is paired with the
+    /// number of the store slot to write it to. The caller must pass them to
+    /// `OpenedStore::dispatches`.
     pub marks: Vec<(u32, DispatchMark)>,
-    /// The consumers that depend on `attempts` and `marks`, including those of earlier steps. Their deliveries,
-    /// events and responses must wait until these are recorded. A consumer may be listed more than once.
+    /// The consumers that depend on `attempts` and `marks`, including those of earlier steps. Their
+    /// deliveries, events and responses must wait until these are recorded. A consumer may be
+    /// listed more than once.
     pub await_delivery_log: Vec<ConsumerKey>,
     /// Messages to page in. Report the results with [`Input::Loaded`].
     pub load: Vec<StoredId>,
-    /// Index pages to read from the store, each with the range of messages that it covers. Report each result
-    /// with [`Input::Scanned`].
+    /// Index pages to read from the store, each with the range of messages that it covers. Report
+    /// each result with [`Input::Scanned`].
     pub scan: Vec<(PageKey, ScanRange)>,
-    /// The destination and error for each index page that could not be read from the store. The runtime
-    /// should log these errors.
+    /// The destination and error for each index page that could not be read from the store. The
+    /// runtime should log these errors.
     pub quarantined_pages: Vec<(Destination, StoreError)>,
     /// Messages to spill to temporary storage so that they can be paged out. Report the result with
     /// [`Input::Spilled`].
@@ -149,15 +153,18 @@ pub struct Effects {
     pub remove_spilled: Vec<StoredId>,
     /// Flow control events, to be logged.
     pub flow_warnings: Vec<FlowWarning>,
-    /// Messages that were dropped without being consumed or dead-lettered. The runtime should count and log them.
+    /// Messages that were dropped without being consumed or dead-lettered. The runtime should count
+    /// and log them.
     pub discards: Vec<Discard>,
-    /// Messages that were moved to a dead-letter queue after failed delivery. The runtime should log them.
+    /// Messages that were moved to a dead-letter queue after failed delivery. The runtime should
+    /// log them.
     pub dead_letters: Vec<Arc<Message>>,
-    /// Messages that were quarantined in this step because they could not be read from the store. The runtime
-    /// should log them.
+    /// Messages that were quarantined in this step because they could not be read from the store.
+    /// The runtime should log them.
     pub quarantined: Vec<QuarantinedMessage>,
-    /// Client notifications, for example about temporary destinations. They are sent before deliveries, so
-    /// that a client already knows a message's reply-to destination when the message arrives.
+    /// Client notifications, for example about temporary destinations. They are sent before
+    /// deliveries, so that a client already knows a message's reply-to destination when the message
+    /// arrives.
     pub notifications: Vec<(ConnectionKey, Event)>,
     /// Messages to deliver, grouped by connection.
     pub deliveries: Vec<(ConnectionKey, Vec<Dispatch>)>,
@@ -169,8 +176,8 @@ pub struct Effects {
     pub confirmations: Vec<(RequestId, Result<Confirmation, ProviderError>)>,
     /// Responses to admin requests.
     pub admin_results: Vec<(RequestId, Result<OperationCounts, ProviderError>)>,
-    /// The steady time at which the runtime must next send [`Input::Tick`], or `None` if no timer is set. This deadline
-    /// supersedes any deadline returned by an earlier step.
+    /// The steady time at which the runtime must next send [`Input::Tick`], or `None` if no timer
+    /// is set. This deadline supersedes any deadline returned by an earlier step.
     pub wake_at: Option<Timestamp>,
 }
 
@@ -181,12 +188,13 @@ pub struct Batch {
     pub id: BatchId,
     /// The operations, in the order in which to apply them.
     pub operations: Vec<StoreOperation>,
-    /// Whether a client response or further work in the state machine is waiting for this batch to complete.
+    /// Whether a client response or further work in the state machine is waiting for this batch to
+    /// complete.
     pub is_awaited: bool,
 }
 
-/// An update to a consumer's attempt slot, which is the store's record of the message that the consumer is
-/// processing.
+/// An update to a consumer's attempt slot, which is the store's record of the message that the
+/// consumer is processing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotUpdate {
     /// The store slot that records the consumer's delivery attempt.
@@ -202,8 +210,8 @@ pub struct SpillRequest {
     pub id: StoredId,
     /// The copy.
     pub message: Arc<Message>,
-    /// The same `Arc` in the requests of all copies that differ only in `JMSDestination`, which need to be written
-    /// only once.
+    /// The same `Arc` in the requests of all copies that differ only in `JMSDestination`, which
+    /// need to be written only once.
     pub shared: Arc<Message>,
 }
 
@@ -227,7 +235,8 @@ pub struct FlowWarning {
     pub destination: Destination,
     /// A description of the consumer that is furthest behind.
     pub consumer: String,
-    /// The warning text, which describes what happened and names the relevant configuration setting.
+    /// The warning text, which describes what happened and names the relevant configuration
+    /// setting.
     pub text: String,
 }
 
@@ -260,18 +269,21 @@ pub enum AdminRequest {
     },
     /// Loads the index page that follows the cursor, so that browsing can continue.
     LoadPage(Recipient, BrowseCursor),
-    /// Reads one more index page of a queue of scheduled messages, unless all of their ids are indexed.
+    /// Reads one more index page of a queue of scheduled messages, unless all of their ids are
+    /// indexed.
     IndexJobs(Recipient),
-    /// Appends imported messages to a queue or durable subscription, without modifying them. A message with a
-    /// duplicate id counts as done if the recipient has already imported that id. The import stops at the first
-    /// message that does not fit in memory or in the store, or whose duplicate id is still being stored.
+    /// Appends imported messages to a queue or durable subscription, without modifying them. A
+    /// message with a duplicate id counts as done if the recipient has already imported that id.
+    /// The import stops at the first message that does not fit in memory or in the store, or whose
+    /// duplicate id is still being stored.
     Import(Recipient, Vec<(Arc<Message>, Option<Arc<str>>)>),
-    /// Makes each topic retain its message without publishing it, unless the topic retains one already. Stops at the
-    /// first message that does not fit.
+    /// Makes each topic retain its message without publishing it, unless the topic retains one
+    /// already. Stops at the first message that does not fit.
     ImportRetained(Vec<(Destination, Message)>),
     /// Creates a queue or topic if it does not exist.
     CreateDestination(Destination),
-    /// Creates the missing queues and topics that a destination names, and charges them to the account.
+    /// Creates the missing queues and topics that a destination names, and charges them to the
+    /// account.
     CreateCharged(Destination, corriere_core::quota::Account),
     /// Stores an existing queue, so that it survives a restart even if it has never held a message.
     KeepQueue(Destination),
@@ -294,8 +306,8 @@ pub struct MessageOperation {
     pub source: Recipient,
     /// The action to apply to each message.
     pub action: AdminAction,
-    /// The messages to which the action applies. The caller must first load any paged-out messages from the
-    /// store.
+    /// The messages to which the action applies. The caller must first load any paged-out messages
+    /// from the store.
     pub messages: Vec<(Location, Arc<Message>)>,
 }
 

@@ -1,8 +1,9 @@
 //! The delivery states that are stored after the input that has changed them.
 //!
-//! A close or a rollback can return hundreds of thousands of messages. A store writes in order, so every other client
-//! would wait for all of their states. Beyond a limit, the states are therefore written one batch at a time. The reply
-//! waits for them, and until then the dispatch marks stay, so that a crash still flags the messages as redelivered.
+//! A close or a rollback can return hundreds of thousands of messages. A store writes in order, so
+//! every other client would wait for all of their states. Beyond a limit, the states are therefore
+//! written one batch at a time. The reply waits for them, and until then the dispatch marks stay,
+//! so that a crash still flags the messages as redelivered.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,8 @@ struct Round {
 }
 
 impl LateStates {
-    /// Counts a change. Returns `true` if the input has made more than `limit`, so that this one is written later.
+    /// Counts a change. Returns `true` if the input has made more than `limit`, so that this one is
+    /// written later.
     pub(crate) fn defer(&mut self, at: EntryKey, limit: usize) -> bool {
         self.changed += 1;
         if self.changed <= limit {

@@ -1,10 +1,13 @@
-//! The broker's delivery logic as a sans-I/O state machine. See [`Machine`] for the calling protocol.
+//! The broker's delivery logic as a sans-I/O state machine. See [`Machine`] for the calling
+//! protocol.
 //!
-//! The state is divided into components, listed as the fields of [`Machine`]. Each component keeps its fields
-//! private and does not depend on `Machine`. Operations that span components are in `handlers`.
+//! The state is divided into components, listed as the fields of [`Machine`]. Each component keeps
+//! its fields private and does not depend on `Machine`. Operations that span components are in
+//! `handlers`.
 //!
-//! The machine is deterministic: it owns no thread, clock, socket or file, and it never depends on hash order.
-//! Tests can therefore replay any history of inputs and compare the effects with a reference model.
+//! The machine is deterministic: it owns no thread, clock, socket or file, and it never depends on
+//! hash order. Tests can therefore replay any history of inputs and compare the effects with a
+//! reference model.
 
 mod accounts;
 mod admission;

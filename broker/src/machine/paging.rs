@@ -1,4 +1,5 @@
-//! Tracks which messages can be paged out or spilled, and which store reads and spill writes are in progress.
+//! Tracks which messages can be paged out or spilled, and which store reads and spill writes are in
+//! progress.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -17,20 +18,21 @@ const MIN_PRUNE_LENGTH: usize = 1_024;
 /// The number of candidates that each push checks while a list is being pruned.
 const CHECKS_PER_PUSH: usize = 16;
 
-/// A stack of messages whose bodies can be evicted from memory. An element is stale if its message was
-/// dispatched or removed after being pushed.
+/// A stack of messages whose bodies can be evicted from memory. An element is stale if its message
+/// was dispatched or removed after being pushed.
 #[derive(Debug, Default)]
 pub(crate) struct Candidates {
     keys: Vec<EntryKey>,
     prune_length: usize,
-    /// While the list is being pruned, the unused part of `keys` between the checked and the unchecked candidates.
-    /// At least one candidate follows it.
+    /// While the list is being pruned, the unused part of `keys` between the checked and the
+    /// unchecked candidates. At least one candidate follows it.
     gap: Option<Range<usize>>,
 }
 
 impl Candidates {
-    /// Adds a candidate. Whenever the list has grown fourfold, removes the candidates for which `is_valid`
-    /// returns `false`. That work is spread over the following pushes, because a long list would stall the broker.
+    /// Adds a candidate. Whenever the list has grown fourfold, removes the candidates for which
+    /// `is_valid` returns `false`. That work is spread over the following pushes, because a long
+    /// list would stall the broker.
     pub(crate) fn push(&mut self, at: EntryKey, is_valid: impl Fn(&EntryKey) -> bool) {
         self.keys.push(at);
         if self.gap.is_none() && self.keys.len() > self.prune_length.max(MIN_PRUNE_LENGTH) {
@@ -48,8 +50,8 @@ impl Candidates {
         self.finish_pruning();
     }
 
-    /// Takes the most recently added message. Evicting the newest messages first keeps the head of a queue in
-    /// memory longest.
+    /// Takes the most recently added message. Evicting the newest messages first keeps the head of
+    /// a queue in memory longest.
     pub(crate) fn pop(&mut self) -> Option<EntryKey> {
         let at = self.keys.pop();
         self.finish_pruning();
@@ -72,12 +74,13 @@ pub(crate) enum Spilling {
     Uncommitted(TransactionKey, CopyKey),
 }
 
-/// Tracks the spilling of messages to temporary storage. At most one spill write is in progress at a time.
+/// Tracks the spilling of messages to temporary storage. At most one spill write is in progress at
+/// a time.
 #[derive(Debug, Default)]
 pub(crate) struct Spills {
     pub(crate) candidates: Candidates,
-    /// Spill candidates whose destination is close to its per-destination memory limit. These messages are
-    /// spilled even if the broker as a whole has free memory.
+    /// Spill candidates whose destination is close to its per-destination memory limit. These
+    /// messages are spilled even if the broker as a whole has free memory.
     pub(crate) urgent: Candidates,
     pub(crate) writing: Vec<Spilling>,
     /// The queue entries of the uncommitted messages in `writing` that have been committed since.
@@ -91,23 +94,24 @@ pub(crate) struct Spills {
 pub(crate) struct Pager {
     /// Whether the store can load messages. If it cannot, all bodies stay in memory.
     is_enabled: bool,
-    /// Messages enqueued or requeued in the current state machine step. They become page-out candidates
-    /// unless they are dispatched immediately.
+    /// Messages enqueued or requeued in the current state machine step. They become page-out
+    /// candidates unless they are dispatched immediately.
     newly_idle: VecDeque<EntryKey>,
-    /// Messages that can be paged out immediately, because the store or temporary storage already holds a
-    /// copy.
+    /// Messages that can be paged out immediately, because the store or temporary storage already
+    /// holds a copy.
     candidates: Candidates,
-    /// Tracks the spilling of messages to temporary storage. `None` if the broker has no temporary storage.
+    /// Tracks the spilling of messages to temporary storage. `None` if the broker has no temporary
+    /// storage.
     spills: Option<Spills>,
     loads: LookupMap<StoredId, Load>,
     /// The ids of the messages to page in, collected during the current state machine step.
     requests: Vec<StoredId>,
-    /// The queue entries that may be evicted from memory because their bodies were paged out, oldest first. A
-    /// key can be stale if its message has since been paged in or removed.
+    /// The queue entries that may be evicted from memory because their bodies were paged out,
+    /// oldest first. A key can be stale if its message has since been paged in or removed.
     unloadable: VecDeque<EntryKey>,
     index_cache_size: usize,
-    /// The number of entries in the index page most recently read from the store. At least this many entries
-    /// stay in memory, even if `index_cache_size` is smaller.
+    /// The number of entries in the index page most recently read from the store. At least this
+    /// many entries stay in memory, even if `index_cache_size` is smaller.
     last_page_size: usize,
     scan_waiters: LookupMap<PageKey, BTreeSet<ScanWaiter>>,
     /// The number of times that a consumer has been visited to release its prefetched bodies.
@@ -119,12 +123,13 @@ pub(crate) struct Pager {
 pub(crate) enum ScanWaiter {
     Browser(ConsumerKey),
     Admin(RequestId),
-    /// An admin request that needs only the ids of the page's scheduled messages, and not their queue entries.
+    /// An admin request that needs only the ids of the page's scheduled messages, and not their
+    /// queue entries.
     JobIds(RequestId),
 }
 
-/// An in-progress read of one message from the store. If a queue and its browsers need the same message, they
-/// share the read.
+/// An in-progress read of one message from the store. If a queue and its browsers need the same
+/// message, they share the read.
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) at: EntryKey,
@@ -178,8 +183,8 @@ impl Pager {
         self.spills.as_mut()
     }
 
-    /// Records that a message's body was paged out, which makes its queue entry eligible for eviction from
-    /// memory too.
+    /// Records that a message's body was paged out, which makes its queue entry eligible for
+    /// eviction from memory too.
     pub(crate) fn mark_unloadable(&mut self, at: EntryKey) {
         self.unloadable.push_back(at);
     }
@@ -194,8 +199,8 @@ impl Pager {
         self.unloadable.pop_front()
     }
 
-    /// Returns how many consecutive queue entries to group into one index page when entries are evicted from
-    /// memory.
+    /// Returns how many consecutive queue entries to group into one index page when entries are
+    /// evicted from memory.
     pub(crate) fn page_span(&self) -> u64 {
         (self.index_cache_size as u64 / 16).clamp(4, MAX_PAGE_SPAN)
     }
@@ -228,8 +233,8 @@ impl Pager {
         })
     }
 
-    /// Cancels a queue's request to load a message. Browsers that requested the same message still receive
-    /// it.
+    /// Cancels a queue's request to load a message. Browsers that requested the same message still
+    /// receive it.
     pub(crate) fn cancel_for_queue(&mut self, id: StoredId) {
         let Some(load) = self.loads.get_mut(&id) else {
             return;
@@ -240,8 +245,8 @@ impl Pager {
         }
     }
 
-    /// Marks the store read of message `id` as finished, and returns the queue and browsers that requested
-    /// it. Returns `None` if the read was cancelled.
+    /// Marks the store read of message `id` as finished, and returns the queue and browsers that
+    /// requested it. Returns `None` if the read was cancelled.
     pub(crate) fn complete(&mut self, id: StoredId) -> Option<Load> {
         self.loads.remove(&id)
     }

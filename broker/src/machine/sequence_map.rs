@@ -1,8 +1,10 @@
-//! An ordered map for keys that are mostly consecutive, such as queue positions and delivery numbers.
+//! An ordered map for keys that are mostly consecutive, such as queue positions and delivery
+//! numbers.
 //!
-//! A `BTreeMap` that gains keys at one end and loses them at the other rebalances all the time. This map groups
-//! the keys into blocks of 64, so only one operation in 64 changes its tree. Missing keys take no memory, and
-//! every operation on a single key takes logarithmic time, however the keys are spread.
+//! A `BTreeMap` that gains keys at one end and loses them at the other rebalances all the time.
+//! This map groups the keys into blocks of 64, so only one operation in 64 changes its tree.
+//! Missing keys take no memory, and every operation on a single key takes logarithmic time, however
+//! the keys are spread.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::marker::PhantomData;
@@ -148,7 +150,8 @@ impl<K: From<u64> + Into<u64>, V> SequenceMap<K, V> {
         blocks.flat_map(|block| &block.values)
     }
 
-    /// Calls `update` on the keys in `first..=last` and their values, in order. The range may be empty.
+    /// Calls `update` on the keys in `first..=last` and their values, in order. The range may be
+    /// empty.
     pub(crate) fn update_range(&mut self, first: K, last: K, mut update: impl FnMut(K, &mut V)) {
         self.retain_range(first, last, |key, value| {
             update(key, value);
@@ -239,7 +242,8 @@ impl<V> Blocks<V> {
         self.older.insert(previous.start, previous);
     }
 
-    /// Lets `change` remove values from the block of `key`, and frees their memory. Returns `None` if there is no block.
+    /// Lets `change` remove values from the block of `key`, and frees their memory. Returns `None`
+    /// if there is no block.
     #[inline]
     fn edit<T>(&mut self, key: u64, change: impl FnOnce(&mut Block<V>) -> T) -> Option<T> {
         let start = start_of(key);

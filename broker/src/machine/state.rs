@@ -38,15 +38,17 @@ use crate::status::subscriptions::DurableSubscription;
 ///
 /// # Calling protocol
 ///
-/// The machine performs no I/O. Create it with [`Machine::new`] or [`Machine::recovered`], then repeat:
+/// The machine performs no I/O. Create it with [`Machine::new`] or [`Machine::recovered`], then
+/// repeat:
 ///
-/// 1. Pass the current time and an `Input` to [`Machine::step`], or several inputs to [`Machine::step_all`].
-/// 2. Execute the returned `Effects` in the order in which the fields are declared. Do so before executing
-///    the effects of any later step.
-/// 3. When an I/O effect completes, pass its result to the machine as listed below. Other inputs may be
-///    processed in the meantime.
-/// 4. Send `Input::Tick` at `Effects::wake_at`, unless a later step has returned a new wake-up time. Also
-///    send it when the wall clock has been set.
+/// 1. Pass the current time and an `Input` to [`Machine::step`], or several inputs to
+///    [`Machine::step_all`].
+/// 2. Execute the returned `Effects` in the order in which the fields are declared. Do so before
+///    executing the effects of any later step.
+/// 3. When an I/O effect completes, pass its result to the machine as listed below. Other inputs
+///    may be processed in the meantime.
+/// 4. Send `Input::Tick` at `Effects::wake_at`, unless a later step has returned a new wake-up
+///    time. Also send it when the wall clock has been set.
 ///
 /// The machine expects these I/O results:
 ///
@@ -55,11 +57,12 @@ use crate::status::subscriptions::DurableSubscription;
 /// - One `Input::Scanned` for each range in `Effects::scan`.
 /// - One `Input::Spilled` for all of `Effects::spill`.
 ///
-/// A connection starts with `Input::Connect` and ends with `Command::Close` or `Input::Disconnected`. Except
-/// for one-way requests, each request gets exactly one response, in the same step or a later step. Responses
-/// can be out of order.
+/// A connection starts with `Input::Connect` and ends with `Command::Close` or
+/// `Input::Disconnected`. Except for one-way requests, each request gets exactly one response, in
+/// the same step or a later step. Responses can be out of order.
 ///
-/// The runtime calls the parts of a step (`begin_step`, `apply` and `end_step`) itself, to reuse the `Effects`.
+/// The runtime calls the parts of a step (`begin_step`, `apply` and `end_step`) itself, to reuse
+/// the `Effects`.
 ///
 /// Methods that take `&self` are queries and can be called between any two steps.
 #[derive(Debug)]
@@ -191,14 +194,15 @@ impl Machine {
         self.writes.in_flight()
     }
 
-    /// Returns how many times a queue has been scheduled for dispatch. Tests use this as a measure of work.
+    /// Returns how many times a queue has been scheduled for dispatch. Tests use this as a measure
+    /// of work.
     #[must_use]
     pub fn dispatch_passes(&self) -> u64 {
         self.context.dispatch_passes()
     }
 
-    /// Returns how many times a consumer has been visited to release its prefetched bodies. Tests use this as a
-    /// measure of work.
+    /// Returns how many times a consumer has been visited to release its prefetched bodies. Tests
+    /// use this as a measure of work.
     #[must_use]
     pub fn prefetch_releases(&self) -> u64 {
         self.pager.prefetch_releases()
@@ -223,8 +227,8 @@ impl Machine {
         self.durables.list(&self.destinations)
     }
 
-    /// Returns the ids of a queue's messages in queue order. Includes in-flight messages, but omits messages
-    /// whose bodies are paged out.
+    /// Returns the ids of a queue's messages in queue order. Includes in-flight messages, but omits
+    /// messages whose bodies are paged out.
     #[must_use]
     pub fn pending(&self, destination: &Destination) -> Vec<MessageId> {
         let Some(queue) = self.destinations.find_queue(destination) else {
@@ -247,15 +251,15 @@ impl Machine {
         queues.map(|queue| queue.backlog().delayed(now)).sum()
     }
 
-    /// Returns the number of bytes used by messages in memory, including uncommitted sends. A body shared by
-    /// several queues is counted only once.
+    /// Returns the number of bytes used by messages in memory, including uncommitted sends. A body
+    /// shared by several queues is counted only once.
     #[must_use]
     pub fn memory_used(&self) -> u64 {
         self.cache.used()
     }
 
-    /// Returns for how many of a transaction's first sends the subscribers were chosen before the commit,
-    /// because memory was short.
+    /// Returns for how many of a transaction's first sends the subscribers were chosen before the
+    /// commit, because memory was short.
     #[must_use]
     pub fn bound_sends(&self, connection: ConnectionKey, transaction: &TransactionId) -> usize {
         self.transactions
@@ -273,15 +277,16 @@ impl Machine {
         }
     }
 
-    /// Returns two sets of statistics for a queue or durable subscription: the counters since startup, and
-    /// the lifetime totals, which survive restarts.
+    /// Returns two sets of statistics for a queue or durable subscription: the counters since
+    /// startup, and the lifetime totals, which survive restarts.
     pub(crate) fn queue_stats(&self, recipient: &Recipient) -> (DestinationStats, LifetimeStats) {
         self.queue_of(recipient)
             .map(|queue| (queue.stats(), queue.lifetime_stats()))
             .unwrap_or_default()
     }
 
-    /// Returns the number of messages that browsing skips because their index page could not be read.
+    /// Returns the number of messages that browsing skips because their index page could not be
+    /// read.
     #[must_use]
     pub fn unreachable(&self, source: &Recipient) -> u64 {
         self.queue_of(source)
@@ -309,11 +314,11 @@ impl Machine {
         self.queue_of(source).map(|queue| queue.backlog().cursor())
     }
 
-    /// Reads up to `count` messages from the cursor's position. Returns the messages and the updated cursor,
-    /// or `None` at the end of the queue.
+    /// Reads up to `count` messages from the cursor's position. Returns the messages and the
+    /// updated cursor, or `None` at the end of the queue.
     ///
-    /// An empty list means that the next queue entries are paged out. Submit `AdminRequest::LoadPage` to load
-    /// them, and then call this method again.
+    /// An empty list means that the next queue entries are paged out. Submit
+    /// `AdminRequest::LoadPage` to load them, and then call this method again.
     #[must_use]
     pub fn browse(
         &self,

@@ -1,9 +1,12 @@
-//! Collects store operations into batches, and tracks the continuations to run when each batch completes.
+//! Collects store operations into batches, and tracks the continuations to run when each batch
+//! completes.
 //!
-//! - An operation that a full store could reject gets its own batch, so that a rejection does not affect
-//!   other operations. Consecutive sends of one transaction share a batch, because they fail together anyway.
-//! - The broker responds to a command once the command's own changes are stored. A command may also unblock
-//!   other work, such as another connection's commit, but the response does not wait for that work.
+//! - An operation that a full store could reject gets its own batch, so that a rejection does not
+//!   affect other operations. Consecutive sends of one transaction share a batch, because they fail
+//!   together anyway.
+//! - The broker responds to a command once the command's own changes are stored. A command may also
+//!   unblock other work, such as another connection's commit, but the response does not wait for
+//!   that work.
 
 use std::mem::take;
 
@@ -22,21 +25,22 @@ const MAX_RUN_BYTES: usize = 32 * 1024;
 
 /// An action to run when a store batch completes.
 pub(crate) trait Continuation {
-    /// Returns `true` if this continuation responds to a specific request when its batch completes. In that
-    /// case, only that request waits for the batch. The response to the command that is currently being
-    /// handled does not.
+    /// Returns `true` if this continuation responds to a specific request when its batch completes.
+    /// In that case, only that request waits for the batch. The response to the command that is
+    /// currently being handled does not.
     fn has_own_request(&self) -> bool;
 
-    /// Returns `true` if this continuation's batch appends messages to the store. The broker tracks appends
-    /// because it must wait for all in-flight appends before it tells a previously full store to resume.
+    /// Returns `true` if this continuation's batch appends messages to the store. The broker tracks
+    /// appends because it must wait for all in-flight appends before it tells a previously full
+    /// store to resume.
     fn is_append(&self) -> bool;
 
     /// Returns `true` if both continuations belong to sends of the same transaction.
     fn continues(&self, previous: &Self) -> bool;
 }
 
-/// The work that is waiting for a store batch to complete: follow-up actions and, optionally, the response to
-/// a request.
+/// The work that is waiting for a store batch to complete: follow-up actions and, optionally, the
+/// response to a request.
 #[derive(Debug)]
 pub(crate) struct Waiters<C> {
     pub(crate) continuations: Vec<C>,
@@ -55,7 +59,8 @@ impl<C: Continuation> Waiters<C> {
 
 type Unsubmitted<C> = (Vec<StoreOperation>, Waiters<C>);
 
-/// Operations and continuations that join the batch of a message, so that the store applies all or none.
+/// Operations and continuations that join the batch of a message, so that the store applies all or
+/// none.
 #[derive(Debug)]
 pub(crate) struct SideWrites<C> {
     pub(crate) operations: Vec<StoreOperation>,
@@ -71,8 +76,8 @@ impl<C> Default for SideWrites<C> {
     }
 }
 
-/// A position in the lists of unsubmitted store batches. Used to find the batches that were added after that
-/// point.
+/// A position in the lists of unsubmitted store batches. Used to find the batches that were added
+/// after that point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteMark {
     batches: usize,
@@ -92,8 +97,8 @@ pub(crate) struct StoreWrites<C> {
     /// The submitted batches, by id.
     in_flight: SequenceMap<u64, Waiters<C>>,
     appends_in_flight: usize,
-    /// For each request that is waiting for the store: the number of its incomplete batches, and the first
-    /// error so far.
+    /// For each request that is waiting for the store: the number of its incomplete batches, and
+    /// the first error so far.
     requests: LookupMap<RequestId, (usize, Option<ProviderError>)>,
     last_id: u64,
     /// The bytes of the messages that the batch `last_id` appends.
@@ -170,7 +175,8 @@ impl<C: Continuation> StoreWrites<C> {
         self.is_last_open = !needs_own_batch && !self.is_last_full();
     }
 
-    /// Starts a batch of its own for `continuation`. Without an `operation`, the caller must use [`Self::extend_last`].
+    /// Starts a batch of its own for `continuation`. Without an `operation`, the caller must use
+    /// [`Self::extend_last`].
     pub(crate) fn begin_batch(&mut self, operation: Option<StoreOperation>, continuation: C) {
         let waiters = Waiters {
             continuations: vec![continuation],
@@ -181,7 +187,8 @@ impl<C: Continuation> StoreWrites<C> {
         self.is_last_open = false;
     }
 
-    /// Adds an operation to the batch of the last recorded operation, so that the store applies both or neither.
+    /// Adds an operation to the batch of the last recorded operation, so that the store applies
+    /// both or neither.
     pub(crate) fn extend_last(&mut self, operation: StoreOperation) {
         if let Some((operations, _)) = self.batches.last_mut().expected() {
             operations.push(operation);
@@ -199,7 +206,8 @@ impl<C: Continuation> StoreWrites<C> {
         }
     }
 
-    /// Attaches `continuation` to the last unsubmitted batch that has a continuation matching `predicate`.
+    /// Attaches `continuation` to the last unsubmitted batch that has a continuation matching
+    /// `predicate`.
     pub(crate) fn join_unsubmitted(&mut self, predicate: impl Fn(&C) -> bool, continuation: C) {
         let mut lists = self
             .batches
@@ -226,7 +234,8 @@ impl<C: Continuation> StoreWrites<C> {
             .rfind(|(_, it)| it.continuations.first().is_some_and(C::is_append))
     }
 
-    /// Attaches `continuation` to the in-flight batch that already has a continuation matching `predicate`.
+    /// Attaches `continuation` to the in-flight batch that already has a continuation matching
+    /// `predicate`.
     pub(crate) fn join(&mut self, predicate: impl Fn(&C) -> bool, continuation: C) {
         let found = self
             .in_flight
@@ -249,7 +258,8 @@ impl<C: Continuation> StoreWrites<C> {
         ));
     }
 
-    /// Adds an operation that must follow everything that [`Self::push`] adds for the current input.
+    /// Adds an operation that must follow everything that [`Self::push`] adds for the current
+    /// input.
     pub(crate) fn push_last(&mut self, operation: StoreOperation) {
         match self.transfers.last_mut() {
             Some((operations, waiters)) if waiters.continuations.is_empty() => {
@@ -265,8 +275,8 @@ impl<C: Continuation> StoreWrites<C> {
         }
     }
 
-    /// Closes the current batch and returns a marker for the current position. `defer_confirmation` uses the
-    /// marker to find the batches that were recorded later.
+    /// Closes the current batch and returns a marker for the current position. `defer_confirmation`
+    /// uses the marker to find the batches that were recorded later.
     pub(crate) fn mark(&mut self) -> WriteMark {
         self.is_last_open = false;
         WriteMark {
@@ -275,8 +285,8 @@ impl<C: Continuation> StoreWrites<C> {
         }
     }
 
-    /// Defers the response to `request` until every store batch that was recorded after position `since` has
-    /// completed. Returns `false` if there is nothing to wait for.
+    /// Defers the response to `request` until every store batch that was recorded after position
+    /// `since` has completed. Returns `false` if there is nothing to wait for.
     pub(crate) fn defer_confirmation(&mut self, request: RequestId, since: WriteMark) -> bool {
         if self.mark() == since || request == RequestId::ONE_WAY {
             return false;
@@ -308,8 +318,8 @@ impl<C: Continuation> StoreWrites<C> {
         self.requests.entry(request).or_default().0 += count;
     }
 
-    /// Moves the recorded batches to `output`. Adjacent batches are merged if they contain only removals and
-    /// have no waiters, or if they are sends of one transaction.
+    /// Moves the recorded batches to `output`. Adjacent batches are merged if they contain only
+    /// removals and have no waiters, or if they are sends of one transaction.
     pub(crate) fn submit(&mut self, output: &mut Vec<Batch>) {
         if self.batches.is_empty() && self.transfers.is_empty() {
             return;
@@ -360,8 +370,8 @@ impl<C: Continuation> StoreWrites<C> {
         }
     }
 
-    /// Stops tracking a batch that the store has completed. Returns the continuations and the request that
-    /// were waiting for the batch, or `None` if the batch is not in flight.
+    /// Stops tracking a batch that the store has completed. Returns the continuations and the
+    /// request that were waiting for the batch, or `None` if the batch is not in flight.
     pub(crate) fn complete(&mut self, batch: BatchId) -> Option<Waiters<C>> {
         let waiters = self.in_flight.remove(batch.0)?;
         self.appends_in_flight -=
@@ -369,8 +379,8 @@ impl<C: Continuation> StoreWrites<C> {
         Some(waiters)
     }
 
-    /// Records that one of a request's batches has completed. Returns the request's result if no batches
-    /// remain.
+    /// Records that one of a request's batches has completed. Returns the request's result if no
+    /// batches remain.
     pub(crate) fn count_down(
         &mut self,
         request: RequestId,

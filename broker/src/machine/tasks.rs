@@ -1,7 +1,8 @@
 //! The one queue of work that continues in a later step.
 //!
-//! A task only names the work. Its progress is part of the machine's ordinary state, so every command sees a consistent
-//! broker, no input has to wait for a task, and a task that finds nothing to do is harmless.
+//! A task only names the work. Its progress is part of the machine's ordinary state, so every
+//! command sees a consistent broker, no input has to wait for a task, and a task that finds nothing
+//! to do is harmless.
 
 use std::collections::VecDeque;
 
@@ -9,7 +10,8 @@ use corriere_core::collections::LookupSet;
 
 use super::ids::{ConnectionKey, ConsumerKey, QueueKey, TopicKey};
 
-/// Work that has outlasted the budget of its step. Each turn must make progress, however small the budget is.
+/// Work that has outlasted the budget of its step. Each turn must make progress, however small the
+/// budget is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Task {
     /// Fires the timers of single messages that are due. Until then, no other step fires them.

@@ -27,7 +27,8 @@ pub(crate) enum Timer {
     RetryDeadLetters,
     /// Resumes spilling messages to temporary storage after a failed write.
     RetrySpill,
-    /// Checks for slow consumers. This timer is scheduled only while an advisory topic has subscribers.
+    /// Checks for slow consumers. This timer is scheduled only while an advisory topic has
+    /// subscribers.
     CheckSlowConsumers,
     /// Dispatches a queue of scheduled messages that had to wait.
     RetryDispatch(QueueKey),
@@ -54,8 +55,8 @@ pub(crate) enum MailboxTimer {
 #[derive(Debug, Default)]
 struct Timeline {
     timed: BTreeSet<(Timestamp, Timer)>,
-    /// The timers of single messages. Any number of them can be due at once, so they are kept apart from the
-    /// other timers, which must not wait for them.
+    /// The timers of single messages. Any number of them can be due at once, so they are kept apart
+    /// from the other timers, which must not wait for them.
     message_timers: BTreeSet<(Timestamp, Timer)>,
 }
 
@@ -116,7 +117,8 @@ impl Timers {
         }
     }
 
-    /// Makes every job timer due by the wall-clock time `now`, so that its job checks its delivery time again.
+    /// Makes every job timer due by the wall-clock time `now`, so that its job checks its delivery
+    /// time again.
     pub(crate) fn bring_jobs_forward(&mut self, now: Timestamp) {
         let timers = &mut self.wall.message_timers;
         let jobs: Vec<_> = timers
@@ -146,7 +148,8 @@ impl Timers {
             .min()
     }
 
-    /// Takes the earliest timer that is due. With `skips_messages`, leaves the timers of single messages.
+    /// Takes the earliest timer that is due. With `skips_messages`, leaves the timers of single
+    /// messages.
     pub(crate) fn pop_due(&mut self, now: Moment, skips_messages: bool) -> Option<Timer> {
         let (due, timer) = self.first(now, skips_messages)?;
         if due > now.steady {
@@ -160,7 +163,8 @@ impl Timers {
         self.steady.has_due_message_timer(now.steady) || self.wall.has_due_message_timer(now.wall())
     }
 
-    /// Returns whether an expiry or a job that was due at or before the wall-clock `time` has not fired yet.
+    /// Returns whether an expiry or a job that was due at or before the wall-clock `time` has not
+    /// fired yet.
     pub(crate) fn is_holding_back(&self, time: Timestamp) -> bool {
         self.wall.has_due_message_timer(time)
     }

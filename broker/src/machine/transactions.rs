@@ -1,8 +1,8 @@
 //! The state of local and XA transactions, including their uncommitted sends and acknowledgements.
 //!
-//! Several connections can work on one XA branch, and any connection can complete the branch once they have
-//! ended their work. An unprepared branch is rolled back when all of its connections have closed. A prepared
-//! branch survives restarts.
+//! Several connections can work on one XA branch, and any connection can complete the branch once
+//! they have ended their work. An unprepared branch is rolled back when all of its connections have
+//! closed. A prepared branch survives restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use super::uncommitted::{CopyKey, UncommittedSends};
 use super::unsettled::Tally;
 use crate::status::{BranchState, BranchStatus};
 
-/// The maximum length of the global transaction id and of the branch qualifier (X/Open XA, section 4.2).
+/// The maximum length of the global transaction id and of the branch qualifier (X/Open XA, section
+/// 4.2).
 const MAX_XID_PART_BYTES: usize = 64;
 /// The maximum length of the reason for a rollback, which can quote a client's input.
 const MAX_FAILURE_CHARS: usize = 1_024;
@@ -40,8 +41,8 @@ enum Phase {
     Waiting(Decision, RequestId),
     /// The commit or prepare record is being written.
     Storing,
-    /// The transaction is prepared and awaits commit or rollback. Holds a sequence number that orders
-    /// transactions by when they were prepared.
+    /// The transaction is prepared and awaits commit or rollback. Holds a sequence number that
+    /// orders transactions by when they were prepared.
     Prepared(u64),
 }
 
@@ -50,15 +51,16 @@ enum Phase {
 pub(crate) enum Decision {
     Prepare,
     Commit,
-    /// The second phase of an XA commit. Holds the sequence number from `Phase::Prepared`, so that the
-    /// transaction can return to that phase if the commit record cannot be written.
+    /// The second phase of an XA commit. Holds the sequence number from `Phase::Prepared`, so that
+    /// the transaction can return to that phase if the commit record cannot be written.
     CommitPrepared(u64),
 }
 
 /// The sends and acknowledgements that take effect when a transaction commits.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
-    /// The connection that sent the messages, or `None` if the transaction was recovered from the store.
+    /// The connection that sent the messages, or `None` if the transaction was recovered from the
+    /// store.
     pub(crate) origin: Option<ConnectionKey>,
     pub(crate) sends: UncommittedSends,
     pub(crate) acks: Vec<TransactedAck>,
@@ -67,16 +69,16 @@ pub(crate) struct Work {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransactedAck {
     pub(crate) at: EntryKey,
-    /// The consumer that received the message, and the sequence number of the delivery. `None` if the
-    /// transaction was recovered from the store.
+    /// The consumer that received the message, and the sequence number of the delivery. `None` if
+    /// the transaction was recovered from the store.
     pub(crate) delivery: Option<(ConsumerKey, u64)>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Transaction {
-    /// The open connections that have joined this XA branch. Each value is the number of the connection's
-    /// sessions that have not called XA `end` yet. Empty for a local transaction, because the transaction's
-    /// key identifies its connection.
+    /// The open connections that have joined this XA branch. Each value is the number of the
+    /// connection's sessions that have not called XA `end` yet. Empty for a local transaction,
+    /// because the transaction's key identifies its connection.
     participants: LookupMap<ConnectionKey, u64>,
     /// The time at which the branch was prepared. `None` if it was recovered from the store.
     prepared_at: Option<Timestamp>,
@@ -93,7 +95,8 @@ pub(crate) struct Transaction {
     _charge: Option<Charge>,
     /// The user who pays for a branch that was recovered from the store, if known.
     recovered_owner: Option<Arc<str>>,
-    /// Counts the messages towards the limit of the connection that began the transaction, if it has one.
+    /// Counts the messages towards the limit of the connection that began the transaction, if it
+    /// has one.
     tally: Option<Tally>,
 }
 
@@ -126,8 +129,8 @@ impl Transaction {
         self.failure.clone()
     }
 
-    /// Marks the transaction as having written to the store, and returns the id to use in store operations.
-    /// From then on, the commit or rollback must also be written to the store.
+    /// Marks the transaction as having written to the store, and returns the id to use in store
+    /// operations. From then on, the commit or rollback must also be written to the store.
     pub(crate) fn enlist_store(&mut self) -> StoreTransaction {
         self.is_stored = true;
         self.store_id.clone()
@@ -189,12 +192,14 @@ impl Transaction {
         self.work.sends.is_empty() && self.work.acks.is_empty()
     }
 
-    /// Returns whether the transaction is prepared, or its commit or prepare record is being written.
+    /// Returns whether the transaction is prepared, or its commit or prepare record is being
+    /// written.
     pub(crate) fn is_in_doubt(&self) -> bool {
         matches!(self.phase, Phase::Storing | Phase::Prepared(_))
     }
 
-    /// Returns the client's commit or prepare request if it is still waiting to be submitted to the store.
+    /// Returns the client's commit or prepare request if it is still waiting to be submitted to the
+    /// store.
     pub(crate) fn pending_decision(&self) -> Option<(Decision, RequestId)> {
         let Phase::Waiting(decision, request) = self.phase else {
             return None;
@@ -202,8 +207,8 @@ impl Transaction {
         Some((decision, request))
     }
 
-    /// Moves the transaction to `Phase::Storing` and returns the commit or prepare record to write. Does
-    /// nothing and returns `None` if the transaction has no operations in the store.
+    /// Moves the transaction to `Phase::Storing` and returns the commit or prepare record to write.
+    /// Does nothing and returns `None` if the transaction has no operations in the store.
     pub(crate) fn begin_storing(&mut self, decision: Decision) -> Option<StoreOperation> {
         if !self.is_stored {
             return None;
@@ -290,8 +295,8 @@ pub(crate) struct Transactions {
     /// The number of each user's recovered branches, and their charge once the user has connected.
     recovered: LookupMap<Arc<str>, (u64, Option<Charge>)>,
     next_prepare_order: u64,
-    /// The XA branches that an operator has completed heuristically. They are kept, in memory only, until the
-    /// transaction manager has learned the outcome.
+    /// The XA branches that an operator has completed heuristically. They are kept, in memory only,
+    /// until the transaction manager has learned the outcome.
     heuristics: BTreeMap<TransactionId, BranchStatus>,
     /// The transactions that may hold uncommitted messages that can be paged out.
     pageable: BTreeSet<TransactionKey>,
@@ -405,7 +410,8 @@ impl Transactions {
         Some(transaction)
     }
 
-    /// Looks up a transaction. Fails unless the transaction is active and associated with `connection`.
+    /// Looks up a transaction. Fails unless the transaction is active and associated with
+    /// `connection`.
     pub(crate) fn active(
         &mut self,
         connection: ConnectionKey,
@@ -483,7 +489,8 @@ impl Transactions {
         self.next_prepare_order += 1;
     }
 
-    /// Removes a closing connection from its transactions, and returns the transactions to roll back.
+    /// Removes a closing connection from its transactions, and returns the transactions to roll
+    /// back.
     pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> Vec<TransactionKey> {
         let mut abandoned: Vec<_> = self.abortable_of(connection).cloned().collect();
         let branches: Vec<_> = self.branches_of(connection).cloned().collect();
@@ -501,10 +508,11 @@ impl Transactions {
             .map(|(_, id)| id)
     }
 
-    /// Removes a closing connection from an XA branch. Returns the branch if it must be rolled back.
+    /// Removes a closing connection from an XA branch. Returns the branch if it must be rolled
+    /// back.
     ///
-    /// An XA branch is not rolled back while other connections still take part in it. If it were, those
-    /// connections could start the branch again and commit only part of its work.
+    /// An XA branch is not rolled back while other connections still take part in it. If it were,
+    /// those connections could start the branch again and commit only part of its work.
     fn leave_branch(
         &mut self,
         connection: ConnectionKey,
@@ -542,7 +550,8 @@ impl Transactions {
             .is_some_and(Transaction::is_in_doubt)
     }
 
-    /// Returns the prepared XA branches, oldest first, followed by the heuristically completed branches.
+    /// Returns the prepared XA branches, oldest first, followed by the heuristically completed
+    /// branches.
     pub(crate) fn in_doubt(&self) -> Vec<BranchStatus> {
         let prepared = self.by_key.iter().filter_map(|((_, id), it)| {
             let (TransactionId::Xa(xid), Phase::Prepared(order)) = (id, it.phase) else {
@@ -564,8 +573,9 @@ impl Transactions {
             .collect()
     }
 
-    /// Returns the queues from which transactions have received messages, each with whether the transaction is
-    /// prepared. Only a sample of a large transaction is examined, so a queue may be missing.
+    /// Returns the queues from which transactions have received messages, each with whether the
+    /// transaction is prepared. Only a sample of a large transaction is examined, so a queue may be
+    /// missing.
     pub(crate) fn held_queues(&self) -> LookupSet<(QueueKey, bool)> {
         const SAMPLED_ACKS: usize = 16;
         let mut held = LookupSet::new();
@@ -581,8 +591,8 @@ impl Transactions {
         held
     }
 
-    /// Records an operator's heuristic decision to commit or roll back a prepared XA branch. Fails if the
-    /// branch is not prepared.
+    /// Records an operator's heuristic decision to commit or roll back a prepared XA branch. Fails
+    /// if the branch is not prepared.
     pub(crate) fn record_heuristic(
         &mut self,
         xid: &Xid,
@@ -603,11 +613,11 @@ impl Transactions {
         Ok(())
     }
 
-    /// Compares the transaction manager's decision with an operator's heuristic decision for the branch.
-    /// `commits` is `true` if the transaction manager is committing.
+    /// Compares the transaction manager's decision with an operator's heuristic decision for the
+    /// branch. `commits` is `true` if the transaction manager is committing.
     ///
-    /// If the decisions agree, forgets the branch and returns `true`. Fails if they differ. Returns `false`
-    /// if no operator has completed the branch.
+    /// If the decisions agree, forgets the branch and returns `true`. Fails if they differ. Returns
+    /// `false` if no operator has completed the branch.
     pub(crate) fn confirm_heuristic(
         &mut self,
         id: &TransactionId,
@@ -637,8 +647,8 @@ impl Transactions {
             })
     }
 
-    /// Adds the parts of a send, which use `bytes` of memory and count as `messages` messages together. A part has a
-    /// message id if it is being written to the store.
+    /// Adds the parts of a send, which use `bytes` of memory and count as `messages` messages
+    /// together. A part has a message id if it is being written to the store.
     pub(crate) fn add_send(
         &mut self,
         key: &TransactionKey,
@@ -671,8 +681,8 @@ impl Transactions {
         }
     }
 
-    /// Pages out one message that was sent in an uncommitted transaction. Returns `false` if there is none to
-    /// page out.
+    /// Pages out one message that was sent in an uncommitted transaction. Returns `false` if there
+    /// is none to page out.
     pub(crate) fn page_out_one(&mut self, cache: &mut MessageCache) -> bool {
         while let Some(key) = self.pageable.last() {
             if self
@@ -720,7 +730,8 @@ impl Transactions {
         has_visited
     }
 
-    /// Withholds a transaction from [`Self::next_bindable`] until its next send or [`Self::resume_binding`].
+    /// Withholds a transaction from [`Self::next_bindable`] until its next send or
+    /// [`Self::resume_binding`].
     pub(crate) fn defer_binding(&mut self, key: &TransactionKey) {
         self.bindable.remove(key);
         self.deferred.insert(key.clone());
@@ -737,7 +748,8 @@ impl Transactions {
         }
     }
 
-    /// Calls [`UncommittedSends::spill_next`] for the transaction `key`. Call [`Self::bind_next`] first.
+    /// Calls [`UncommittedSends::spill_next`] for the transaction `key`. Call [`Self::bind_next`]
+    /// first.
     pub(crate) fn spill_next(
         &mut self,
         key: &TransactionKey,

@@ -1,8 +1,8 @@
 //! Tracks messages that are being dead-lettered, moved or copied.
 //!
-//! A move uses a dedicated store batch, which removes the original message and appends a copy. While the
-//! batch is in flight, the message is in neither queue. If the store rejects the batch, the original is
-//! restored to its previous position.
+//! A move uses a dedicated store batch, which removes the original message and appends a copy.
+//! While the batch is in flight, the message is in neither queue. If the store rejects the batch,
+//! the original is restored to its previous position.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +20,8 @@ use super::timers::{Timer, Timers};
 use super::usage::UsageToken;
 use crate::status::operation_counts::OperationCounts;
 
-/// How long to wait before retrying dead-letter moves that the store rejected. The retry happens even if the
-/// store has not reported free space.
+/// How long to wait before retrying dead-letter moves that the store rejected. The retry happens
+/// even if the store has not reported free space.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An entry that has left its queue, with the state needed to restore it.
@@ -34,8 +34,8 @@ pub(crate) struct RemovedEntry {
     /// The delivery failure that caused the message to be dead-lettered, if any.
     pub(crate) cause: Option<Cause>,
     pub(crate) reserved_for: Option<ConsumerKey>,
-    /// Prevents the source queue from being deleted during the move, so that the entry can be restored if the
-    /// store rejects the move.
+    /// Prevents the source queue from being deleted during the move, so that the entry can be
+    /// restored if the store rejects the move.
     pub(crate) _usage: UsageToken,
 }
 
@@ -54,28 +54,30 @@ impl RemovedEntry {
 /// A move to a dead-letter queue that must be retried because the store rejected the write.
 #[derive(Debug)]
 pub(crate) enum Deferred {
-    /// The original message was restored to its queue, so the retry dead-letters that message again.
+    /// The original message was restored to its queue, so the retry dead-letters that message
+    /// again.
     Source(EntryKey),
-    /// Retry from the copy that was built for the dead-letter queue. The original message was not persisted
-    /// and no longer exists.
+    /// Retry from the copy that was built for the dead-letter queue. The original message was not
+    /// persisted and no longer exists.
     Copy(RoutedMessage),
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     deferred: Vec<Deferred>,
-    /// The unfinished retries. The last one goes first, because it holds what the store has rejected again, which is
-    /// older than what the others have left.
+    /// The unfinished retries. The last one goes first, because it holds what the store has
+    /// rejected again, which is older than what the others have left.
     retries: Vec<std::vec::IntoIter<Deferred>>,
-    /// The rejected messages that must be paged in before they can be dead-lettered, and the acks that wait for them.
+    /// The rejected messages that must be paged in before they can be dead-lettered, and the acks
+    /// that wait for them.
     pub(crate) awaiting_page_in: BTreeMap<EntryKey, RequestId>,
     /// The partial results of admin requests in progress.
     requests: LookupMap<RequestId, OperationCounts>,
 }
 
 impl Transfers {
-    /// Schedules another attempt to dead-letter a message after the store rejected the write. Starts the
-    /// retry timer if it is not already running.
+    /// Schedules another attempt to dead-letter a message after the store rejected the write.
+    /// Starts the retry timer if it is not already running.
     pub(crate) fn defer(&mut self, dead_letter: Deferred, timers: &mut Timers, now: Timestamp) {
         if self.deferred.is_empty() {
             timers.insert(now.saturating_add(RETRY_INTERVAL), Timer::RetryDeadLetters);
@@ -115,14 +117,15 @@ impl Transfers {
         }
     }
 
-    /// Stops tracking an admin request and returns its message counters. Returns `None` if `request` is not
-    /// an admin request.
+    /// Stops tracking an admin request and returns its message counters. Returns `None` if
+    /// `request` is not an admin request.
     pub(crate) fn finish_request(&mut self, request: RequestId) -> Option<OperationCounts> {
         self.requests.remove(&request)
     }
 }
 
-/// Copies a message and adds the dead-letter properties. Returns `None` if the message is paged out.
+/// Copies a message and adds the dead-letter properties. Returns `None` if the message is paged
+/// out.
 ///
 /// `failure` is `None` for an expired message. The copy has no expiration.
 pub(crate) fn to_dead_letter(

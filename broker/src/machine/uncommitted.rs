@@ -1,12 +1,12 @@
 //! The messages that a transaction has sent, and how they leave memory before the commit.
 //!
-//! Each recipient's copy leaves memory like a queued message: it is paged out once the store or temporary
-//! storage holds it.
+//! Each recipient's copy leaves memory like a queued message: it is paged out once the store or
+//! temporary storage holds it.
 //!
-//! A topic message needs one step before that. Its non-durable subscribers are normally chosen at the commit,
-//! which needs the message for their selectors. When memory is short, the message is instead *bound* to the
-//! current subscribers, each of which gets a copy. Messages are bound oldest first, so a later subscriber misses
-//! only the start of a transaction.
+//! A topic message needs one step before that. Its non-durable subscribers are normally chosen at
+//! the commit, which needs the message for their selectors. When memory is short, the message is
+//! instead *bound* to the current subscribers, each of which gets a copy. Messages are bound oldest
+//! first, so a later subscriber misses only the start of a transaction.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,8 +28,8 @@ pub(crate) struct UncommittedSend {
     pub(crate) routed: RoutedMessage,
     /// The id for duplicate detection, if the message is stored.
     pub(crate) id: Option<MessageId>,
-    /// Whether `routed.copies` includes the non-durable subscriptions of the topic. `routed.message` then has
-    /// a body only if the topic will retain it.
+    /// Whether `routed.copies` includes the non-durable subscriptions of the topic.
+    /// `routed.message` then has a body only if the topic will retain it.
     pub(crate) is_bound: bool,
     /// Whether the message asks to be retained, but has lost its body for lack of memory.
     pub(crate) is_unretained: bool,
@@ -90,16 +90,18 @@ pub(crate) struct UncommittedSends {
     /// The sends that a policy retains, and those that have the retain property.
     recent: KeptSends,
     flagged: KeptSends,
-    /// The size of the latest message with the retain property for each topic, including blocked sends, and the sum.
+    /// The size of the latest message with the retain property for each topic, including blocked
+    /// sends, and the sum.
     reserved: LookupMap<Arc<str>, u64>,
     reserved_bytes: u64,
-    /// The latest retained sends of each topic, separately for those with and without the retain property.
+    /// The latest retained sends of each topic, separately for those with and without the retain
+    /// property.
     retained_by_topic: LookupMap<(Target, bool), VecDeque<usize>>,
 }
 
 impl UncommittedSends {
-    /// Adds a send. `id` is set if the send is being written to the store. Returns `true` if the send needs
-    /// [`Self::bind_next`] or [`Self::spill_next`] to leave memory.
+    /// Adds a send. `id` is set if the send is being written to the store. Returns `true` if the
+    /// send needs [`Self::bind_next`] or [`Self::spill_next`] to leave memory.
     pub(crate) fn push(&mut self, routed: RoutedMessage, id: Option<MessageId>) -> bool {
         let is_being_stored = id.is_some();
         let stored_copies = if is_being_stored {
@@ -134,8 +136,8 @@ impl UncommittedSends {
         self.sends.push(send);
     }
 
-    /// Reserves the memory that keeps `message`, which has the retain property, until `topic` retains it. Fails if
-    /// the transaction would need more than `budget_bytes`.
+    /// Reserves the memory that keeps `message`, which has the retain property, until `topic`
+    /// retains it. Fails if the transaction would need more than `budget_bytes`.
     pub(crate) fn reserve_retained(
         &mut self,
         topic: &Destination,
@@ -211,7 +213,8 @@ impl UncommittedSends {
             .filter(move |send| send.routed.target == target)
     }
 
-    /// Records that the store has written the send `stored`. Returns `true` if it can now be paged out.
+    /// Records that the store has written the send `stored`. Returns `true` if it can now be paged
+    /// out.
     pub(crate) fn on_stored(&mut self, stored: StoredId) -> bool {
         let Ok(index) = self
             .sends
@@ -256,8 +259,8 @@ impl UncommittedSends {
         self.sends.get(self.next_to_bind).map(|send| &send.routed)
     }
 
-    /// Visits the next send, and binds it if it goes to a topic. Returns `false` if all sends have been visited.
-    /// `origin` is the publisher's connection.
+    /// Visits the next send, and binds it if it goes to a topic. Returns `false` if all sends have
+    /// been visited. `origin` is the publisher's connection.
     pub(crate) fn bind_next(
         &mut self,
         origin: Option<ConnectionKey>,
@@ -341,8 +344,9 @@ impl UncommittedSends {
         }
     }
 
-    /// Visits the next send that [`Self::bind_next`] has visited, and calls `spill` for each of its copies that
-    /// is only in memory. Returns the send's destination, or `None` if there is no such send.
+    /// Visits the next send that [`Self::bind_next`] has visited, and calls `spill` for each of its
+    /// copies that is only in memory. Returns the send's destination, or `None` if there is no such
+    /// send.
     pub(crate) fn spill_next(
         &mut self,
         cache: &mut MessageCache,
@@ -371,8 +375,8 @@ impl UncommittedSends {
         Some(send.routed.target)
     }
 
-    /// Records the result of spilling a copy. Does nothing if the copy belonged to an earlier transaction with
-    /// the same id.
+    /// Records the result of spilling a copy. Does nothing if the copy belonged to an earlier
+    /// transaction with the same id.
     pub(crate) fn on_spilled(&mut self, key: CopyKey, state: SpillState, cache: &mut MessageCache) {
         let copy = self
             .sends

@@ -1,5 +1,6 @@
-//! Limits the messages that one connection of a user leaves unsettled, in its transactions and with its consumers.
-//! Each keeps a few hundred bytes that cannot leave memory, and one step may have to commit or return them all.
+//! Limits the messages that one connection of a user leaves unsettled, in its transactions and with
+//! its consumers. Each keeps a few hundred bytes that cannot leave memory, and one step may have to
+//! commit or return them all.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,12 +9,14 @@ use corriere_core::TransactionId;
 use corriere_core::provider::ProviderError;
 use corriere_core::quota::{Account, Resource};
 
-/// The bytes of a user's memory budget that allow one uncommitted message. The budget only scales the limit and is not
-/// charged, because a full budget stops reading the commands that would settle the messages.
+/// The bytes of a user's memory budget that allow one uncommitted message. The budget only scales
+/// the limit and is not charged, because a full budget stops reading the commands that would settle
+/// the messages.
 const BYTES_PER_MESSAGE: u64 = 4_096;
 /// The lowest limit. It fits the default prefetch of a queue consumer.
 const MIN_MESSAGES: u64 = 1_024;
-/// How many times more deliveries are allowed, because they include what the consumers have prefetched.
+/// How many times more deliveries are allowed, because they include what the consumers have
+/// prefetched.
 const DELIVERY_FACTOR: u64 = 8;
 
 /// The totals of one connection.
@@ -68,14 +71,16 @@ impl Tally {
         self.total.load(Ordering::Relaxed) >= self.limit
     }
 
-    /// Fails if the connection's transactions have reached the limit. The request that reaches it may exceed it.
+    /// Fails if the connection's transactions have reached the limit. The request that reaches it
+    /// may exceed it.
     pub(crate) fn check_transactions(&self, id: &TransactionId) -> Result<(), ProviderError> {
         if !self.is_full() {
             return Ok(());
         }
         let reason = self.explain("transactions", "commit more often, or allow 4 KiB");
         if self.own >= self.limit {
-            // This is not back pressure, because the same transaction would fail again however long its client waits.
+            // This is not back pressure, because the same transaction would fail again however long
+            // its client waits.
             return Err(ProviderError::RolledBack {
                 transaction: id.to_string(),
                 reason,

@@ -1,5 +1,5 @@
-//! Reference counting for destinations: tracks the consumers and pending operations that keep a destination
-//! in use.
+//! Reference counting for destinations: tracks the consumers and pending operations that keep a
+//! destination in use.
 
 use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
@@ -20,7 +20,8 @@ pub(crate) struct Usage {
     incoming: Arc<()>,
     /// When the destination was first seen to be idle. Cleared when the destination is used again.
     idle_since: Cell<Option<Timestamp>>,
-    /// The quota charge of the remote client that created the destination or the durable subscription.
+    /// The quota charge of the remote client that created the destination or the durable
+    /// subscription.
     charge: OnceCell<Charge>,
 }
 
@@ -42,14 +43,14 @@ impl Usage {
         self.token(&self.consumers)
     }
 
-    /// Returns a guard that keeps the destination in use while an incoming message waits for its store write
-    /// or transaction to complete.
+    /// Returns a guard that keeps the destination in use while an incoming message waits for its
+    /// store write or transaction to complete.
     pub(crate) fn add_incoming(&self) -> UsageToken {
         self.token(&self.incoming)
     }
 
-    /// Returns the number of consumers on the destination. A closed consumer is included until all its
-    /// deliveries are settled.
+    /// Returns the number of consumers on the destination. A closed consumer is included until all
+    /// its deliveries are settled.
     pub(crate) fn consumers(&self) -> u64 {
         Arc::strong_count(&self.consumers) as u64 - 1
     }
@@ -58,8 +59,8 @@ impl Usage {
         Arc::strong_count(&self.incoming) as u64 - 1
     }
 
-    /// Checks whether the destination is idle and updates `idle_since`. Returns how long the destination has
-    /// been idle, or `None` if it is in use.
+    /// Checks whether the destination is idle and updates `idle_since`. Returns how long the
+    /// destination has been idle, or `None` if it is in use.
     pub(crate) fn observe(&self, is_empty: bool, now: Timestamp) -> Option<Duration> {
         let is_idle = is_empty && self.consumers() + self.incoming() == 0;
         self.idle_since

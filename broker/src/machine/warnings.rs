@@ -22,8 +22,8 @@ pub(crate) struct Warnings {
 }
 
 impl Warnings {
-    /// Returns `true` if a warning should be emitted now. Each kind of warning is emitted at most once per
-    /// destination in each rate-limit interval.
+    /// Returns `true` if a warning should be emitted now. Each kind of warning is emitted at most
+    /// once per destination in each rate-limit interval.
     pub(crate) fn is_due(
         &mut self,
         destination: &Destination,

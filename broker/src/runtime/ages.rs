@@ -1,6 +1,7 @@
 //! Reads the timestamps from which the age of a queue's recovered messages is computed.
 //!
-//! Monitoring starts these reads but never waits for them, so it also answers while the store is unavailable.
+//! Monitoring starts these reads but never waits for them, so it also answers while the store is
+//! unavailable.
 
 use std::sync::{Arc, Weak};
 

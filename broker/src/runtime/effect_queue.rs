@@ -1,7 +1,8 @@
-//! Queues the effects that the state machine produces. Any thread may execute them, but only one thread does
-//! so at a time.
+//! Queues the effects that the state machine produces. Any thread may execute them, but only one
+//! thread does so at a time.
 //!
-//! This module depends only on the standard library, so that `tests/loom` can check all its interleavings.
+//! This module depends only on the standard library, so that `tests/loom` can check all its
+//! interleavings.
 
 use std::collections::VecDeque;
 use std::thread::{self, ThreadId};
@@ -38,10 +39,11 @@ pub(super) trait QueueGuard<E> {
     /// Releases the mutex while `work` runs.
     fn with_lock_released(&mut self, work: impl FnOnce());
 
-    /// Executes up to `budget` effects in order and outside the lock. Returns `false` if the queue is empty or
-    /// another thread is executing effects.
+    /// Executes up to `budget` effects in order and outside the lock. Returns `false` if the queue
+    /// is empty or another thread is executing effects.
     ///
-    /// If this method returns `true` and effects remain, the caller must wake another thread to execute them.
+    /// If this method returns `true` and effects remain, the caller must wake another thread to
+    /// execute them.
     fn try_execute(&mut self, mut budget: usize, execute: impl Fn(E)) -> bool {
         let queue = self.queue();
         if queue.executor.is_some() || queue.pending.is_empty() {

@@ -1,5 +1,5 @@
-//! Executes the state machine's effects by calling the store and the delivery sinks, and catches any panics
-//! in those calls.
+//! Executes the state machine's effects by calling the store and the delivery sinks, and catches
+//! any panics in those calls.
 
 use corriere_broker_store::Completion;
 use corriere_core::panic::catch_panic_sync;
@@ -12,8 +12,8 @@ use super::work::Work;
 use crate::machine::{Discard, FlowWarning, Input, QuarantinedMessage};
 
 impl BrokerRuntime {
-    /// Executes an effect and catches panics. If the store panics, the broker stops. If a delivery sink
-    /// panics, the sink's connection is closed.
+    /// Executes an effect and catches panics. If the store panics, the broker stops. If a delivery
+    /// sink panics, the sink's connection is closed.
     pub(super) fn execute_catching_panic(&self, work: Work) {
         let calls_store = matches!(work, Work::Store(..) | Work::Load(_) | Work::Scan(..));
         let connection = if let Work::Deliver(connection, ..) = &work {

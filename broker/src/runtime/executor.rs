@@ -1,8 +1,9 @@
-//! Decides which thread executes the state machine's queued effects, such as store writes and deliveries.
+//! Decides which thread executes the state machine's queued effects, such as store writes and
+//! deliveries.
 //!
-//! Only one thread, the *executor*, runs effects at a time. The broker lock guards both the executor's thread
-//! id and the effect queue. If the executor stops before the queue is empty, it wakes the timer task to run
-//! the remaining effects.
+//! Only one thread, the *executor*, runs effects at a time. The broker lock guards both the
+//! executor's thread id and the effect queue. If the executor stops before the queue is empty, it
+//! wakes the timer task to run the remaining effects.
 
 use std::sync::{Weak, mpsc};
 
@@ -13,8 +14,8 @@ use super::effect_queue::{EffectQueue, QueueGuard};
 use super::state::State;
 use super::work::Work;
 
-/// Maximum number of effects that one `run_effects` call executes. Without a limit, the call might never
-/// return while other threads keep queueing effects.
+/// Maximum number of effects that one `run_effects` call executes. Without a limit, the call might
+/// never return while other threads keep queueing effects.
 const MAX_EFFECTS_PER_CALL: usize = 256;
 
 impl QueueGuard<Work> for MutexGuard<'_, State> {
@@ -28,8 +29,8 @@ impl QueueGuard<Work> for MutexGuard<'_, State> {
 }
 
 impl BrokerRuntime {
-    /// Executes the queued effects, unless another thread is already doing so. Leaves the writing of records to
-    /// the I/O thread, because the caller must not block.
+    /// Executes the queued effects, unless another thread is already doing so. Leaves the writing
+    /// of records to the I/O thread, because the caller must not block.
     pub(super) fn run_effects(&self, state: &mut MutexGuard<'_, State>) {
         if state.recorder.is_due() {
             // If the channel is full, a wakeup is already pending.

@@ -1,9 +1,11 @@
-//! The broker runtime, which connects the state machine to the store, the delivery sinks and the clock.
+//! The broker runtime, which connects the state machine to the store, the delivery sinks and the
+//! clock.
 //!
-//! The state machine has no thread of its own. A caller locks the broker state, applies its input and appends
-//! the resulting effects to a queue. It then executes the queue, unless another thread is already doing so (see
-//! [`executor`]). Effects run in order and outside the lock, so sinks and stores can call back into the broker.
-//! Dispatch marks and delivery attempts bypass that queue, because writing them blocks (see [`recorder`]).
+//! The state machine has no thread of its own. A caller locks the broker state, applies its input
+//! and appends the resulting effects to a queue. It then executes the queue, unless another thread
+//! is already doing so (see [`executor`]). Effects run in order and outside the lock, so sinks and
+//! stores can call back into the broker. Dispatch marks and delivery attempts bypass that queue,
+//! because writing them blocks (see [`recorder`]).
 //!
 //! No file I/O happens under the lock or on a tokio worker, except in [`BrokerRuntime::stop`].
 
@@ -47,11 +49,12 @@ use corriere_core::internal::ClockInternals;
 use state::{State, StoreState};
 use work::Work;
 
-/// The maximum number of sends for which `defer_effects` postpones side effects, such as waking consumers.
-/// When the limit is reached, the sending thread executes the postponed effects itself.
+/// The maximum number of sends for which `defer_effects` postpones side effects, such as waking
+/// consumers. When the limit is reached, the sending thread executes the postponed effects itself.
 const MAX_DEFERRED_SENDS: usize = 256;
-/// The number of queued effects at which a send's response waits behind them. Otherwise a fast sender could outrun
-/// the thread that executes its store writes, and every other client would wait for that backlog.
+/// The number of queued effects at which a send's response waits behind them. Otherwise a fast
+/// sender could outrun the thread that executes its store writes, and every other client would wait
+/// for that backlog.
 const MAX_EFFECTS_AHEAD: usize = 2_048;
 /// The most store results that one step applies. A group commit can have hundreds of thousands.
 const MAX_RESULTS_PER_STEP: usize = 1_024;
@@ -65,14 +68,17 @@ pub(crate) struct BrokerRuntime {
     opened: OpenedStore,
     spill: Option<SpillStore>,
     schedule_guard: Option<ScheduleGuard>,
-    /// The tokio runtime in which the broker was started. Used to spawn tasks from non-tokio client threads.
+    /// The tokio runtime in which the broker was started. Used to spawn tasks from non-tokio client
+    /// threads.
     tasks: Option<Handle>,
     state: Mutex<State>,
     /// Wakes the I/O thread when dispatch marks or delivery attempts are due to be written.
     io_wakeup: mpsc::SyncSender<()>,
-    /// Wakes the timer task when a thread leaves work unfinished or the next timer deadline moves earlier.
+    /// Wakes the timer task when a thread leaves work unfinished or the next timer deadline moves
+    /// earlier.
     timer_wakeup: Arc<Notify>,
-    /// Signalled during shutdown when a thread stops executing effects, and again when the store has closed.
+    /// Signalled during shutdown when a thread stops executing effects, and again when the store
+    /// has closed.
     shutdown_progress: Condvar,
     /// The fatal error, if the broker has failed.
     failure: watch::Sender<Option<ProviderError>>,
@@ -188,8 +194,9 @@ impl BrokerRuntime {
         self.run_effects(&mut self.lock());
     }
 
-    /// Passes the result of a store batch to the state machine. Results from the same group commit are
-    /// buffered until the last result arrives or they fill a step, and are then applied together.
+    /// Passes the result of a store batch to the state machine. Results from the same group commit
+    /// are buffered until the last result arrives or they fill a step, and are then applied
+    /// together.
     fn on_batch_completed(
         &self,
         batch: BatchId,
@@ -197,8 +204,9 @@ impl BrokerRuntime {
         hint: CompletionHint,
     ) {
         if let Err(StoreError::Failed { reason }) = &outcome {
-            // Stop the broker now, because the store's failure event may arrive later. Otherwise the machine
-            // could report a commit as rolled back even though recovery will find it committed.
+            // Stop the broker now, because the store's failure event may arrive later. Otherwise
+            // the machine could report a commit as rolled back even though recovery will find it
+            // committed.
             self.on_store_failure(reason);
         }
         let mut state = self.lock();
@@ -206,7 +214,8 @@ impl BrokerRuntime {
             return state.completed.push((batch, outcome));
         }
         self.step(&mut state, Input::Stored { batch, outcome });
-        // A thread of the store may wait for that store, which saves each delivery a switch to the I/O thread.
+        // A thread of the store may wait for that store, which saves each delivery a switch to the
+        // I/O thread.
         if Handle::try_current().is_err() && state.work.executor() != Some(thread::current().id()) {
             self.run_effects_and_record(&mut state);
         } else {
@@ -221,15 +230,16 @@ impl BrokerRuntime {
         self.run_effects(&mut state);
     }
 
-    /// Applies an input to the state machine and executes its effects. Does nothing if the broker has been
-    /// dropped.
+    /// Applies an input to the state machine and executes its effects. Does nothing if the broker
+    /// has been dropped.
     fn post_to(weak_self: &Weak<Self>, input: Input) {
         if let Some(runtime) = weak_self.upgrade() {
             runtime.post(input);
         }
     }
 
-    /// Applies an input to the state machine and queues its effects. Does nothing if the broker has stopped.
+    /// Applies an input to the state machine and queues its effects. Does nothing if the broker has
+    /// stopped.
     fn step(&self, state: &mut State, input: Input) {
         self.step_at(state, self.clock.moment(), input);
     }
@@ -298,8 +308,8 @@ impl BrokerRuntime {
         Ok(connection)
     }
 
-    /// Checks that the broker is running and that `connection` is open. If `command` is `Close`, also
-    /// unregisters the connection.
+    /// Checks that the broker is running and that `connection` is open. If `command` is `Close`,
+    /// also unregisters the connection.
     pub(crate) fn admit(
         &self,
         connection: ConnectionKey,
@@ -371,8 +381,9 @@ impl BrokerRuntime {
         receipt
     }
 
-    /// Postpones the effects of a send that completed immediately. They run in the timer task or with the
-    /// next input, whichever comes first. A burst of sends therefore wakes each consumer only once.
+    /// Postpones the effects of a send that completed immediately. They run in the timer task or
+    /// with the next input, whichever comes first. A burst of sends therefore wakes each consumer
+    /// only once.
     fn defer_effects(&self, mut state: MutexGuard<'_, State>) {
         state.deferred_sends += 1;
         if state.deferred_sends >= MAX_DEFERRED_SENDS {
@@ -431,8 +442,8 @@ impl BrokerRuntime {
         .map(drop)
     }
 
-    /// Runs an admin request and waits for its result. The `input` closure builds the state machine input
-    /// from the newly assigned request id.
+    /// Runs an admin request and waits for its result. The `input` closure builds the state machine
+    /// input from the newly assigned request id.
     async fn request(
         &self,
         input: impl FnOnce(RequestId) -> Input,
@@ -450,8 +461,8 @@ impl BrokerRuntime {
 
     /// Stops the broker and closes the store once all queued effects have run.
     ///
-    /// If called from a sink or store callback while an effect is running, this method returns immediately
-    /// and the shutdown continues on a new thread.
+    /// If called from a sink or store callback while an effect is running, this method returns
+    /// immediately and the shutdown continues on a new thread.
     pub(crate) fn stop(&self) {
         let mut state = self.lock();
         self.record_in_flight_deliveries(&mut state);
@@ -487,11 +498,12 @@ impl BrokerRuntime {
         self.shutdown_progress.notify_all();
     }
 
-    /// Disconnects all clients, so that the state machine persists the delivery count of each message that a
-    /// client is still processing. The delivery sinks are detached first, so that they receive no further
-    /// messages.
+    /// Disconnects all clients, so that the state machine persists the delivery count of each
+    /// message that a client is still processing. The delivery sinks are detached first, so that
+    /// they receive no further messages.
     fn record_in_flight_deliveries(&self, state: &mut State) {
-        // The marks of prefetched messages stay, because a client that is still open may have seen them.
+        // The marks of prefetched messages stay, because a client that is still open may have seen
+        // them.
         state.records_deliveries = false;
         let connections = std::mem::take(&mut state.connections);
         for connection in connections.keys() {
@@ -529,8 +541,8 @@ impl BrokerRuntime {
         self.timer_wakeup.notify_one();
     }
 
-    /// Returns a watch channel that receives the error if the broker fails. The channel closes when the
-    /// broker is dropped.
+    /// Returns a watch channel that receives the error if the broker fails. The channel closes when
+    /// the broker is dropped.
     pub(crate) fn failure(&self) -> watch::Receiver<Option<ProviderError>> {
         self.failure.subscribe()
     }
@@ -620,9 +632,9 @@ fn close_store(store: &dyn MessageStore) {
     }
 }
 
-/// Returns whether the result of `command` can be returned directly to the caller, bypassing the effect
-/// queue. This is true for transacted and non-persistent sends, because they wait for neither a store write
-/// nor a delivery.
+/// Returns whether the result of `command` can be returned directly to the caller, bypassing the
+/// effect queue. This is true for transacted and non-persistent sends, because they wait for
+/// neither a store write nor a delivery.
 fn completes_immediately(command: &Command) -> bool {
     matches!(command, Command::Send(send) if send.transaction.is_some() || !send.message.headers().is_persistent())
 }

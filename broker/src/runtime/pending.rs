@@ -9,8 +9,8 @@ use corriere_core::{MessageId, Timestamp};
 use super::recorder::Follows;
 use crate::machine::{ConnectionKey, RequestId, SequenceMap};
 
-/// Never complete or drop a confirmer while holding the broker lock, because doing so calls a waker, which can run
-/// arbitrary code.
+/// Never complete or drop a confirmer while holding the broker lock, because doing so calls a
+/// waker, which can run arbitrary code.
 #[derive(Debug)]
 pub(super) struct PendingCommand {
     pub(super) connection: ConnectionKey,
@@ -25,8 +25,8 @@ pub(super) struct PendingCommands {
     /// Keyed by request id.
     commands: SequenceMap<u64, PendingCommand>,
     send_timeout: Duration,
-    /// The deadlines of the pending sends, during a store outage only. The state machine times out the sends that
-    /// it has blocked, but not those that it has passed to the store.
+    /// The deadlines of the pending sends, during a store outage only. The state machine times out
+    /// the sends that it has blocked, but not those that it has passed to the store.
     deadlines: Option<BTreeSet<(Timestamp, RequestId)>>,
 }
 
@@ -68,7 +68,8 @@ impl PendingCommands {
         receipt
     }
 
-    /// Adds a command whose response follows no delivery, and which the state machine times out itself.
+    /// Adds a command whose response follows no delivery, and which the state machine times out
+    /// itself.
     pub(super) fn insert_blocked(
         &mut self,
         connection: ConnectionKey,
@@ -136,7 +137,8 @@ impl PendingCommands {
             .map(|(deadline, _)| *deadline)
     }
 
-    /// Removes a send that has timed out while the store is writing it, and returns it with its error.
+    /// Removes a send that has timed out while the store is writing it, and returns it with its
+    /// error.
     pub(super) fn pop_timed_out(&mut self, now: Timestamp) -> Option<(Confirmer, ProviderError)> {
         let (deadline, request) = *self.deadlines.as_ref()?.first()?;
         if deadline > now {

@@ -1,9 +1,10 @@
-//! Writes dispatch marks and delivery attempts to the store outside the effect queue, so that a slow store delays
-//! only the consumers that depend on these records.
+//! Writes dispatch marks and delivery attempts to the store outside the effect queue, so that a
+//! slow store delays only the consumers that depend on these records.
 //!
-//! Updates are written in groups, one group at a time. An effect that concerns a waiting consumer is held with the
-//! consumer's newest group, and is released to the effect queue when that group has been written. The effects of one
-//! consumer therefore keep their order, and deliveries still precede the receipt that promises them.
+//! Updates are written in groups, one group at a time. An effect that concerns a waiting consumer
+//! is held with the consumer's newest group, and is released to the effect queue when that group
+//! has been written. The effects of one consumer therefore keep their order, and deliveries still
+//! precede the receipt that promises them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
@@ -38,7 +39,8 @@ impl Follows {
             | Command::GrantCredit { subscription, .. }
             | Command::Drain { subscription }
             | Command::SetPrefetch { subscription, .. } => Self::Consumer(*subscription),
-            // These take back deliveries or clear attempts, of consumers that only the state machine knows.
+            // These take back deliveries or clear attempts, of consumers that only the state
+            // machine knows.
             Command::Rollback { .. }
             | Command::Prepare { .. }
             | Command::CloseSession { .. }
@@ -125,7 +127,8 @@ impl Recorder {
         }
     }
 
-    /// Holds `work` if it must follow an effect that waits for a record. Otherwise appends it to `ready`.
+    /// Holds `work` if it must follow an effect that waits for a record. Otherwise appends it to
+    /// `ready`.
     pub(super) fn route(
         &mut self,
         connection: ConnectionKey,
@@ -139,7 +142,8 @@ impl Recorder {
         }
     }
 
-    /// Routes a connection's deliveries, splitting the batch if its consumers wait for different records.
+    /// Routes a connection's deliveries, splitting the batch if its consumers wait for different
+    /// records.
     pub(super) fn route_deliveries(
         &mut self,
         connection: ConnectionKey,
@@ -183,7 +187,8 @@ impl Recorder {
         !self.is_writing && self.next.is_empty()
     }
 
-    /// Takes the next group of updates. The caller must write them and then call [`Recorder::end_write`].
+    /// Takes the next group of updates. The caller must write them and then call
+    /// [`Recorder::end_write`].
     pub(super) fn begin_write(&mut self) -> Option<Updates> {
         if !self.is_due() {
             return None;

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 
 use super::BrokerRuntime;
 
-/// The running brokers, keyed by name. The references are weak so that the registry does not keep a broker
-/// alive.
+/// The running brokers, keyed by name. The references are weak so that the registry does not keep a
+/// broker alive.
 ///
-/// Never drop an `Arc<BrokerRuntime>` while holding this lock. Dropping the last `Arc` calls [`unregister`],
-/// which takes the lock again and would deadlock.
+/// Never drop an `Arc<BrokerRuntime>` while holding this lock. Dropping the last `Arc` calls
+/// [`unregister`], which takes the lock again and would deadlock.
 static BROKERS: Mutex<BTreeMap<String, Weak<BrokerRuntime>>> = Mutex::new(BTreeMap::new());
 
 /// Registers a broker. Returns `false` if its name is in use.
@@ -26,8 +26,8 @@ pub(crate) fn register(runtime: &Arc<BrokerRuntime>) -> bool {
     is_free
 }
 
-/// Removes a broker from the registry. Does nothing if another broker has since registered under the same
-/// name.
+/// Removes a broker from the registry. Does nothing if another broker has since registered under
+/// the same name.
 pub(crate) fn unregister(runtime: &BrokerRuntime) {
     let mut brokers = BROKERS.lock();
     if brokers

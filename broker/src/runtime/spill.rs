@@ -1,8 +1,8 @@
 //! Temporary storage for messages that are not in the store and do not fit in memory.
 //!
-//! All messages share one file, so reading a message back never needs a new file descriptor. The file is
-//! never fsynced, and its contents do not survive a restart. Freed space is reused, and free space at the end
-//! of the file is truncated.
+//! All messages share one file, so reading a message back never needs a new file descriptor. The
+//! file is never fsynced, and its contents do not survive a restart. Freed space is reused, and
+//! free space at the end of the file is truncated.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -22,17 +22,17 @@ use crate::machine::SpillRequest;
 const FILE_NAME: &str = "spill";
 /// The allocation unit of the spill file.
 const BLOCK_BYTES: u64 = 1024;
-/// The part of `temp_limit` that allows one entry in `Index`. A spilled message keeps about 400 bytes in memory,
-/// which no quota counts, so this bounds that memory to a tenth of `temp_limit`.
+/// The part of `temp_limit` that allows one entry in `Index`. A spilled message keeps about 400
+/// bytes in memory, which no quota counts, so this bounds that memory to a tenth of `temp_limit`.
 const LIMIT_BYTES_PER_ENTRY: u64 = 4096;
 
 type Job = Box<dyn FnOnce(&mut SpillFile) + Send>;
-/// Maps each spilled message to its record in the spill file and its `JMSDestination`. A message is written
-/// once, and all of its recipients share the record.
+/// Maps each spilled message to its record in the spill file and its `JMSDestination`. A message is
+/// written once, and all of its recipients share the record.
 type Index = Arc<Mutex<LookupMap<StoredId, (Arc<Record>, Option<Destination>)>>>;
 
-/// A handle to the thread that owns the spill file. The thread executes requests in submission order, and
-/// stops when this handle is dropped.
+/// A handle to the thread that owns the spill file. The thread executes requests in submission
+/// order, and stops when this handle is dropped.
 #[derive(Debug)]
 pub(crate) struct SpillStore {
     jobs: mpsc::Sender<Job>,
@@ -43,8 +43,8 @@ pub(crate) struct SpillStore {
 }
 
 impl SpillStore {
-    /// Deletes any spill file left by a previous run and starts the spill thread. A new file is created
-    /// lazily on the first write.
+    /// Deletes any spill file left by a previous run and starts the spill thread. A new file is
+    /// created lazily on the first write.
     pub(crate) fn start(directory: &Path, limit: u64) -> io::Result<Self> {
         // If the file exists and cannot be deleted, the first write reports an error.
         let _ = Disk.remove(&directory.join(FILE_NAME));
@@ -75,8 +75,8 @@ impl SpillStore {
         DiskUsage::new(self.directory.clone(), used, Some(self.limit))
     }
 
-    /// Writes messages to the spill file in order, stopping at the first error. Calls `done` with the number
-    /// of messages written and the error, if any.
+    /// Writes messages to the spill file in order, stopping at the first error. Calls `done` with
+    /// the number of messages written and the error, if any.
     pub(crate) fn write(
         &self,
         messages: Vec<SpillRequest>,
@@ -117,8 +117,8 @@ impl SpillStore {
         self.submit(move |file| file.remove(&ids));
     }
 
-    /// Loads the messages in `ids`. Each message is read from the spill file if it was spilled, and from
-    /// `store` otherwise. `done` receives the results in the same order as `ids`.
+    /// Loads the messages in `ids`. Each message is read from the spill file if it was spilled, and
+    /// from `store` otherwise. `done` receives the results in the same order as `ids`.
     pub(crate) fn load(
         &self,
         ids: Vec<StoredId>,
@@ -173,8 +173,9 @@ struct SpillFile {
     limit: u64,
     file: Option<Arc<dyn DataFile>>,
     index: Index,
-    /// The records of the written messages that are still in memory, keyed by the address of the message. Their
-    /// other recipients may be spilled later. The `Weak<Message>` keeps the address from being reused.
+    /// The records of the written messages that are still in memory, keyed by the address of the
+    /// message. Their other recipients may be spilled later. The `Weak<Message>` keeps the address
+    /// from being reused.
     in_memory: HashMap<usize, (Weak<Message>, Weak<Record>)>,
     record_count: u64,
     space: Allocator,
@@ -183,8 +184,9 @@ struct SpillFile {
 }
 
 impl SpillFile {
-    /// Fails if `Index` has reached its maximum number of entries. The file size limit alone does not bound
-    /// the index, because many subscriptions can share one record while each has its own entry.
+    /// Fails if `Index` has reached its maximum number of entries. The file size limit alone does
+    /// not bound the index, because many subscriptions can share one record while each has its own
+    /// entry.
     fn check_entry_limit(&self) -> io::Result<()> {
         let (limit, max_entries) = (self.limit, self.limit / LIMIT_BYTES_PER_ENTRY);
         if self.weighted_entries() >= max_entries {
@@ -195,7 +197,8 @@ impl SpillFile {
         Ok(())
     }
 
-    /// An entry that shares its record counts twice, because a few small sends can create a million of them.
+    /// An entry that shares its record counts twice, because a few small sends can create a million
+    /// of them.
     fn weighted_entries(&self) -> u64 {
         let entries = self.index.lock().len() as u64;
         entries + entries.saturating_sub(self.record_count)
@@ -256,7 +259,8 @@ impl SpillFile {
         })
     }
 
-    /// Reads a message from the spill file. Returns `None` if the file does not contain the message.
+    /// Reads a message from the spill file. Returns `None` if the file does not contain the
+    /// message.
     fn read(&self, id: StoredId) -> Option<Result<Arc<Message>, StoreError>> {
         let (record, destination) = self.index.lock().get(&id)?.clone();
         let Record {

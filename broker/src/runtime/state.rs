@@ -33,14 +33,14 @@ pub(super) struct State {
     admin_replies: LookupMap<RequestId, AdminReplySender>,
     pub(super) work: EffectQueue<Work>,
     pub(super) recorder: Recorder,
-    /// Buffered results of completed store batches. The next call to `step` passes them to the state machine
-    /// first.
+    /// Buffered results of completed store batches. The next call to `step` passes them to the
+    /// state machine first.
     pub(super) completed: Vec<(BatchId, Result<(), StoreError>)>,
-    /// Whether the broker records dispatches and delivery attempts in the store, so that redeliveries can be
-    /// detected after a crash.
+    /// Whether the broker records dispatches and delivery attempts in the store, so that
+    /// redeliveries can be detected after a crash.
     pub(super) records_deliveries: bool,
-    /// Whether the next write batch tells the store to accept new messages again after a rejection. See
-    /// `WriteBatch::resumes_appends`.
+    /// Whether the next write batch tells the store to accept new messages again after a rejection.
+    /// See `WriteBatch::resumes_appends`.
     resumes_appends: bool,
     /// Number of completed sends whose effects have not yet been collected from the state machine.
     pub(super) deferred_sends: usize,
@@ -105,8 +105,8 @@ impl State {
         }
     }
 
-    /// Registers a connection. Returns the connection's key and the `Input::Connect` to pass to the state
-    /// machine.
+    /// Registers a connection. Returns the connection's key and the `Input::Connect` to pass to the
+    /// state machine.
     pub(super) fn add_connection(
         &mut self,
         options: ConnectOptions,
@@ -157,8 +157,8 @@ impl State {
         self.work.executor().is_none() && self.work.pending.is_empty()
     }
 
-    /// Checks that the broker is running and `connection` is open. If `command` is `Close`, also unregisters
-    /// the connection and its delivery sink.
+    /// Checks that the broker is running and `connection` is open. If `command` is `Close`, also
+    /// unregisters the connection and its delivery sink.
     #[inline]
     pub(super) fn admit(
         &mut self,
@@ -187,7 +187,8 @@ impl State {
             .push_back(Work::Drop(self.pending.remove_connection(connection)));
     }
 
-    /// Registers the reply channel of an admin request, or fails the request if the broker has stopped.
+    /// Registers the reply channel of an admin request, or fails the request if the broker has
+    /// stopped.
     pub(super) fn begin_admin_request(
         &mut self,
         reply: AdminReplySender,
@@ -336,7 +337,8 @@ impl State {
                 );
             }
         });
-        // This step has answered the blocked sends that have timed out, so the rest are in the store.
+        // This step has answered the blocked sends that have timed out, so the rest are in the
+        // store.
         while let Some((confirmer, error)) = self.pending.pop_timed_out(now) {
             self.work
                 .pending
@@ -349,8 +351,8 @@ impl State {
             .min();
     }
 
-    /// Returns whether to log a warning for a rejected request. Each kind of error is logged at most once per
-    /// minute.
+    /// Returns whether to log a warning for a rejected request. Each kind of error is logged at
+    /// most once per minute.
     fn should_warn(&mut self, error: &ProviderError, now: Timestamp) -> bool {
         let kind = match error {
             ProviderError::MemoryFull { .. } => Warning::MemoryFull,
@@ -392,8 +394,8 @@ impl State {
         }
     }
 
-    /// Marks the broker as stopped and fails all pending commands. They fail with `error` if `is_failure` is
-    /// `true`, and with `ConnectionLost` otherwise.
+    /// Marks the broker as stopped and fails all pending commands. They fail with `error` if
+    /// `is_failure` is `true`, and with `ConnectionLost` otherwise.
     pub(super) fn stop(&mut self, error: ProviderError, is_failure: bool) {
         if self.stopped.is_none() {
             let mut waiting = self.pending.remove_all();
@@ -430,7 +432,8 @@ impl State {
     }
 }
 
-/// Empties `list` in order. Most lists of effects are almost always empty, and even an empty `drain` has a cost.
+/// Empties `list` in order. Most lists of effects are almost always empty, and even an empty
+/// `drain` has a cost.
 #[inline]
 fn drain_each<T>(list: &mut Vec<T>, handle: impl FnMut(T)) {
     if !list.is_empty() {

@@ -86,8 +86,8 @@ fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Comman
     })
 }
 
-/// Starts a runtime and a thread that blocks while executing one of the runtime's effects. Returns the
-/// runtime, a sender that unblocks the thread, and the thread's join handle.
+/// Starts a runtime and a thread that blocks while executing one of the runtime's effects. Returns
+/// the runtime, a sender that unblocks the thread, and the thread's join handle.
 fn runtime_with_blocked_executor(
     name: &str,
 ) -> (Arc<BrokerRuntime>, mpsc::Sender<()>, thread::JoinHandle<()>) {

@@ -1,5 +1,5 @@
-//! The background task that fires the state machine's timers. The task also runs effects that were postponed
-//! by `defer_effects`, or left over when another thread reached `MAX_EFFECTS_PER_CALL`.
+//! The background task that fires the state machine's timers. The task also runs effects that were
+//! postponed by `defer_effects`, or left over when another thread reached `MAX_EFFECTS_PER_CALL`.
 
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -42,8 +42,8 @@ impl BrokerRuntime {
             };
             // A sleeping task must not keep the broker alive.
             drop(runtime);
-            // Yield only when busy. A task that yields can move to another worker, where it would compete with
-            // the sender for the lock and deliver tiny batches.
+            // Yield only when busy. A task that yields can move to another worker, where it would
+            // compete with the sender for the lock and deliver tiny batches.
             if has_leftovers {
                 yield_now().await;
             } else {
@@ -67,8 +67,8 @@ impl BrokerRuntime {
     }
 }
 
-/// Waits until the steady time `deadline`, or until the wall clock has been set after `since`. Waits forever if there
-/// is no deadline.
+/// Waits until the steady time `deadline`, or until the wall clock has been set after `since`.
+/// Waits forever if there is no deadline.
 async fn sleep_until(clock: &Clock, deadline: Option<Timestamp>, since: Moment) {
     match deadline {
         Some(deadline) => clock.sleep_until_steady_or_set(deadline, since).await,

@@ -18,8 +18,8 @@ type Outcome = Result<Confirmation, ProviderError>;
 type AdminResult = Result<OperationCounts, ProviderError>;
 pub(super) type AdminReplySender = oneshot::Sender<AdminResult>;
 
-/// A side effect requested by the state machine, with the data needed to execute it without holding the state
-/// lock.
+/// A side effect requested by the state machine, with the data needed to execute it without holding
+/// the state lock.
 #[derive(Debug)]
 pub(super) enum Work {
     Store(BatchId, WriteBatch),
@@ -42,9 +42,10 @@ pub(super) enum Work {
     Warn(ProviderError),
     /// Reports a fatal error to the tasks that watch for a broker failure.
     Fail(ProviderError),
-    /// Drops a delivery sink outside the broker lock, because the sink's destructor may call back into the
-    /// broker.
+    /// Drops a delivery sink outside the broker lock, because the sink's destructor may call back
+    /// into the broker.
     Release(Arc<dyn DeliverySink>),
-    /// Drops the reply handles of pending commands, which makes the commands fail with `ConnectionLost`.
+    /// Drops the reply handles of pending commands, which makes the commands fail with
+    /// `ConnectionLost`.
     Drop(Vec<Confirmer>),
 }

@@ -57,20 +57,21 @@ pub struct DestinationStatus {
     pub blocked_sends: usize,
     /// Whether an operator has paused the queue.
     pub is_paused: bool,
-    /// The time since the oldest pending message arrived, or `None` if there is no message. It can be too high by a
-    /// second or by 5 %.
+    /// The time since the oldest pending message arrived, or `None` if there is no message. It can
+    /// be too high by a second or by 5 %.
     ///
-    /// For a message that was recovered at startup, this is the time since its `JMSTimestamp`. A status request starts
-    /// reading that header in the background, so only later requests reflect it.
+    /// For a message that was recovered at startup, this is the time since its `JMSTimestamp`. A
+    /// status request starts reading that header in the background, so only later requests reflect
+    /// it.
     pub oldest_message_age: Option<Duration>,
-    /// The reasons why messages or sends are currently waiting, without duplicates. A non-empty list does not
-    /// imply a fault, because messages also wait on a healthy but busy destination.
+    /// The reasons why messages or sends are currently waiting, without duplicates. A non-empty
+    /// list does not imply a fault, because messages also wait on a healthy but busy destination.
     pub wait_reasons: Vec<WaitReason>,
 }
 
 impl DestinationStatus {
-    /// Returns whether this dead-letter queue holds no failures, but messages that ActiveMQ's Java client
-    /// rejected after a failover because it had already received them.
+    /// Returns whether this dead-letter queue holds no failures, but messages that ActiveMQ's Java
+    /// client rejected after a failover because it had already received them.
     #[must_use]
     pub fn holds_suppressed_duplicates(&self) -> bool {
         self.is_dead_letter_queue
@@ -98,13 +99,15 @@ pub enum WaitReason {
     UnmatchedSelector,
     /// An operator has paused the queue.
     Paused,
-    /// The next message belongs to a group whose consumer is busy, or whose earlier message awaits redelivery.
+    /// The next message belongs to a group whose consumer is busy, or whose earlier message awaits
+    /// redelivery.
     BlockedGroup,
     /// A transaction has received messages, and has neither committed nor rolled back.
     OpenTransaction,
     /// A prepared XA branch has received messages, and awaits its transaction manager.
     PreparedBranch,
-    /// Consumers have received messages and have not acknowledged them. Reported only if no other reason applies.
+    /// Consumers have received messages and have not acknowledged them. Reported only if no other
+    /// reason applies.
     Unacknowledged,
     /// Flow control is blocking a send.
     FlowControl {
@@ -117,7 +120,8 @@ pub enum WaitReason {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConnectionStatus {
-    /// The number that the broker assigned to the connection. Numbers are not reused while the broker runs.
+    /// The number that the broker assigned to the connection. Numbers are not reused while the
+    /// broker runs.
     pub number: u64,
     /// The connection id that the client chose.
     pub id: ConnectionId,
@@ -171,11 +175,13 @@ pub struct BranchStatus {
     pub xid: Xid,
     /// The state of the branch.
     pub state: BranchState,
-    /// The time at which the branch was prepared, or `None` if it was prepared before the broker started.
+    /// The time at which the branch was prepared, or `None` if it was prepared before the broker
+    /// started.
     pub prepared_at: Option<Timestamp>,
     /// The number of messages sent in the branch. They become visible when the branch commits.
     pub sent: usize,
-    /// The number of messages received in the branch. They are acknowledged when the branch commits.
+    /// The number of messages received in the branch. They are acknowledged when the branch
+    /// commits.
     pub received: usize,
 }
 
@@ -210,7 +216,7 @@ pub enum MessageState {
     InFlight,
     /// The message is awaiting its scheduled time, redelivery or dead-lettering.
     Delayed,
-    /// The broker does not dispatch the message. Either its delivery failed when it was already in a
-    /// dead-letter queue, or it was quarantined because it could not be loaded.
+    /// The broker does not dispatch the message. Either its delivery failed when it was already in
+    /// a dead-letter queue, or it was quarantined because it could not be loaded.
     Parked,
 }

@@ -13,9 +13,9 @@ pub struct OperationCounts {
     /// Messages that were skipped because they had been dispatched to a consumer, were part of an
     /// open transaction, were waiting to be dead-lettered, or had already been removed.
     pub skipped: u64,
-    /// Messages left in the queue because there was nowhere to send them. This happens if a dead letter has
-    /// no original destination, if the target topic has no subscribers, or if the target is a deleted
-    /// temporary destination.
+    /// Messages left in the queue because there was nowhere to send them. This happens if a dead
+    /// letter has no original destination, if the target topic has no subscribers, or if the target
+    /// is a deleted temporary destination.
     pub without_destination: u64,
     /// Messages left in place because the store or memory was full.
     pub rejected_full: u64,

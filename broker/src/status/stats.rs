@@ -23,8 +23,8 @@ pub struct DestinationStats {
     pub expired: u64,
     /// Messages dead-lettered after a delivery failure.
     pub dead_lettered: u64,
-    /// Messages that were dropped by policy, or that were still unconsumed when their topic subscription
-    /// closed.
+    /// Messages that were dropped by policy, or that were still unconsumed when their topic
+    /// subscription closed.
     pub discarded: u64,
     /// Messages dropped by the `drop_oldest` policy or a subscriber's pending limit.
     pub evicted: u64,
@@ -39,7 +39,8 @@ pub struct DestinationStats {
     pub in_flight: u64,
     /// Number of redeliveries. Not included in [`Self::total_in`] or [`Self::total_out`].
     pub redelivered: u64,
-    /// Messages dropped on arrival as duplicates. Not included in [`Self::total_in`] or [`Self::total_out`].
+    /// Messages dropped on arrival as duplicates. Not included in [`Self::total_in`] or
+    /// [`Self::total_out`].
     pub duplicates: u64,
 }
 
@@ -90,8 +91,8 @@ impl DestinationStats {
 /// The methods of [`DestinationStats`] that only Corriere's own crates call.
 #[ext(DestinationStatsInternals)]
 pub impl DestinationStats {
-    /// Returns `true` if the counters balance: every message that entered the destination has either left or
-    /// is still pending.
+    /// Returns `true` if the counters balance: every message that entered the destination has
+    /// either left or is still pending.
     fn are_conserved(&self) -> bool {
         self.total_in() == self.total_out() + self.pending
     }

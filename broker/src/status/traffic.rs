@@ -12,7 +12,8 @@ const WINDOW_MILLIS: u64 = 3_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessageCounter {
     total: u64,
-    /// The number of the window of time that `current` covers. `previous` covers the window before it.
+    /// The number of the window of time that `current` covers. `previous` covers the window before
+    /// it.
     window: u64,
     current: u64,
     previous: u64,
@@ -66,7 +67,8 @@ impl MessageCounter {
 /// A client that has sent messages to a destination.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Sender {
-    /// The number of the connection, or `None` for all closed connections with this user and address.
+    /// The number of the connection, or `None` for all closed connections with this user and
+    /// address.
     pub connection: Option<u64>,
     /// The authenticated user.
     pub user: Option<Arc<str>>,

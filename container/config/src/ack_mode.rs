@@ -8,8 +8,8 @@ use thiserror::Error;
 
 /// Determines when a listener's message is acknowledged.
 ///
-/// The container never acknowledges a message before the handler returns `Ok`. If the handler returns `Err`
-/// or panics, an unacknowledged message is released for redelivery.
+/// The container never acknowledges a message before the handler returns `Ok`. If the handler
+/// returns `Err` or panics, an unacknowledged message is released for redelivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AckMode {
     /// `ack = "auto"`: the container acknowledges when the handler returns `Ok`.
@@ -18,16 +18,16 @@ pub enum AckMode {
     /// `ack = "client"`: like `auto`, but the handler may acknowledge early by calling
     /// `Delivery::acknowledge`. The call acknowledges only the current message.
     Client,
-    /// `ack = "dups_ok"`: like `auto`, but messages from topics are acknowledged in batches. The most
-    /// recently processed messages may therefore be redelivered after a crash.
+    /// `ack = "dups_ok"`: like `auto`, but messages from topics are acknowledged in batches. The
+    /// most recently processed messages may therefore be redelivered after a crash.
     DupsOk,
     /// `ack = "individual"`: like `client`, but uses a session in individual acknowledge mode.
     Individual,
-    /// `ack = "transacted"`: the container commits when the handler returns `Ok`. The transaction includes
-    /// all sends on the session.
+    /// `ack = "transacted"`: the container commits when the handler returns `Ok`. The transaction
+    /// includes all sends on the session.
     Transacted,
-    /// `ack = "manual"`: the application must call `Delivery::acknowledge` for each message. The call may be
-    /// made after the handler has returned.
+    /// `ack = "manual"`: the application must call `Delivery::acknowledge` for each message. The
+    /// call may be made after the handler has returned.
     Manual,
 }
 

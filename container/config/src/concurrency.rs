@@ -21,8 +21,8 @@ impl Concurrency {
     /// A fixed concurrency of exactly one worker.
     pub const ONE: Self = Self { lower: 1, upper: 1 };
 
-    /// Creates a concurrency range. `lower` is clamped to at least 1, and `upper` is clamped to at least
-    /// `lower`.
+    /// Creates a concurrency range. `lower` is clamped to at least 1, and `upper` is clamped to at
+    /// least `lower`.
     #[must_use]
     pub const fn new(lower: usize, upper: usize) -> Self {
         let lower = if lower == 0 { 1 } else { lower };

@@ -11,9 +11,9 @@ use easy_ext::ext;
 
 /// Maps logical destination names to physical destinations.
 ///
-/// `queue://NAME` and `topic://NAME` always refer to a physical destination. Any other name is looked up in
-/// the `[destinations]` table. If the configuration has no such table, the name itself is used as the
-/// physical name.
+/// `queue://NAME` and `topic://NAME` always refer to a physical destination. Any other name is
+/// looked up in the `[destinations]` table. If the configuration has no such table, the name itself
+/// is used as the physical name.
 #[derive(Clone, Debug, Default)]
 pub struct Destinations {
     // Shared, because every listener and template has a clone of the resolver.
@@ -43,7 +43,8 @@ impl Destinations {
     /// Resolves a name to a queue.
     ///
     /// # Errors
-    /// Fails if the name is invalid, is missing from the `[destinations]` table, or refers to a topic.
+    /// Fails if the name is invalid, is missing from the `[destinations]` table, or refers to a
+    /// topic.
     pub fn queue(&self, name: &str) -> Result<Destination, UnknownDestination> {
         match self.lookup(name)? {
             Some(destination) if destination.is_topic() => Err(UnknownDestination::KindMismatch {
@@ -59,7 +60,8 @@ impl Destinations {
     /// Resolves a name to a topic.
     ///
     /// # Errors
-    /// Fails if the name is invalid, is missing from the `[destinations]` table, or refers to a queue.
+    /// Fails if the name is invalid, is missing from the `[destinations]` table, or refers to a
+    /// queue.
     pub fn topic(&self, name: &str) -> Result<Destination, UnknownDestination> {
         match self.lookup(name)? {
             Some(destination) if !destination.is_topic() => Err(UnknownDestination::KindMismatch {
@@ -72,8 +74,9 @@ impl Destinations {
         }
     }
 
-    /// Resolves a `queue://` or `topic://` name directly, and looks up any other name in `[destinations]`.
-    /// Returns `None` if the name has no such prefix and `[destinations]` is not configured.
+    /// Resolves a `queue://` or `topic://` name directly, and looks up any other name in
+    /// `[destinations]`. Returns `None` if the name has no such prefix and `[destinations]` is not
+    /// configured.
     fn lookup(&self, name: &str) -> Result<Option<Destination>, UnknownDestination> {
         if let Some(name) = name.strip_prefix("queue://") {
             return Ok(Some(Destination::queue(name)?));

@@ -19,16 +19,17 @@ use crate::internal::LocationInternals;
 
 /// A raw configuration that has not been validated yet.
 ///
-/// Values come from these sources, in order of increasing precedence: the main file, the profile files,
-/// `CORRIERE__TABLE__KEY` environment variables, and calls to [`Document::set`]. The `Debug` output omits the
-/// values, because they may be secret.
+/// Values come from these sources, in order of increasing precedence: the main file, the profile
+/// files, `CORRIERE__TABLE__KEY` environment variables, and calls to [`Document::set`]. The `Debug`
+/// output omits the values, because they may be secret.
 #[derive(Clone, Default)]
 pub struct Document {
     /// The main file, followed by the profile files.
     files: Vec<ConfigFile>,
     /// Base directory for `${file:PATH}` placeholders.
     directory: PathBuf,
-    /// The main file, if the document was loaded from one. Only such a document can have profile files.
+    /// The main file, if the document was loaded from one. Only such a document can have profile
+    /// files.
     path: Option<PathBuf>,
     /// The path of the default configuration file, if that file was looked for and does not exist.
     missing_file: Option<PathBuf>,
@@ -48,17 +49,17 @@ impl Document {
         Self::default()
     }
 
-    /// Loads a TOML file, the process environment and the profiles listed in `CORRIERE_PROFILE`. A relative
-    /// path is resolved against the current directory.
+    /// Loads a TOML file, the process environment and the profiles listed in `CORRIERE_PROFILE`. A
+    /// relative path is resolved against the current directory.
     ///
-    /// For example, with `CORRIERE_PROFILE=prod,eu`, loading `config.toml` also loads `config.prod.toml` and
-    /// `config.eu.toml`.
+    /// For example, with `CORRIERE_PROFILE=prod,eu`, loading `config.toml` also loads
+    /// `config.prod.toml` and `config.eu.toml`.
     ///
     /// # Errors
-    /// - [`ConfigError::Unreadable`], [`ConfigError::NotUtf8`] or [`ConfigError::Syntax`] if a file cannot be
-    ///   read or parsed.
-    /// - [`ConfigError::MissingProfile`] or [`ConfigError::ProfileName`] if a profile has no file or an
-    ///   invalid name.
+    /// - [`ConfigError::Unreadable`], [`ConfigError::NotUtf8`] or [`ConfigError::Syntax`] if a file
+    ///   cannot be read or parsed.
+    /// - [`ConfigError::MissingProfile`] or [`ConfigError::ProfileName`] if a profile has no file
+    ///   or an invalid name.
     /// - [`ConfigError::Multiple`] if there are several errors.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         Self::from_file_in(path, process_environment())
@@ -75,7 +76,8 @@ impl Document {
         const DEFAULT_FILE: &str = "config.toml";
         match std::env::var_os(environment::CONFIG).filter(|path| !path.is_empty()) {
             Some(path) => Self::from_file(path),
-            // Treat a broken link or a denied access as an error, not as the absence of a configuration.
+            // Treat a broken link or a denied access as an error, not as the absence of a
+            // configuration.
             None if std::fs::symlink_metadata(DEFAULT_FILE)
                 .is_err_and(|error| error.kind() == ErrorKind::NotFound) =>
             {
@@ -91,7 +93,8 @@ impl Document {
         }
     }
 
-    /// Like [`Document::from_file`], but uses the given variables instead of the process environment.
+    /// Like [`Document::from_file`], but uses the given variables instead of the process
+    /// environment.
     ///
     /// # Errors
     /// See [`Document::from_file`].
@@ -121,8 +124,8 @@ impl Document {
         })
     }
 
-    /// Parses a TOML string. Environment variables and profiles are not applied. `file` is the file name to
-    /// show in error messages.
+    /// Parses a TOML string. Environment variables and profiles are not applied. `file` is the file
+    /// name to show in error messages.
     ///
     /// # Errors
     /// Returns [`ConfigError::Syntax`] if `text` is not valid TOML.
@@ -133,7 +136,8 @@ impl Document {
         })
     }
 
-    /// Sets the environment variables that the configuration reads, replacing any that were set before.
+    /// Sets the environment variables that the configuration reads, replacing any that were set
+    /// before.
     #[must_use]
     pub fn with_environment<I, K, V>(mut self, environment: I) -> Self
     where
@@ -160,8 +164,8 @@ impl Document {
         ));
     }
 
-    /// Returns whether the key at `path`, such as `["broker", "listen"]`, is set explicitly by a file, an
-    /// environment variable or [`Document::set`].
+    /// Returns whether the key at `path`, such as `["broker", "listen"]`, is set explicitly by a
+    /// file, an environment variable or [`Document::set`].
     #[must_use]
     pub fn contains(&self, path: &[&str]) -> bool {
         let tree = Value::from(self.values());
@@ -172,8 +176,8 @@ impl Document {
             .is_some()
     }
 
-    /// Validates the document and returns the effective configuration for display. `listeners` holds the ids
-    /// that are valid in `[listeners.ID]`.
+    /// Validates the document and returns the effective configuration for display. `listeners`
+    /// holds the ids that are valid in `[listeners.ID]`.
     ///
     /// # Errors
     /// Returns all errors, combined into [`ConfigError::Multiple`] if there are several.
@@ -199,7 +203,8 @@ impl Document {
         problems.into_result(listing)
     }
 
-    /// Returns the document's values without validating them. Validation is most of the cost of reading a document.
+    /// Returns the document's values without validating them. Validation is most of the cost of
+    /// reading a document.
     fn values(&self) -> Map<String, Value> {
         let (mut tree, _) = self.merge_sources(&[]);
         placeholder::expand(&mut tree, &self.environment, &self.directory);
@@ -228,8 +233,8 @@ impl Document {
             }
         }
 
-        // An environment variable may refer to a table that is defined only in code, so look up names in a
-        // copy of the tree that already includes the values set in code.
+        // An environment variable may refer to a table that is defined only in code, so look up
+        // names in a copy of the tree that already includes the values set in code.
         let mut named = tree.clone();
         put_all(&mut named, &overrides);
         environment::overlay(
@@ -292,7 +297,8 @@ pub impl Document
 where
     Self: Sized,
 {
-    /// Returns the document with the current contents of its files, or `None` if they have not changed.
+    /// Returns the document with the current contents of its files, or `None` if they have not
+    /// changed.
     fn reread(&self) -> Result<Option<Self>, ConfigError> {
         let Some(path) = &self.path else {
             return Ok(None);
@@ -356,7 +362,8 @@ where
         self.environment.get(name).map(String::as_str)
     }
 
-    /// Returns the path of `key` in each table named `[table.NAME]`, in the syntax of [`Document::set`].
+    /// Returns the path of `key` in each table named `[table.NAME]`, in the syntax of
+    /// [`Document::set`].
     fn key_in_each(&self, table: &str, key: &str) -> Vec<String> {
         let tables = self.values().swap_remove(table);
         let Some(Ok(tables)) = tables.map(Value::into_table) else {
@@ -388,7 +395,8 @@ where
         tables.into_iter().filter_map(with_path).collect()
     }
 
-    /// Returns a copy of the document that also contains the settings of the given listener definitions.
+    /// Returns a copy of the document that also contains the settings of the given listener
+    /// definitions.
     fn with_listeners(&self, listeners: impl IntoIterator<Item: Into<ListenerDefaults>>) -> Self {
         Self {
             listeners: listeners.into_iter().map(Into::into).collect(),
@@ -396,13 +404,14 @@ where
         }
     }
 
-    /// Leaves out the `[beans.NAME]` tables with these names, so that their placeholders need no values.
+    /// Leaves out the `[beans.NAME]` tables with these names, so that their placeholders need no
+    /// values.
     fn omit_beans(&mut self, names: Vec<String>) {
         self.omitted_beans = names;
     }
 
-    /// Validates the document and returns the typed configuration. `listeners` holds the ids that are valid
-    /// in `[listeners.ID]`.
+    /// Validates the document and returns the typed configuration. `listeners` holds the ids that
+    /// are valid in `[listeners.ID]`.
     ///
     /// # Errors
     /// Returns all errors, combined into [`ConfigError::Multiple`] if there are several.
@@ -454,8 +463,8 @@ impl fmt::Debug for Document {
     }
 }
 
-/// Returns the process's environment variables. Skips variables that are not valid Unicode, because they
-/// cannot be configuration settings.
+/// Returns the process's environment variables. Skips variables that are not valid Unicode, because
+/// they cannot be configuration settings.
 fn process_environment() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))

@@ -76,8 +76,8 @@ impl EffectiveConfig {
 /// The methods of [`EffectiveConfig`] that only Corriere's own crates call.
 #[ext(EffectiveConfigInternals)]
 pub impl EffectiveConfig {
-    /// Changes the default value that the listing shows for `key`, along with the value's origin. Does
-    /// nothing if the key is set explicitly.
+    /// Changes the default value that the listing shows for `key`, along with the value's origin.
+    /// Does nothing if the key is set explicitly.
     fn set_default(&mut self, table: &[&str], key: &[&str], value: &str, origin: &str) {
         let table = key_path::format(table);
         let key = key_path::format(key);
@@ -115,8 +115,8 @@ impl Lister<'_> {
         }
     }
 
-    /// Appends a line to `lines` for each key in the schema. The line shows the key's configured value, or
-    /// its default if the key is not set.
+    /// Appends a line to `lines` for each key in the schema. The line shows the key's configured
+    /// value, or its default if the key is not set.
     fn schema_keys<'k>(
         &self,
         table: &[&'k str],
@@ -129,7 +129,8 @@ impl Lister<'_> {
             let value = values.and_then(|values| values.get(key.name));
             subpath.push(key.name);
             match (key.kind, value.map(|value| &value.kind)) {
-                // An optional feature is off without its table, so the defaults of that table do not apply.
+                // An optional feature is off without its table, so the defaults of that table do
+                // not apply.
                 (KeyKind::Table(keys), None) if keys.iter().any(|key| key.name == "enabled") => {}
                 (KeyKind::Table(_), inner) => {
                     let inner = match inner {
@@ -175,8 +176,8 @@ impl Lister<'_> {
         }
     }
 
-    /// Appends a line to `lines` for a user-defined key. If the value is a table, appends a line for each
-    /// nested key instead.
+    /// Appends a line to `lines` for a user-defined key. If the value is a table, appends a line
+    /// for each nested key instead.
     fn user_key<'k>(
         &self,
         table: &[&'k str],

@@ -24,7 +24,8 @@ pub trait Field: Sized {
     const KIND: KeyKind;
     const IS_OPTIONAL: bool = false;
 
-    /// Reads `key` and reports its errors. Returns `None` if there is neither a valid value nor a default.
+    /// Reads `key` and reports its errors. Returns `None` if there is neither a valid value nor a
+    /// default.
     fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self>;
 }
 

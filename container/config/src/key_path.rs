@@ -2,14 +2,16 @@
 
 use config::{Map, Value, ValueKind};
 
-/// Parses `text` as a dotted key path. Returns `None` if the path is invalid or is followed by other text.
+/// Parses `text` as a dotted key path. Returns `None` if the path is invalid or is followed by
+/// other text.
 pub(super) fn parse(text: &str) -> Option<Vec<String>> {
     parse_prefix(text)
         .filter(|(_, after)| after.is_empty())
         .map(|(path, _)| path)
 }
 
-/// Parses the key path at the start of `text`. Also returns the remaining text, without leading whitespace.
+/// Parses the key path at the start of `text`. Also returns the remaining text, without leading
+/// whitespace.
 pub(super) fn parse_prefix(text: &str) -> Option<(Vec<String>, &str)> {
     let mut path = Vec::new();
     let mut rest = text.trim_start();

@@ -1,9 +1,10 @@
 //! Application configuration from TOML files, environment variables and code.
 //!
-//! A [`Document`] merges the sources into one tree in which each value records its origin, so that errors can
-//! point at the source line. It reads that tree into a [`Configuration`], which has one struct per table. Those
-//! structs, in the `tables` module, are the only declaration of the keys: the reader, the JSON Schema and the
-//! configuration reference are derived from them. Another crate can add a table with an [`ExternalTable`].
+//! A [`Document`] merges the sources into one tree in which each value records its origin, so that
+//! errors can point at the source line. It reads that tree into a [`Configuration`], which has one
+//! struct per table. Those structs, in the `tables` module, are the only declaration of the keys:
+//! the reader, the JSON Schema and the configuration reference are derived from them. Another crate
+//! can add a table with an [`ExternalTable`].
 //!
 //! ```
 //! use corriere_config::Document;

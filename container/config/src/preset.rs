@@ -1,7 +1,7 @@
 //! The values of `broker.preset`.
 
-/// An alternative set of defaults for the embedded broker and its connection factories. Explicitly configured
-/// values take precedence over the preset.
+/// An alternative set of defaults for the embedded broker and its connection factories. Explicitly
+/// configured values take precedence over the preset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Preset {
@@ -18,8 +18,8 @@ impl Preset {
         }
     }
 
-    /// Returns the preset's prefetch settings as URL options. They apply to connection factories that connect
-    /// to the embedded broker.
+    /// Returns the preset's prefetch settings as URL options. They apply to connection factories
+    /// that connect to the embedded broker.
     #[must_use]
     pub const fn prefetch(self) -> [(&'static str, &'static str); 3] {
         match self {

@@ -23,8 +23,8 @@ pub(super) struct ConfigReader<'a> {
     tree: &'a Map<String, Value>,
     files: &'a [ConfigFile],
     environment: &'a HashMap<String, String>,
-    /// The keys whose placeholders could not be resolved. These keys already have an error, so their values
-    /// are not validated.
+    /// The keys whose placeholders could not be resolved. These keys already have an error, so
+    /// their values are not validated.
     unresolved: Vec<Vec<String>>,
     problems: RefCell<ConfigErrors>,
 }
@@ -133,8 +133,8 @@ impl<'a> ConfigReader<'a> {
         file.named.location(key, range)
     }
 
-    /// Returns a note for each placeholder in `value`, stating which variable, file or key supplied the
-    /// substituted text.
+    /// Returns a note for each placeholder in `value`, stating which variable, file or key supplied
+    /// the substituted text.
     fn notes(&self, value: &Value) -> Vec<String> {
         let note = |substitution: &Substitution<'_>| match substitution {
             Substitution::Variable(name) => {
@@ -144,8 +144,8 @@ impl<'a> ConfigReader<'a> {
             Substitution::Key(key) => {
                 let path = key_path::parse(key).unwrap_or_default();
                 let path: Vec<&str> = path.iter().map(String::as_str).collect();
-                // Do not describe the placeholders inside the referenced key here. They have their own
-                // entries in `substitutions`.
+                // Do not describe the placeholders inside the referenced key here. They have their
+                // own entries in `substitutions`.
                 format!("substituted from {}", self.location_of(&path, false))
             }
         };
@@ -283,8 +283,8 @@ impl<'a> ConfigReader<'a> {
 
         let name = path.last().copied().unwrap_or_default();
         let nearest = nearest(name, known.iter().copied());
-        // Under `[destinations]`, a misplaced line such as `broker.data_directory = "data"` looks like the definition of a
-        // destination.
+        // Under `[destinations]`, a misplaced line such as `broker.data_directory = "data"` looks
+        // like the definition of a destination.
         let table = if let ["destinations", destination, _] = path {
             destination
         } else {
@@ -384,7 +384,8 @@ impl<'a> TableReader<'a> {
         parse(&key.default_value(self.reader.has_preset())?)
     }
 
-    /// Reports that the value of `key` is invalid, with a suggestion if it looks like a misspelling.
+    /// Reports that the value of `key` is invalid, with a suggestion if it looks like a
+    /// misspelling.
     pub fn reject(&self, key: &KeySchema) {
         let Some(value) = self.get(key.name) else {
             return;
@@ -416,8 +417,8 @@ impl<'a> TableReader<'a> {
         });
     }
 
-    /// Finds a sibling table that has a similar name and contains `key`. If such a table exists, the name of
-    /// this table is probably misspelled.
+    /// Finds a sibling table that has a similar name and contains `key`. If such a table exists,
+    /// the name of this table is probably misspelled.
     fn sibling_with(&self, key: &str) -> Option<String> {
         let [table, name] = self.path.as_slice() else {
             return None;

@@ -11,9 +11,9 @@ use crate::schema::KeySchema;
 
 /// A struct that declares the keys of a configuration table.
 ///
-/// With `#[derive(Table)]`, each field is a key. The first paragraph of its doc comment is the key's description,
-/// and its type is the key's type (see [`Field`](crate::field::Field)). A key is required unless it has a default,
-/// is an `Option` or is a nested table.
+/// With `#[derive(Table)]`, each field is a key. The first paragraph of its doc comment is the
+/// key's description, and its type is the key's type (see [`Field`](crate::field::Field)). A key is
+/// required unless it has a default, is an `Option` or is a nested table.
 ///
 /// | `#[key(…)]` | Meaning |
 /// | --- | --- |

@@ -16,7 +16,8 @@ pub struct KeyAdvice(pub fn(&[&str]) -> Option<&'static str>);
 
 inventory::collect!(KeyAdvice);
 
-/// Says which Cargo feature to enable, if `path` is a table of Corriere that the program was built without.
+/// Says which Cargo feature to enable, if `path` is a table of Corriere that the program was built
+/// without.
 pub(crate) fn missing_feature(path: &[&str]) -> Option<String> {
     let is_missing = path == ["broker"] && schema::table("broker").is_none();
     is_missing.then(|| {
@@ -27,8 +28,9 @@ pub(crate) fn missing_feature(path: &[&str]) -> Option<String> {
     })
 }
 
-/// Returns advice for a key that is inside the wrong table, if `name` is the name of a top-level table. In TOML, a line
-/// such as `broker.data_directory = "data"` becomes part of the table above it.
+/// Returns advice for a key that is inside the wrong table, if `name` is the name of a top-level
+/// table. In TOML, a line such as `broker.data_directory = "data"` becomes part of the table above
+/// it.
 #[must_use]
 pub fn misplaced_table(name: &str) -> Option<String> {
     let header = match schema::table(name)?.shape {

@@ -11,8 +11,8 @@ pub fn string(value: &Value) -> Option<String> {
     }
 }
 
-/// Parses an integer. Numeric strings are accepted, because environment variables and placeholders always
-/// yield strings.
+/// Parses an integer. Numeric strings are accepted, because environment variables and placeholders
+/// always yield strings.
 pub(crate) fn integer(value: &Value) -> Option<i64> {
     match &value.kind {
         ValueKind::I64(number) => Some(*number),
@@ -121,8 +121,8 @@ fn parse_size(text: &str) -> Option<u64> {
     after.is_empty().then_some(amount)?.checked_mul(unit)
 }
 
-/// Splits `text` into a leading number, its unit and the remaining text. For example, `1h30m` gives 1, `h`
-/// and `30m`.
+/// Splits `text` into a leading number, its unit and the remaining text. For example, `1h30m` gives
+/// 1, `h` and `30m`.
 fn amount_and_unit(text: &str) -> Option<(u64, &str, &str)> {
     let digits = text.find(|character: char| !character.is_ascii_digit())?;
     let amount = text[..digits].parse().ok()?;

@@ -7,7 +7,10 @@ import { number, plural } from "./shared/format.js";
 import { announceChange, button, withCode } from "./shared/widgets.js";
 
 const SUCCESS_MILLIS = 8000;
-/** How long an action stays on display although the answering instance does not know it. It may have only just begun. */
+/**
+ * How long an action stays on display although the answering instance does not know it. It may have
+ * only just begun.
+ */
 const UNKNOWN_MILLIS = 20_000;
 
 /** What each operation is called while it runs, when it has ended, and beside its count. */
@@ -74,7 +77,10 @@ export function track(it) {
   if (isClean(it)) setTimeout(() => dismiss(it.id), SUCCESS_MILLIS);
 }
 
-/** Updates the display from the service's list, which also has the actions of other operators and instances. */
+/**
+ * Updates the display from the service's list, which also has the actions of other operators and
+ * instances.
+ */
 export function showActions(actions) {
   for (const it of actions) {
     const wasRunning = shown.get(it.id)?.is_running;

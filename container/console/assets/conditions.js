@@ -87,7 +87,10 @@ export function adviceOnNoMatch({ search, conditions }) {
   return ["A field must have exactly this value in exactly this place. ", link, ", and then click it in a message."];
 }
 
-/** Yields the JSON Pointer and the element of each scalar in a payload that `highlight` has formatted. */
+/**
+ * Yields the JSON Pointer and the element of each scalar in a payload that `highlight` has
+ * formatted.
+ */
 function* scalarsIn(payload) {
   // The current key of each open object, and the current index of each open array.
   const keys = [];
@@ -108,7 +111,10 @@ export function valueLink(label, condition, filter = {}) {
   return h("a.value", { href, title: "Find the messages with exactly this value", draggable: "false", onclick: closeDialogs }, label);
 }
 
-/** Turns the fields and properties in a message's `dialog` into links, if they are `offered` by the API. */
+/**
+ * Turns the fields and properties in a message's `dialog` into links, if they are `offered` by the
+ * API.
+ */
 export function linkValues(dialog, offered, filter) {
   const link = (node, condition) => node.replaceWith(valueLink(node.cloneNode(true), condition, filter));
 

@@ -35,7 +35,10 @@ function place({ nodes, edges }) {
   return graph;
 }
 
-/** Returns a curve that leaves and enters its nodes horizontally, and passes the points that avoid other nodes. */
+/**
+ * Returns a curve that leaves and enters its nodes horizontally, and passes the points that avoid
+ * other nodes.
+ */
 function curve(source, target, points) {
   const direction = Math.sign(target.x - source.x);
   const inner = points.slice(1, -1);
@@ -83,7 +86,9 @@ function backlogText(backlog, retrying) {
   return hasOnlyRetries ? `${amount(backlog)} retrying` : `backlog of ${amount(backlog)}`;
 }
 
-/** Returns a node's tone, the line below its name, an optional flag, and the page that it links to. */
+/**
+ * Returns a node's tone, the line below its name, an optional flag, and the page that it links to.
+ */
 function describe({ kind, name }, listeners) {
   const ids = listeners.map((it) => it.id);
   if (kind === "dead_letters") {

@@ -19,7 +19,10 @@ const failing = (items) => sum(items, (it) => it.failing);
 
 server.name = "service";
 
-/** Signs in with the token of the link that the service has logged, and takes it out of the address bar. */
+/**
+ * Signs in with the token of the link that the service has logged, and takes it out of the address
+ * bar.
+ */
 function useLink() {
   const token = location.hash.match(/^#token=(\w+)$/)?.[1];
   if (!token) return;

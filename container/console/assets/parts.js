@@ -7,7 +7,10 @@ import { dateTime, duration, number } from "./shared/format.js";
 import { pager } from "./shared/table.js";
 import { announceChange, badge, button, empty, link, notice, withCode } from "./shared/widgets.js";
 
-/** What the latest overview has said. `skew` is the lead of the service's clock over the browser's, in milliseconds. */
+/**
+ * What the latest overview has said. `skew` is the lead of the service's clock over the browser's,
+ * in milliseconds.
+ */
 export const session = { isReadOnly: false, maySend: false, isShared: false, instance: "", skew: 0 };
 
 export const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
@@ -134,12 +137,18 @@ export function searchForm(filter = {}) {
   return h("form.actions", { onsubmit }, input, h("button", "Search"));
 }
 
-/** Creates a list that the service pages. `read` turns a cursor into a page's `content` and the `next` cursor. */
+/**
+ * Creates a list that the service pages. `read` turns a cursor into a page's `content` and the
+ * `next` cursor.
+ */
 export function pagedList(read) {
   const element = h("div", empty("Loading…"));
   let latestLoad = 0;
 
-  /** Displays a page. `cursors` holds the cursor of each page after the first, up to the requested page. */
+  /**
+   * Displays a page. `cursors` holds the cursor of each page after the first, up to the requested
+   * page.
+   */
   async function load(cursors) {
     const current = ++latestLoad;
     const { content, next } = await read(cursors.at(-1)).catch((error) => ({ content: notice("danger", null, withCode(error.message)) }));

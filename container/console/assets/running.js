@@ -32,7 +32,9 @@ const COLUMNS = [
   actionColumn((it) => it.id && action("Cancel handler", () => confirmCancel(it), "caution")),
 ];
 
-/** Creates the table. Its `update` takes listeners of the API, and shows the longest calls first. */
+/**
+ * Creates the table. Its `update` takes listeners of the API, and shows the longest calls first.
+ */
 export function runningTable() {
   const { element, update } = liveTable("Running handlers", COLUMNS, "No handler is running.", null, PAGE_ROWS);
   const rows = ({ id, running, stall_threshold_ms }) => running.map((it) => ({ ...it, listener: id, is_stalled: it.elapsed_ms >= stall_threshold_ms }));

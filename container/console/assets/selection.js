@@ -1,6 +1,7 @@
-// Shows messages in any state, and acts on one or on many. A `place` has the `state`, either the `listener` or the `queue`,
-// and what can be done there. A `filter` can add a `search`, `conditions` or a `cause`. A place
-// on the search page has the `filter` to which a clicked value is added.
+// Shows messages in any state, and acts on one or on many. A `place` has the `state`, either the
+// `listener` or the `queue`, and what can be done there. A `filter` can add a `search`,
+// `conditions` or a `cause`. A place on the search page has the `filter` to which a clicked value
+// is added.
 
 import { nounOf, track } from "./actions.js";
 import { conditionList, hasConditions, linkValues, valueLink } from "./conditions.js";
@@ -75,7 +76,10 @@ async function confirmMany(place, operation, filter) {
   });
 }
 
-/** Creates the buttons that act on all messages which `filter` selects. `suffix` completes their labels. */
+/**
+ * Creates the buttons that act on all messages which `filter` selects. `suffix` completes their
+ * labels.
+ */
 export function bulkButtons(place, filter, suffix, style) {
   return [
     place.can_run_now && action(`Run${suffix} now`, () => confirmMany(place, "run-now", filter), style),

@@ -34,5 +34,8 @@ async function askForMessage(preferred) {
   });
 }
 
-/** Creates the button, or nothing if the operator may not send. A page about one destination passes it as `preferred`. */
+/**
+ * Creates the button, or nothing if the operator may not send. A page about one destination passes
+ * it as `preferred`.
+ */
 export const sendButton = (preferred) => session.maySend && button("Send a message", () => askForMessage(preferred));

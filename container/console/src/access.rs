@@ -16,14 +16,16 @@ use subtle::ConstantTimeEq;
 use crate::audit::{AuditKind, AuditLog};
 use crate::error::{ApiError, ApiResult};
 
-/// The minimum length of a token. Failed sign-ins are not throttled, so a token must be too long to guess.
+/// The minimum length of a token. Failed sign-ins are not throttled, so a token must be too long to
+/// guess.
 const MIN_TOKEN_CHARS: usize = 16;
 /// The header that the page adds to its requests.
 const PAGE_HEADER: &str = "x-corriere-console";
 
 /// A user of the console whom the application has authenticated.
 ///
-/// To let a request into a [mounted](crate::router) console, add an `Operator` to the request's extensions in your middleware.
+/// To let a request into a [mounted](crate::router) console, add an `Operator` to the request's
+/// extensions in your middleware.
 #[derive(Clone, Debug)]
 pub struct Operator {
     name: Arc<str>,
@@ -43,7 +45,8 @@ impl Operator {
         }
     }
 
-    /// Makes the operator read-only. The operator can see everything, including payloads, but cannot change anything.
+    /// Makes the operator read-only. The operator can see everything, including payloads, but
+    /// cannot change anything.
     #[must_use]
     pub fn read_only(self) -> Self {
         Self {
@@ -52,9 +55,11 @@ impl Operator {
         }
     }
 
-    /// Also lets the operator edit dead letters, and send any message to a destination that the service listens to.
+    /// Also lets the operator edit dead letters, and send any message to a destination that the
+    /// service listens to.
     ///
-    /// A handler cannot tell such a message from a genuine message. This permission therefore lets the operator trigger anything that the handlers can do.
+    /// A handler cannot tell such a message from a genuine message. This permission therefore lets
+    /// the operator trigger anything that the handlers can do.
     ///
     /// The method has no effect on a [read-only](Self::read_only) operator.
     #[must_use]
@@ -99,7 +104,8 @@ impl Caller {
         self.operator().unwrap_or("(token)")
     }
 
-    /// Fails unless the caller may send. Every request that lets the caller choose the body or the properties of a message must pass this check.
+    /// Fails unless the caller may send. Every request that lets the caller choose the body or the
+    /// properties of a message must pass this check.
     pub(crate) fn check_may_send(&self) -> ApiResult<()> {
         if self.may_send {
             return Ok(());
@@ -110,7 +116,8 @@ impl Caller {
         ))
     }
 
-    /// Logs an action. Call this before the action, which may take effect even if the client disconnects.
+    /// Logs an action. Call this before the action, which may take effect even if the client
+    /// disconnects.
     pub(crate) fn audit(&self, action: impl Display) {
         self.audit_as(AuditKind::Change, action);
     }
@@ -123,7 +130,9 @@ impl Caller {
 
 /// The rules of `[management]` for the console.
 ///
-/// The policy never trusts a caller because of its address, not even on loopback. A proxy on the same machine connects from loopback, so a remote caller can look local. A handler that calls a URL chosen by a customer can also connect from loopback.
+/// The policy never trusts a caller because of its address, not even on loopback. A proxy on the
+/// same machine connects from loopback, so a remote caller can look local. A handler that calls a
+/// URL chosen by a customer can also connect from loopback.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
     token: Option<Password>,
@@ -200,7 +209,8 @@ impl Policy {
         };
 
         if let Some(operator) = request.extensions().get::<Operator>() {
-            // The application may admit everyone on a trusted network as an operator. A hostile web page can send requests from that network through DNS rebinding, so check the host.
+            // The application may admit everyone on a trusted network as an operator. A hostile web
+            // page can send requests from that network through DNS rebinding, so check the host.
             if !self.hosts.is_empty() {
                 self.check_host(request)?;
             }
@@ -219,7 +229,8 @@ impl Policy {
         };
 
         let checked = check_token(token, request);
-        // A page that has not signed in yet sends no token at all. That is normal, so only a wrong token is logged.
+        // A page that has not signed in yet sends no token at all. That is normal, so only a wrong
+        // token is logged.
         if checked.is_err() && request.headers().contains_key("authorization") {
             self.log.write(
                 AuditKind::Refusal,
@@ -231,7 +242,8 @@ impl Policy {
         checked.map(|()| caller(Identity::Token))
     }
 
-    /// Prevents DNS rebinding. A request with a token does not need this check, because a browser does not send the token to another host name.
+    /// Prevents DNS rebinding. A request with a token does not need this check, because a browser
+    /// does not send the token to another host name.
     fn check_host(&self, request: &Request) -> ApiResult<()> {
         // HTTP/2 has the host in the URI.
         let host = header(request.headers(), "host")
@@ -263,13 +275,17 @@ fn check_token(token: &Password, request: &Request) -> ApiResult<()> {
 
 /// Refuses a request that a browser makes on behalf of another site.
 ///
-/// This includes GET requests. The other site could not read the response, but it could still make the console do the work.
+/// This includes GET requests. The other site could not read the response, but it could still make
+/// the console do the work.
 fn check_site(caller: &Caller, request: &Request) -> ApiResult<()> {
     let headers = request.headers();
     let is_allowed = match header(headers, "sec-fetch-site") {
         // The user has typed the address.
         Some("none") => request.method().is_safe(),
-        // Over plain HTTP, a browser sends only `Origin`. That header differs from `Host` if a proxy rewrites `Host`, so a token or the page's own header is accepted instead. Another site cannot add either of them without a preflight request, which the console does not grant.
+        // Over plain HTTP, a browser sends only `Origin`. That header differs from `Host` if a
+        // proxy rewrites `Host`, so a token or the page's own header is accepted instead. Another
+        // site cannot add either of them without a preflight request, which the console does not
+        // grant.
         None if caller.has_token() || headers.contains_key(PAGE_HEADER) => true,
         _ => !is_cross_origin(headers),
     };
@@ -292,7 +308,8 @@ pub(crate) fn authorize(caller: &Caller, request: &Request) -> ApiResult<()> {
     if caller.is_read_only {
         return Err(ApiError::forbidden("the console is read-only"));
     }
-    // Refuse a query string instead of ignoring it. If a caller put `limit` in the URL by mistake, an action that was meant for a few messages would otherwise affect all of them.
+    // Refuse a query string instead of ignoring it. If a caller put `limit` in the URL by mistake,
+    // an action that was meant for a few messages would otherwise affect all of them.
     if request.uri().query().is_some() {
         return Err(ApiError::bad_request(
             "only GET requests accept query parameters; use the JSON body",

@@ -24,7 +24,8 @@ pub(crate) enum AuditKind {
 }
 
 impl AuditKind {
-    /// Returns how many lines of this kind are written for one user in one window. Further events are still counted, but a line is written only when their total reaches a power of two.
+    /// Returns how many lines of this kind are written for one user in one window. Further events
+    /// are still counted, but a line is written only when their total reaches a power of two.
     fn full_lines(self) -> u64 {
         match self {
             Self::Change | Self::Receipt => u64::MAX,
@@ -46,7 +47,8 @@ struct Window {
 impl AuditLog {
     /// Writes a line, unless `user` floods the log.
     ///
-    /// Changes and refusals are logged as warnings, so that they also appear in a log that omits the info level.
+    /// Changes and refusals are logged as warnings, so that they also appear in a log that omits
+    /// the info level.
     pub(crate) fn write(
         &self,
         kind: AuditKind,

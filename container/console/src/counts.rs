@@ -1,6 +1,8 @@
 //! Asks the brokers for the backlog and the dead letters of each listener.
 //!
-//! A single task does the counting for all requests, and it counts only on demand. A closed console therefore puts no load on the broker, and many open consoles cost no more than one. An unresponsive broker does not delay any page for long.
+//! A single task does the counting for all requests, and it counts only on demand. A closed console
+//! therefore puts no load on the broker, and many open consoles cost no more than one. An
+//! unresponsive broker does not delay any page for long.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,13 +23,15 @@ use tokio::time::timeout;
 
 /// A request triggers a new count if the counts are at least this old.
 const RENEWAL_AGE: Duration = Duration::from_millis(1_500);
-/// A request waits for the new counts, for up to `MAX_WAIT`, if the current counts are at least this old.
+/// A request waits for the new counts, for up to `MAX_WAIT`, if the current counts are at least
+/// this old.
 const STALE_AGE: Duration = Duration::from_secs(10);
 const MAX_WAIT: Duration = Duration::from_millis(600);
 const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of listeners that are counted at once. Each can take a connection.
 const CONCURRENCY: usize = 8;
-/// The maximum number of messages that are browsed to count a backlog. Browsing transfers the messages, and ActiveMQ shows a browser only one page of them.
+/// The maximum number of messages that are browsed to count a backlog. Browsing transfers the
+/// messages, and ActiveMQ shows a browser only one page of them.
 const MAX_BROWSED_MESSAGES: u64 = 200;
 const MAX_BROWSE_TIME: Duration = Duration::from_millis(300);
 /// How long a count is reused if it was obtained by browsing the queue.
@@ -54,14 +58,16 @@ impl Amount {
         }
     }
 
-    /// Adds up the messages of `queue` that are running, retrying or due. Returns `None` if one of these counts is unknown.
+    /// Adds up the messages of `queue` that are running, retrying or due. Returns `None` if one of
+    /// these counts is unknown.
     fn unfinished(queue: &QueueSummary) -> Option<Self> {
         let mut total = Self::of(queue, &[State::Waiting, State::Retrying, State::Running])?;
         total.count += queue.count(State::Scheduled)?.due;
         Some(total)
     }
 
-    /// Adds up the messages of `queue` in `states`. Returns `None` if the count for one of the states is unknown.
+    /// Adds up the messages of `queue` in `states`. Returns `None` if the count for one of the
+    /// states is unknown.
     fn of(queue: &QueueSummary, states: &[State]) -> Option<Self> {
         let mut total = Self::exactly(0);
         for state in states {
@@ -92,7 +98,8 @@ impl Count {
     }
 }
 
-/// Returns whether two summaries count the same dead letters. This happens if listeners share a queue on a broker that cannot tell their dead letters apart.
+/// Returns whether two summaries count the same dead letters. This happens if listeners share a
+/// queue on a broker that cannot tell their dead letters apart.
 fn count_the_same(first: &Causes, second: &Causes) -> bool {
     !first.can_list && !second.can_list && first.queues == second.queues
 }
@@ -268,7 +275,8 @@ impl Counter {
     }
 }
 
-/// Returns the backlog if the embedded broker has it, or if the provider measures it for the metrics.
+/// Returns the backlog if the embedded broker has it, or if the provider measures it for the
+/// metrics.
 fn known_backlog(settings: &ContainerSettings) -> Option<u64> {
     let subscription = settings.subscription.name().map(|name| &**name);
     if let Some(backlog) = settings

@@ -32,7 +32,8 @@ impl Extension for Console {
         Policy::check(&plan.configuration.management, problems);
     }
 
-    /// Starts the extension even if no console is configured, because the application may mount one later.
+    /// Starts the extension even if no console is configured, because the application may mount one
+    /// later.
     async fn start(
         &self,
         startup: &Startup<'_>,

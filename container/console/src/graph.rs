@@ -12,12 +12,16 @@ use corriere_core::internal::DestinationRoutingInternals;
 use corriere_templates::internal::DestinationRefInternals;
 use serde::Serialize;
 
-/// The number of destinations that are drawn for one sender. A sender that exceeds it probably computes the names at run time.
+/// The number of destinations that are drawn for one sender. A sender that exceeds it probably
+/// computes the names at run time.
 const MAX_DESTINATIONS: usize = 16;
 
-/// Returns a [Mermaid](https://mermaid.js.org) flowchart of the message flow that `listeners` declare.
+/// Returns a [Mermaid](https://mermaid.js.org) flowchart of the message flow that `listeners`
+/// declare.
 ///
-/// The chart shows each listener's destination and `send_to`, and the destination constants of sagas. Sends that a handler makes with a template are known only at run time, so they appear only in the chart of a running console.
+/// The chart shows each listener's destination and `send_to`, and the destination constants of
+/// sagas. Sends that a handler makes with a template are known only at run time, so they appear
+/// only in the chart of a running console.
 ///
 /// ```no_run
 /// // Needs Corriere's `console` feature.
@@ -131,7 +135,8 @@ impl Member<'_> {
         }
     }
 
-    /// Returns whether the listener's queue only serves the framework: it carries a job's occurrences or a saga's timeouts.
+    /// Returns whether the listener's queue only serves the framework: it carries a job's
+    /// occurrences or a saga's timeouts.
     fn has_private_queue(&self) -> bool {
         let name = self.settings.destination.name();
         self.is_job
@@ -187,7 +192,8 @@ impl Graph {
             return;
         }
 
-        // A composite destination has several members, and the counters do not record which member a message came from.
+        // A composite destination has several members, and the counters do not record which member
+        // a message came from.
         let traffic = if destination.is_composite() {
             Traffic::default()
         } else {
@@ -239,7 +245,8 @@ impl Graph {
         );
     }
 
-    /// Adds an edge from each destination to the wildcards and virtual-topic queues that receive its messages.
+    /// Adds an edge from each destination to the wildcards and virtual-topic queues that receive
+    /// its messages.
     ///
     /// Call this method after all sends have been added.
     pub(crate) fn add_routes(&mut self) {
@@ -325,7 +332,8 @@ impl Graph {
     }
 }
 
-/// Escapes every character that Mermaid could interpret as markup. Names are untrusted, because another program can choose a name through `JMSReplyTo`.
+/// Escapes every character that Mermaid could interpret as markup. Names are untrusted, because
+/// another program can choose a name through `JMSReplyTo`.
 fn escape(name: &str) -> String {
     let mut escaped = String::new();
     for character in name.chars() {

@@ -38,7 +38,8 @@ impl Instances {
         }
     }
 
-    /// Returns the pause of the listener as this process knows it, even if the listener runs nowhere.
+    /// Returns the pause of the listener as this process knows it, even if the listener runs
+    /// nowhere.
     pub(crate) fn pause_of(&self, container: &ListenerContainer) -> Option<&Hold> {
         let own = self
             .all
@@ -54,7 +55,8 @@ impl Instances {
         self.read_at.elapsed() < MAX_AGE
     }
 
-    /// Returns the counterparts of `container` in the other instances, each with the name of its instance.
+    /// Returns the counterparts of `container` in the other instances, each with the name of its
+    /// instance.
     pub(crate) fn others(&self, container: &ListenerContainer) -> Vec<(&str, &ListenerSummary)> {
         let mut others = Vec::new();
         for instance in self.all.iter().filter(|instance| !instance.is_current) {

@@ -1,7 +1,8 @@
-//! The web console of a service: its flow, listeners, messages, dead letters, jobs, sagas and outbox.
+//! The web console of a service: its flow, listeners, messages, dead letters, jobs, sagas and
+//! outbox.
 //!
-//! The crate registers itself with the container as an extension, which measures nothing until a console is served or
-//! mounted.
+//! The crate registers itself with the container as an extension, which measures nothing until a
+//! console is served or mounted.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |

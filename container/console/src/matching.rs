@@ -1,8 +1,10 @@
 //! Matches conditions against what an operator sees of a message.
 //!
-//! A value counts as masked if a redactor has changed it in any way. A masked value never equals the value in a condition.
+//! A value counts as masked if a redactor has changed it in any way. A masked value never equals
+//! the value in a condition.
 //!
-//! If conditions matched the secret, an operator could discover it by searching for guesses. If they matched the mask, one condition would select messages with many different secrets.
+//! If conditions matched the secret, an operator could discover it by searching for guesses. If
+//! they matched the mask, one condition would select messages with many different secrets.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +16,8 @@ use crate::redactor::{MASK, text_of};
 
 /// The maximum number of fields of one payload that are offered as conditions.
 const MAX_OFFERED_FIELDS: usize = 5_000;
-/// The size of the largest payload whose fields are offered. The console's dialog does not format larger payloads either.
+/// The size of the largest payload whose fields are offered. The console's dialog does not format
+/// larger payloads either.
 const MAX_OFFERED_PAYLOAD_BYTES: usize = 200_000;
 /// The length of the longest offered value. Conditions must fit into a URL.
 const MAX_OFFERED_VALUE_BYTES: usize = 1_000;
@@ -39,13 +42,15 @@ impl View {
 
     pub(crate) fn meets(&self, condition: &Condition) -> bool {
         match condition {
-            // A search must not read the unredacted message. Its results would otherwise reveal which characters of the mask also occur in the secret.
+            // A search must not read the unredacted message. Its results would otherwise reveal
+            // which characters of the mask also occur in the secret.
             Condition::Search(text) => !text.contains(MASK) && condition.matches(&self.shown),
             _ => condition.matches(&self.shown) && condition.matches(&self.unredacted),
         }
     }
 
-    /// Returns whether the message might meet `conditions`, but cannot be checked because its schema is unavailable.
+    /// Returns whether the message might meet `conditions`, but cannot be checked because its
+    /// schema is unavailable.
     pub(crate) fn could_meet_with_schema(&self, conditions: &[Condition]) -> bool {
         let reads_payload =
             |it: &Condition| matches!(it, Condition::Search(_) | Condition::Field { .. });
@@ -134,7 +139,8 @@ fn children(json: &str) -> BTreeMap<String, &RawValue> {
     }
 }
 
-/// Compares two scalars. A redactor that serializes the payload again may escape the same string differently, so comparing the JSON text is not enough.
+/// Compares two scalars. A redactor that serializes the payload again may escape the same string
+/// differently, so comparing the JSON text is not enough.
 fn is_same_scalar(left: &str, right: &str) -> bool {
     match (
         serde_json::from_str::<String>(left),

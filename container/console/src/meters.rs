@@ -86,8 +86,8 @@ impl ListenerMeter {
 
 #[derive(Debug, Default)]
 pub(crate) struct Meters {
-    /// The meters of the listeners. The key is the container's number, because a listener that is registered again counts from
-    /// zero.
+    /// The meters of the listeners. The key is the container's number, because a listener that is
+    /// registered again counts from zero.
     listeners: HashMap<u64, ListenerMeter>,
     routes: HashMap<usize, Rate>,
 }
@@ -115,7 +115,8 @@ impl Meters {
         }
     }
 
-    /// Returns the meter of a listener, or `None` if the listener has been registered since the latest sample.
+    /// Returns the meter of a listener, or `None` if the listener has been registered since the
+    /// latest sample.
     pub(crate) fn listener(&self, container: &ListenerContainer) -> Option<&ListenerMeter> {
         self.listeners.get(&container.container_id().number())
     }

@@ -13,7 +13,8 @@ pub(crate) const MASK: &str = "[redacted]";
 
 /// A bean that hides sensitive data from the console's users.
 ///
-/// A redactor changes what the console shows of each message, download and saga state. The stored message does not change, and a retry uses the stored message.
+/// A redactor changes what the console shows of each message, download and saga state. The stored
+/// message does not change, and a retry uses the stored message.
 ///
 /// Error texts are not redacted.
 ///
@@ -31,16 +32,19 @@ pub struct Redactor(Arc<dyn Fn(&mut Message) + Send + Sync>);
 impl Redactor {
     /// Creates a redactor that calls `redact` with a writable copy of each message.
     ///
-    /// A saga's state is passed as a text message. An Avro message is passed as JSON text. If an Avro message cannot be decoded, its whole body is masked before `redact` is called.
+    /// A saga's state is passed as a text message. An Avro message is passed as JSON text. If an
+    /// Avro message cannot be decoded, its whole body is masked before `redact` is called.
     pub fn new(redact: impl Fn(&mut Message) + Send + Sync + 'static) -> Self {
         Self(Arc::new(redact))
     }
 
     /// Creates a redactor that masks the properties and JSON fields that have one of `names`.
     ///
-    /// The comparison of names ignores the case of ASCII letters only, so `iban` matches `IBAN`, but `clé` does not match `CLÉ`.
+    /// The comparison of names ignores the case of ASCII letters only, so `iban` matches `IBAN`,
+    /// but `clé` does not match `CLÉ`.
     ///
-    /// JSON fields are masked at any depth. The redactor cannot find fields in a body that is not JSON, so it masks such a body completely.
+    /// JSON fields are masked at any depth. The redactor cannot find fields in a body that is not
+    /// JSON, so it masks such a body completely.
     pub fn fields(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let names: Vec<String> = names.into_iter().map(Into::into).collect();
         Self::new(move |message| {

@@ -23,7 +23,8 @@ use crate::error::{ApiError, ApiResult};
 use crate::extension::Installed;
 use crate::service::Service;
 
-/// The maximum size of a request's body. Only a request with a message, or with the ids of a large selection, comes near this limit.
+/// The maximum size of a request's body. Only a request with a message, or with the ids of a large
+/// selection, comes near this limit.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 const MAX_REJECTION_BYTES: usize = 16 << 10;
 /// The timeout of a request, in case a broker or a database does not respond.
@@ -58,7 +59,9 @@ const FILES: &[Asset] = embed!(
 ///
 /// Mount the router with `nest_service` under any prefix.
 ///
-/// The console accepts a request only if the request has an [`Operator`](crate::Operator) among its extensions, or carries `management.console_token`. The router does not keep the application running.
+/// The console accepts a request only if the request has an [`Operator`](crate::Operator) among its
+/// extensions, or carries `management.console_token`. The router does not keep the application
+/// running.
 ///
 /// ```no_run
 /// // Needs Corriere's `console` feature, and the crate `axum`.
@@ -95,7 +98,8 @@ pub fn router(application: &Application) -> Router {
     }))
 }
 
-/// The console that the management endpoint serves. It answers requests even before the application has started.
+/// The console that the management endpoint serves. It answers requests even before the application
+/// has started.
 #[derive(Debug)]
 pub struct ServedConsole {
     guard_state: Arc<GuardState>,
@@ -107,7 +111,8 @@ impl ServedConsole {
     ///
     /// # Errors
     ///
-    /// Fails if no token is configured, and the operating system has no random numbers to generate one.
+    /// Fails if no token is configured, and the operating system has no random numbers to generate
+    /// one.
     pub fn new(config: &ManagementConfig) -> io::Result<Self> {
         let mut policy = Policy::new(config);
         let generated_token = policy.generate_missing_token()?;
@@ -120,11 +125,13 @@ impl ServedConsole {
         })
     }
 
-    /// Returns a link to the console at `url`. If the token was generated, the link contains the token and signs its user in.
+    /// Returns a link to the console at `url`. If the token was generated, the link contains the
+    /// token and signs its user in.
     #[must_use]
     pub fn link(&self, url: &str) -> String {
         match &self.generated_token {
-            // The token goes in the URL's fragment. A browser never sends the fragment to a server, so it cannot appear in a proxy's log.
+            // The token goes in the URL's fragment. A browser never sends the fragment to a server,
+            // so it cannot appear in a proxy's log.
             Some(token) => format!("{url}#token={}", token.0),
             None => url.to_owned(),
         }
@@ -161,14 +168,16 @@ fn assemble(guard_state: Arc<GuardState>) -> Router {
 
 /// Returns the page, whose links are relative so that they survive a proxy that adds a prefix.
 async fn page(OriginalUri(uri): OriginalUri) -> Html<String> {
-    // Without a trailing slash, the browser resolves links against the parent of the console's path.
+    // Without a trailing slash, the browser resolves links against the parent of the console's
+    // path.
     let last_segment = uri.path().rsplit('/').next().unwrap_or_default();
     let directory = if last_segment.is_empty() {
         ".".to_owned()
     } else {
         format!("./{last_segment}")
     };
-    // The last segment is escaped, because it can be a parameter of the application's route, which the client chooses.
+    // The last segment is escaped, because it can be a parameter of the application's route, which
+    // the client chooses.
     Html(PAGE.replace(
         "{directory}",
         &directory.replace('&', "&amp;").replace('"', "&quot;"),

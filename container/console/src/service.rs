@@ -24,7 +24,8 @@ use crate::meters::{Meters, SAMPLE_INTERVAL};
 use crate::redactor::Redactor;
 use crate::view::Viewer;
 
-/// The console's view of an application. A router can outlive the application, so this type keeps no part of it alive.
+/// The console's view of an application. A router can outlive the application, so this type keeps
+/// no part of it alive.
 #[derive(Debug)]
 pub(crate) struct Service {
     /// The name of the program.
@@ -129,7 +130,8 @@ impl Service {
             .spawn(self.stopping.clone().run_until_cancelled_owned(work));
     }
 
-    /// Returns the latest counts of backlogs and dead letters, and requests new counts if they are old.
+    /// Returns the latest counts of backlogs and dead letters, and requests new counts if they are
+    /// old.
     pub(crate) async fn counts(&self) -> Counts {
         self.counter.read().await
     }
@@ -148,7 +150,8 @@ impl Service {
         *self.instances.lock().await = None;
     }
 
-    /// Returns the viewer for the messages of `listener`. Pass `None` for messages that belong to no listener.
+    /// Returns the viewer for the messages of `listener`. Pass `None` for messages that belong to
+    /// no listener.
     pub(crate) fn viewer(&self, listener: Option<&str>) -> Viewer<'_> {
         let container = listener.and_then(|id| self.registry.get(id).ok());
         Viewer::new(

@@ -1,4 +1,5 @@
-//! Decodes and redacts messages for operators. Every payload that the console shows passes through this module.
+//! Decodes and redacts messages for operators. Every payload that the console shows passes through
+//! this module.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::matching::View;
 use crate::redactor::{MASK, Redactor, bytes_of};
 
 const PREVIEW_BYTES: usize = 200;
-/// If several messages start with the same prefix, their previews omit the middle of that prefix. This many bytes are kept at each end of the prefix.
+/// If several messages start with the same prefix, their previews omit the middle of that prefix.
+/// This many bytes are kept at each end of the prefix.
 const SHARED_BYTES: usize = 20;
 /// The total time that one request may spend waiting for a schema registry.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,7 +41,8 @@ impl<'a> Viewer<'a> {
         }
     }
 
-    /// Returns whether messages are shown exactly as they are stored, without decoding or redaction.
+    /// Returns whether messages are shown exactly as they are stored, without decoding or
+    /// redaction.
     pub(crate) fn is_verbatim(&self) -> bool {
         self.redactors.is_empty()
             && self
@@ -61,11 +64,13 @@ impl<'a> Viewer<'a> {
         let lacks_schema = !self.fetch_schema(message).await;
         let body = match self.decode(message) {
             Some(decoded) => decoded,
-            // The undecodable body is masked, because a redactor that expects JSON would leave the strings in it readable.
+            // The undecodable body is masked, because a redactor that expects JSON would leave the
+            // strings in it readable.
             None if !self.redactors.is_empty() && is_framed(message.body()) => Body::text(MASK),
             None => message.body().clone(),
         };
-        // The view is a new message. A clone would be read-only, and would also keep the original's wire encoding, which is not redacted.
+        // The view is a new message. A clone would be read-only, and would also keep the original's
+        // wire encoding, which is not redacted.
         let mut view = Message::new(body);
         view.headers_mut().clone_from(message.headers());
         view.properties_mut_unchecked()
@@ -121,7 +126,8 @@ fn is_framed(body: &Body) -> bool {
 
 /// Returns a preview of each body, or `None` for a body that is neither text nor bytes.
 ///
-/// A preview is the beginning of the body. If several bodies share a prefix, the middle of the prefix is left out, so that their previews can be told apart.
+/// A preview is the beginning of the body. If several bodies share a prefix, the middle of the
+/// prefix is left out, so that their previews can be told apart.
 pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
     let bodies = Vec::from_iter(views.iter().map(|view| bytes_of(view.body())));
     let mut sorted = Vec::from_iter(bodies.iter().flatten().copied());
@@ -129,7 +135,8 @@ pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
     sorted.dedup();
 
     let preview = |body: &[u8]| {
-        // In sorted order, the body that shares the longest prefix with this body is one of its two neighbours.
+        // In sorted order, the body that shares the longest prefix with this body is one of its two
+        // neighbours.
         let place = sorted.partition_point(|other| *other < body);
         let neighbours = sorted[..place]
             .last()
@@ -153,7 +160,8 @@ pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
     bodies.iter().map(|body| body.map(preview)).collect()
 }
 
-/// Returns the first `length` bytes as text. A multi-byte character that was cut in half at either end is left out.
+/// Returns the first `length` bytes as text. A multi-byte character that was cut in half at either
+/// end is left out.
 fn text(bytes: &[u8], length: usize) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(length)])
         .trim_matches(char::REPLACEMENT_CHARACTER)

@@ -1,4 +1,5 @@
-//! The management endpoint, which serves health checks, Prometheus metrics and the console over HTTP.
+//! The management endpoint, which serves health checks, Prometheus metrics and the console over
+//! HTTP.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,8 +15,8 @@ use tokio::net::TcpListener;
 
 pub(super) const CONSOLE_PATH: &str = "/console";
 
-/// Binds the management endpoint's socket and installs the global Prometheus recorder. Returns the socket and
-/// its bound address.
+/// Binds the management endpoint's socket and installs the global Prometheus recorder. Returns the
+/// socket and its bound address.
 pub(super) fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let socket = std::net::TcpListener::bind(address)?;
     socket.set_nonblocking(true)?;

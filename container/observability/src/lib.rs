@@ -1,5 +1,6 @@
-//! The parts of an application's observability that use the network: the management endpoint (features `prometheus` and
-//! `console`) and the export of traces (feature `opentelemetry`). Both register themselves with the container.
+//! The parts of an application's observability that use the network: the management endpoint
+//! (features `prometheus` and `console`) and the export of traces (feature `opentelemetry`). Both
+//! register themselves with the container.
 
 #[cfg(feature = "endpoint")]
 mod endpoint;

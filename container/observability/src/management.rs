@@ -15,15 +15,17 @@ use crate::endpoint;
 /// The endpoint's address if `management.console` is set and `management.listen` is not.
 const CONSOLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9464);
 
-/// An extension trait that gives [`Application`] methods for the URLs of the management endpoint. The trait is in the prelude.
+/// An extension trait that gives [`Application`] methods for the URLs of the management endpoint.
+/// The trait is in the prelude.
 pub trait ManagementAccess {
-    /// Returns the URL of the management endpoint, or `None` if neither `management.listen` nor `management.console` is
-    /// set. If port 0 was configured, the URL has the assigned port.
+    /// Returns the URL of the management endpoint, or `None` if neither `management.listen` nor
+    /// `management.console` is set. If port 0 was configured, the URL has the assigned port.
     fn management_url(&self) -> Option<String>;
 
     /// Returns the link to the console, or `None` if `management.console` is not set.
     ///
-    /// If `management.console_token` is not set, the link contains a generated token. Anyone who has that link can sign in until this process ends.
+    /// If `management.console_token` is not set, the link contains a generated token. Anyone who
+    /// has that link can sign in until this process ends.
     fn console_url(&self) -> Option<String>;
 }
 

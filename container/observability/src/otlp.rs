@@ -22,8 +22,8 @@ inventory::submit! { SpanExport { layer, shutdown } }
 
 static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
-/// Creates the `tracing` layer that exports spans. Returns `None` if the `OTEL_*` variables specify no
-/// endpoint or disable the export.
+/// Creates the `tracing` layer that exports spans. Returns `None` if the `OTEL_*` variables specify
+/// no endpoint or disable the export.
 fn layer() -> Result<Option<SpanLayer>, String> {
     let is_set_to =
         |name, expected| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(expected));
@@ -71,7 +71,8 @@ fn layer() -> Result<Option<SpanLayer>, String> {
         .with_location(false)
         .with_threads(false)
         .with_tracked_inactivity(false);
-    // The layer has its own filter, so that reducing the log output with `RUST_LOG` does not break traces.
+    // The layer has its own filter, so that reducing the log output with `RUST_LOG` does not break
+    // traces.
     Ok(Some(layer.with_filter(LevelFilter::INFO).boxed()))
 }
 
@@ -97,8 +98,8 @@ fn exporter_setting(name: &str) -> Option<String> {
 #[derive(Debug)]
 struct Client {
     agent: ureq::Agent,
-    /// Why the last request got no response. The exporter's own error does not tell a refused connection from an
-    /// untrusted certificate.
+    /// Why the last request got no response. The exporter's own error does not tell a refused
+    /// connection from an untrusted certificate.
     network_error: Arc<Mutex<Option<String>>>,
 }
 

@@ -16,8 +16,8 @@ const BUCKET_SECONDS: &[f64] = &[
     30.0, 60.0,
 ];
 
-/// How often the Prometheus recorder aggregates raw histogram samples into buckets. Raw samples accumulate in
-/// memory between aggregations.
+/// How often the Prometheus recorder aggregates raw histogram samples into buckets. Raw samples
+/// accumulate in memory between aggregations.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The global recorder, or the reason why it could not be installed.
@@ -32,7 +32,8 @@ fn install_recorder() -> Result<PrometheusHandle, Box<dyn std::error::Error>> {
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), BUCKET_SECONDS)?
         .install_recorder()?;
 
-    // A global recorder outlives every application and runtime, so its upkeep needs a thread of its own.
+    // A global recorder outlives every application and runtime, so its upkeep needs a thread of its
+    // own.
     let recorder = handle.clone();
     std::thread::Builder::new()
         .name("corriere-metrics".to_owned())
@@ -45,7 +46,8 @@ fn install_recorder() -> Result<PrometheusHandle, Box<dyn std::error::Error>> {
     Ok(handle)
 }
 
-/// Installs the global recorder, unless that has been tried. Returns whether this endpoint serves the metrics.
+/// Installs the global recorder, unless that has been tried. Returns whether this endpoint serves
+/// the metrics.
 pub(crate) fn install() -> bool {
     RECORDER.is_ok()
 }
@@ -56,7 +58,8 @@ pub(crate) async fn scrape(State(health): State<Health>) -> Response {
         Err(reason) => return (StatusCode::NOT_FOUND, reason.as_str()).into_response(),
     };
 
-    // A recorder never forgets a series, and queues come and go, so each scrape writes their gauges into a new recorder.
+    // A recorder never forgets a series, and queues come and go, so each scrape writes their gauges
+    // into a new recorder.
     let queues = PrometheusBuilder::new().build_recorder();
     health.record_gauges(&queues).await;
     let queues = queues.handle();

@@ -10,11 +10,14 @@ use tokio::sync::OnceCell;
 
 use crate::client::{Client, Failure, Format};
 
-/// The maximum number of cached schemas. Senders choose the schema ids, so the cache needs a limit. The Java client has the same limit.
+/// The maximum number of cached schemas. Senders choose the schema ids, so the cache needs a limit.
+/// The Java client has the same limit.
 const MAX_ENTRIES: usize = 1000;
-/// How long a failed lookup is cached. A successful lookup does not expire, because a schema never changes.
+/// How long a failed lookup is cached. A successful lookup does not expire, because a schema never
+/// changes.
 const FAILURE_LIFETIME: Duration = Duration::from_millis(500);
-/// How long the health check reports a failed lookup. A waiting message repeats the lookup within this time, unless another process takes the message.
+/// How long the health check reports a failed lookup. A waiting message repeats the lookup within
+/// this time, unless another process takes the message.
 const OUTAGE_LIFETIME: Duration = Duration::from_secs(30);
 
 /// One lookup, which is shared by all messages with the same schema id.
@@ -54,7 +57,9 @@ impl Cache {
 
     /// Returns the result of the last lookup, without waiting.
     ///
-    /// If the registry has not answered, this method starts another lookup in the background. That helps a caller that never calls `fetch`, such as a user's converter that wraps the registry's converter.
+    /// If the registry has not answered, this method starts another lookup in the background. That
+    /// helps a caller that never calls `fetch`, such as a user's converter that wraps the
+    /// registry's converter.
     pub(crate) fn get(self: &Arc<Self>, id: i32) -> Result<Format, Failure> {
         let known = self
             .entries

@@ -126,7 +126,8 @@ impl Client {
 
     pub(crate) fn schema(&self, id: i32) -> Result<Format, Failure> {
         if id < 0 {
-            // Reject a negative id without asking the registry, whose answer would look as if its URL were wrong.
+            // Reject a negative id without asking the registry, whose answer would look as if its
+            // URL were wrong.
             return Err(Failure::Refused(format!("{id} is not the id of a schema")));
         }
         self.parse(self.call(&format!("/schemas/ids/{id}"), None)?)
@@ -144,7 +145,8 @@ impl Client {
         }
     }
 
-    /// Returns the id under which `schema` is registered for `subject`. If the schema is missing and `register` is set, registers it as a new version.
+    /// Returns the id under which `schema` is registered for `subject`. If the schema is missing
+    /// and `register` is set, registers it as a new version.
     pub(crate) fn id_of(
         &self,
         subject: &str,
@@ -186,7 +188,8 @@ impl Client {
         Ok(Format::Avro(Arc::new(schema)))
     }
 
-    /// Fetches the schemas in `references`, and adds their texts to `texts`. Each schema comes after the schemas that it depends on.
+    /// Fetches the schemas in `references`, and adds their texts to `texts`. Each schema comes
+    /// after the schemas that it depends on.
     fn collect(
         &self,
         references: Option<Vec<Reference>>,
@@ -216,9 +219,11 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a request to the registry's nodes in turn. The request is a `POST` if it has a `body`, and otherwise a `GET`.
+    /// Sends a request to the registry's nodes in turn. The request is a `POST` if it has a `body`,
+    /// and otherwise a `GET`.
     ///
-    /// A node can lag behind the node that has just registered a schema, so even a refusal is not final while other nodes are left.
+    /// A node can lag behind the node that has just registered a schema, so even a refusal is not
+    /// final while other nodes are left.
     fn call<T: DeserializeOwned>(&self, path: &str, body: Option<&str>) -> Result<T, Failure> {
         let mut reasons = Vec::new();
         let mut refusal = None;
@@ -294,7 +299,8 @@ impl Client {
                 answered()
             )),
             (403, _) => Failure::Denied(format!("{}; the user lacks that permission", answered())),
-            // A 404 without one of the registry's own codes comes from a proxy or a wrong URL, and says nothing about a schema.
+            // A 404 without one of the registry's own codes comes from a proxy or a wrong URL, and
+            // says nothing about a schema.
             (404, Some(40_400..=40_499)) | (409 | 422, Some(_)) => {
                 let message = error["message"]
                     .as_str()

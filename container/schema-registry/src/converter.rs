@@ -21,7 +21,8 @@ pub(crate) struct RegistryConverter {
     pub(crate) writers: Arc<Writers>,
     /// Whether the application runs under the test kit.
     ///
-    /// A test must not register schemas, and its helpers send and expect plain JSON. In a test, the converter therefore checks a value against its schema file, and then writes JSON.
+    /// A test must not register schemas, and its helpers send and expect plain JSON. In a test, the
+    /// converter therefore checks a value against its schema file, and then writes JSON.
     pub(crate) is_test: bool,
 }
 
@@ -80,7 +81,8 @@ impl MessageConverter for RegistryConverter {
                 .read(frame.payload, visit)
                 .map_err(|(path, reason)| unreadable(message, &frame, reason).at(path)),
             (frame, Format::Json) => {
-                // Clone the message to keep its headers, so that a conversion error can identify the message.
+                // Clone the message to keep its headers, so that a conversion error can identify
+                // the message.
                 let mut plain = message.clone();
                 plain.clear_body();
                 *plain.body_mut()? = Body::bytes(frame.payload.to_vec());

@@ -1,4 +1,5 @@
-//! Integrates the converter into an application: registers its type name, starts it, and reports its health.
+//! Integrates the converter into an application: registers its type name, starts it, and reports
+//! its health.
 
 use std::sync::{Arc, Weak};
 
@@ -35,7 +36,8 @@ inventory::submit!(&SchemaRegistry as &dyn Extension);
 fn prepare(keys: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError> {
     let mut settings = Settings::read(keys)?;
     if is_test {
-        // A test ignores the TLS settings, because a developer's machine does not have the files that production uses.
+        // A test ignores the TLS settings, because a developer's machine does not have the files
+        // that production uses.
         settings.tls = TlsSettings::default();
     }
     let client = Client::new(&settings).map_err(|error| invalid(&["tls"], &error.to_string()))?;

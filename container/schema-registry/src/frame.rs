@@ -11,7 +11,8 @@ pub(crate) struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Splits the body of `message` into its schema id and its payload. Returns `None` if the body is not framed.
+    /// Splits the body of `message` into its schema id and its payload. Returns `None` if the body
+    /// is not framed.
     pub(crate) fn of(message: &'a Message) -> Option<Self> {
         let body: &[u8] = match message.body() {
             Body::Bytes(body) => body.as_bytes(),
@@ -47,7 +48,8 @@ pub(crate) fn take_long(bytes: &mut &[u8]) -> Option<i64> {
     None
 }
 
-/// Skips the list of indexes at the start of a Protobuf payload, and returns the rest. The indexes identify the message type within the schema.
+/// Skips the list of indexes at the start of a Protobuf payload, and returns the rest. The indexes
+/// identify the message type within the schema.
 pub(crate) fn skip_message_indexes(mut payload: &[u8]) -> Option<&[u8]> {
     let count = u64::try_from(take_long(&mut payload)?).ok()?;
     for _ in 0..count {

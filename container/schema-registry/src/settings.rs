@@ -20,7 +20,8 @@ pub(crate) struct Settings {
     pub(crate) token_file: Option<PathBuf>,
     #[serde(default)]
     pub(crate) tls: TlsSettings,
-    /// Whether the converter registers its schema files. If this is `false`, someone else must have registered them. Default: `true`.
+    /// Whether the converter registers its schema files. If this is `false`, someone else must have
+    /// registered them. Default: `true`.
     pub(crate) register: Option<bool>,
     /// The types that are sent, by their serde names.
     #[serde(default)]

@@ -1,4 +1,5 @@
-//! The schemas of the types that the application sends. They get their ids at startup, so no send waits for the registry.
+//! The schemas of the types that the application sends. They get their ids at startup, so no send
+//! waits for the registry.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -74,7 +75,8 @@ impl Writers {
 
     /// Gets the schema id of each writer from the registry.
     ///
-    /// A service must be able to start before its registry does. If the registry is unreachable, the lookups therefore continue in the background.
+    /// A service must be able to start before its registry does. If the registry is unreachable,
+    /// the lookups therefore continue in the background.
     pub(crate) async fn start(self: &Arc<Self>, client: Arc<Client>) -> Result<(), String> {
         match self.resolve(&client).await {
             Ok(()) => Ok(()),

@@ -17,7 +17,8 @@ use corriere_postgres::{MessageRow, Prefilter, QueueCounts, Queues, RowId, Selec
 
 /// The maximum number of messages that one statement reads.
 const MAX_READ_MESSAGES: usize = 250;
-/// The maximum number of payload bytes that are read for one page. The limit does not apply if the query names the ids.
+/// The maximum number of payload bytes that are read for one page. The limit does not apply if the
+/// query names the ids.
 const MAX_READ_BYTES: i64 = 8 << 20;
 
 inventory::submit!(CatalogProvider(open));
@@ -108,7 +109,8 @@ struct Rows {
     state: State,
 }
 
-/// The rows that may belong to a page. Each row must still be read to find out whether it matches the query.
+/// The rows that may belong to a page. Each row must still be read to find out whether it matches
+/// the query.
 struct Candidates {
     positions: Vec<i64>,
     /// The number of rows that the database has ruled out.
@@ -220,9 +222,11 @@ impl Source for Rows {
     }
 }
 
-/// Returns a coarse filter that the database can apply. Every message that meets `condition` passes the filter.
+/// Returns a coarse filter that the database can apply. Every message that meets `condition` passes
+/// the filter.
 ///
-/// Without the filter, this process would have to read every earlier message of the queue before it reached the matches.
+/// Without the filter, this process would have to read every earlier message of the queue before it
+/// reached the matches.
 fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
     let is_plain =
         |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
@@ -250,7 +254,8 @@ fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
 
 fn describe(row: MessageRow) -> QueuedMessage {
     let mut message = QueuedMessage::new(row.id.to_string(), row.message);
-    // Dead-lettering inserts a new row, so the error of a dead letter comes from its properties instead of the row's columns.
+    // Dead-lettering inserts a new row, so the error of a dead letter comes from its properties
+    // instead of the row's columns.
     let cause = message
         .message
         .properties()

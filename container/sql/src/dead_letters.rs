@@ -75,7 +75,10 @@ impl LetterTable for DeadLetterTable {
                 native_record,
                 message,
             } = Columns::of(letter)?;
-            // If the process crashes before it acknowledges a dead letter, the broker delivers the dead letter again. The unique key filters out that duplicate. However, two dead letters in one batch can have the same identity and time, and both must be kept. The key therefore includes a copy number.
+            // If the process crashes before it acknowledges a dead letter, the broker delivers the
+            // dead letter again. The unique key filters out that duplicate. However, two dead
+            // letters in one batch can have the same identity and time, and both must be kept. The
+            // key therefore includes a copy number.
             let identity =
                 identity::of(letter).unwrap_or_else(|| ConnectionId::unique().to_string());
             let key = format!("{owner} {identity} {failed_at}");
@@ -281,7 +284,8 @@ impl Columns {
     }
 }
 
-/// Decodes a dead letter. A damaged row becomes a message with the row's bytes, so that it can still be seen and deleted.
+/// Decodes a dead letter. A damaged row becomes a message with the row's bytes, so that it can
+/// still be seen and deleted.
 fn decode(record: &[u8], message: Stored) -> Message {
     let Some(mut letter) = message.decode() else {
         return Message::from_bytes(message.body);
@@ -298,7 +302,8 @@ pub(crate) fn id_column(id: u64) -> i64 {
     i64::try_from(id).unwrap_or(i64::MAX)
 }
 
-/// Returns an SQL condition, beginning with `AND`, that selects the rows with the given `ids`. The list must not be empty.
+/// Returns an SQL condition, beginning with `AND`, that selects the rows with the given `ids`. The
+/// list must not be empty.
 pub(crate) fn has_id_among(ids: &[u64]) -> String {
     format!(
         "AND id IN ({})",

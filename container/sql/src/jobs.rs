@@ -1,6 +1,7 @@
 //! Stores each recurring job's progress in `corriere_jobs`.
 //!
-//! An *occurrence* is one scheduled run of a job. A single transaction records the occurrence and sends the message that triggers it.
+//! An *occurrence* is one scheduled run of a job. A single transaction records the occurrence and
+//! sends the message that triggers it.
 
 use std::sync::Arc;
 
@@ -17,8 +18,9 @@ use crate::database::begin::BEGIN_WRITE;
 use crate::database::{Database, LEASE_ROWS, columns, insert_if_new};
 use crate::outbox::Route;
 
-/// A job's lease is this many times as long as the data source's other leases. A job's run is cancelled when its lease
-/// cannot be renewed, so the lease must outlast a failover of the database.
+/// A job's lease is this many times as long as the data source's other leases. A job's run is
+/// cancelled when its lease cannot be renewed, so the lease must outlast a failover of the
+/// database.
 const LEASE_FACTOR: u32 = 6;
 
 /// The jobs of a data source.
@@ -170,7 +172,8 @@ impl JobRow {
 
     async fn advance(&self, previous: Timestamp, occurrence: Timestamp) -> sqlx::Result<()> {
         let mut message = message_for(occurrence);
-        // The id is derived from the scheduled time, and becomes the inbox key. An occurrence therefore takes effect once, even if the instances' clocks differ by hours.
+        // The id is derived from the scheduled time, and becomes the inbox key. An occurrence
+        // therefore takes effect once, even if the instances' clocks differ by hours.
         let id = MessageId::new("ID:job".into(), occurrence.0);
         set_send_headers(
             &mut message,
@@ -181,7 +184,8 @@ impl JobRow {
         );
 
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
-        // The job's row is locked last, so that a process that freezes is unlikely to block the other processes.
+        // The job's row is locked last, so that a process that freezes is unlikely to block the
+        // other processes.
         self.route
             .send::<Any>(&mut transaction, message, Some(&self.name))
             .await?;

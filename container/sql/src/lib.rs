@@ -1,6 +1,8 @@
-//! Corriere's features for an application's SQL database: the outbox, the inbox, sagas and the coordination of jobs.
+//! Corriere's features for an application's SQL database: the outbox, the inbox, sagas and the
+//! coordination of jobs.
 //!
-//! The crate registers itself with the container as an extension. Linking the crate is enough to enable it.
+//! The crate registers itself with the container as an extension. Linking the crate is enough to
+//! enable it.
 
 #[cfg(feature = "postgres")]
 mod catalog;

@@ -5,9 +5,11 @@ use corriere_database::{Namespace, Schema};
 
 use crate::{dead_letters, outbox, retries, saga};
 
-/// Returns the SQL script that creates or upgrades all of Corriere's tables and functions in `schema`.
+/// Returns the SQL script that creates or upgrades all of Corriere's tables and functions in
+/// `schema`.
 ///
-/// The script is meant for a database administrator or a migration tool. It consists of one atomic statement that applies only the missing changes, so it is safe to run more than once.
+/// The script is meant for a database administrator or a migration tool. It consists of one atomic
+/// statement that applies only the missing changes, so it is safe to run more than once.
 ///
 /// ```
 /// // Needs Corriere's `postgres` feature.
@@ -20,7 +22,8 @@ use crate::{dead_letters, outbox, retries, saga};
 /// ```
 ///
 /// # Errors
-/// Fails if `schema` is not a valid name. The name must be 1 to 63 characters long, may contain only lower-case letters, digits and `_`, and must not start with a digit.
+/// Fails if `schema` is not a valid name. The name must be 1 to 63 characters long, may contain
+/// only lower-case letters, digits and `_`, and must not start with a digit.
 pub fn migrations(schema: &str) -> Result<String, Error> {
     let components = [
         corriere_postgres::SCHEMA,

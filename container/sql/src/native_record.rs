@@ -3,7 +3,8 @@
 use corriere_core::{Message, NativeRecord, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// Returns the native record of `message` as JSON, which is `null` if the message has no such record.
+/// Returns the native record of `message` as JSON, which is `null` if the message has no such
+/// record.
 pub(crate) fn encode(message: &Message) -> serde_json::Result<Vec<u8>> {
     serde_json::to_vec(&message.native_record().map(StoredNativeRecord::of))
 }

@@ -1,4 +1,5 @@
-//! The table of stored retries. A failed message waits in this table if its broker cannot delay the retry.
+//! The table of stored retries. A failed message waits in this table if its broker cannot delay the
+//! retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -27,7 +28,9 @@ use crate::outbox::row;
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "retries",
     versions: &[&[
-        // `holder` is the id of the lease under which an instance has claimed the row for processing. `claims` counts how often the row has been claimed since an outcome was last recorded.
+        // `holder` is the id of the lease under which an instance has claimed the row for
+        // processing. `claims` counts how often the row has been claimed since an outcome was last
+        // recorded.
         "CREATE TABLE IF NOT EXISTS corriere_retries (id {serial}, source {key} NOT NULL, due_at BIGINT NOT NULL, \
          failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, state {key} NOT NULL, \
          cause {blob} NOT NULL, native_record {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
@@ -46,9 +49,11 @@ const IS_SAME_ROW: &str = "id = ? AND due_at = ?";
 /// The longest delay that is stored. The limit keeps a due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_hours(100 * 365 * 24);
 const MAX_CAUSE_BYTES: usize = 4_096;
-/// The maximum number of times that a claim searches for due messages, if other instances keep taking them first.
+/// The maximum number of times that a claim searches for due messages, if other instances keep
+/// taking them first.
 const CLAIM_ATTEMPTS: usize = 4;
-/// With at least this many stored retries, the instances share one count instead of each counting the rows. Counting fewer rows costs hardly more than looking up the shared count.
+/// With at least this many stored retries, the instances share one count instead of each counting
+/// the rows. Counting fewer rows costs hardly more than looking up the shared count.
 const SHARED_COUNT_MESSAGES: u64 = 1_000;
 const SHARED_COUNT_LIFETIME: Duration = Duration::from_secs(15);
 
@@ -66,7 +71,8 @@ struct RetryCounts {
     counts: BTreeMap<String, u64>,
 }
 
-/// When each listener's next stored retry is due. One statement reads these times for all listeners of the process.
+/// When each listener's next stored retry is due. One statement reads these times for all listeners
+/// of the process.
 #[derive(Debug, Default)]
 struct NextDueTimes {
     read_at: Option<Instant>,
@@ -162,10 +168,12 @@ impl Retries {
         Ok(counts)
     }
 
-    /// Assigns the `due` rows to `holder`, except for rows that another instance has taken meanwhile. Returns the assigned rows.
+    /// Assigns the `due` rows to `holder`, except for rows that another instance has taken
+    /// meanwhile. Returns the assigned rows.
     async fn take(&self, holder: &str, due: &[DueRow]) -> Result<Vec<StoredRetry>> {
         let ids = Vec::from_iter(due.iter().map(|row| row.id.to_string())).join(", ");
-        // A lease that has ended never becomes valid again, so a row that still names its former holder is free.
+        // A lease that has ended never becomes valid again, so a row that still names its former
+        // holder is free.
         let former_holders = BTreeSet::from_iter(due.iter().map(|row| row.former_holder.as_str()));
         let update = self.database.statement(&format!(
             "UPDATE corriere_retries SET holder = ?, claims = claims + 1 \
@@ -189,7 +197,8 @@ impl Retries {
 
     /// Returns up to `limit` due messages of `owner` that are not claimed under a valid lease.
     async fn find_due(&self, owner: &str, limit: usize, for_batch: bool) -> Result<Vec<DueRow>> {
-        // In a subquery, the current time is a constant, so the database can search the index with it.
+        // In a subquery, the current time is a constant, so the database can search the index with
+        // it.
         let select = self.database.statement(&format!(
             "SELECT id, holder, failures + claims FROM corriere_retries \
              WHERE source = ? AND due_at <= (SELECT {{now}}) AND {} ORDER BY due_at, id LIMIT {limit}",
@@ -211,14 +220,16 @@ impl Retries {
         Ok(due)
     }
 
-    /// Applies an operator's `change` to each message in `ids` that is not claimed under a valid lease. Returns the number of changed messages.
+    /// Applies an operator's `change` to each message in `ids` that is not claimed under a valid
+    /// lease. Returns the number of changed messages.
     async fn change_waiting(&self, change: &str, owner: &str, ids: &[u64]) -> Result<u64> {
         let change = format!(
             "{change} WHERE source = ? {} AND {}",
             has_id_among(ids),
             has_no_lease()
         );
-        // Each list of ids makes a different statement, and these statements must not fill the connection's cache.
+        // Each list of ids makes a different statement, and these statements must not fill the
+        // connection's cache.
         let statement = self.database.statement(&change).persistent(false);
         Ok(self.database.execute(statement.bind(source(owner))).await?)
     }
@@ -245,7 +256,9 @@ impl RetryStore for Retries {
                 .bind(stored.body.to_vec());
         }
 
-        // A caller that times out assumes that nothing was stored, and keeps its messages. An insert that finishes after the timeout must therefore be rolled back, which needs an explicit transaction.
+        // A caller that times out assumes that nothing was stored, and keeps its messages. An
+        // insert that finishes after the timeout must therefore be rolled back, which needs an
+        // explicit transaction.
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         insert.execute(&mut *transaction).await?;
         transaction.commit().await?;

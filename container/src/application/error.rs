@@ -22,8 +22,8 @@ use crate::service::ServiceError;
 ///
 /// Corriere's more specific error types convert into `Error` with `?`.
 ///
-/// The `Debug` output is the human-readable message, because Rust prints the `Debug` form when `main` returns
-/// an error.
+/// The `Debug` output is the human-readable message, because Rust prints the `Debug` form when
+/// `main` returns an error.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -63,7 +63,8 @@ pub enum Error {
     /// A listener concurrency setting cannot be parsed.
     #[error(transparent)]
     Concurrency(#[from] ConcurrencyError),
-    /// A handler stopped early because of a shutdown. If the handler returns this error, the delivery does not count towards the message's redelivery limit.
+    /// A handler stopped early because of a shutdown. If the handler returns this error, the
+    /// delivery does not count towards the message's redelivery limit.
     #[error(transparent)]
     ShuttingDown(#[from] ShuttingDown),
     /// A handler has panicked.
@@ -75,13 +76,15 @@ pub enum Error {
     /// A client operation failed, or a message or destination is invalid.
     #[error(transparent)]
     Client(#[from] corriere_core::JmsError),
-    /// The configuration is valid, but the application was not started because `CORRIERE_CHECK` is set.
+    /// The configuration is valid, but the application was not started because `CORRIERE_CHECK` is
+    /// set.
     #[error("configuration is valid; not starting because `CORRIERE_CHECK` is set")]
     CheckOnly,
     /// The shutdown signal handlers could not be installed.
     #[error("cannot install shutdown signal handlers: {0}")]
     Signals(std::io::Error),
-    /// A function passed to [`ApplicationBuilder::before_listeners`](super::ApplicationBuilder::before_listeners)
+    /// A function passed to
+    /// [`ApplicationBuilder::before_listeners`](super::ApplicationBuilder::before_listeners)
     /// failed.
     #[error("a `before_listeners` hook failed: {}", error_chain(.0.as_ref()))]
     StartupHook(Box<dyn StdError + Send + Sync>),

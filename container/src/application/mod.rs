@@ -1,8 +1,8 @@
 //! Application lifecycle: validation, startup and shutdown.
 //!
-//! The extensions, such as an embedded broker, start first, followed by the beans and the listeners. They stop in reverse
-//! order. Beans can therefore use the broker in both their constructors and their close methods. The library
-//! never exits the process.
+//! The extensions, such as an embedded broker, start first, followed by the beans and the
+//! listeners. They stop in reverse order. Beans can therefore use the broker in both their
+//! constructors and their close methods. The library never exits the process.
 
 mod error;
 pub(crate) mod lifecycle;

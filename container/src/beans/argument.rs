@@ -1,12 +1,13 @@
-//! Describes the arguments of bean constructors and listeners, and selects the bean to inject into each
-//! argument.
+//! Describes the arguments of bean constructors and listeners, and selects the bean to inject into
+//! each argument.
 
 use super::BeanRequest;
 
 /// An argument of a listener or bean constructor, with the beans it requests.
 #[derive(Clone, Copy, Debug)]
 pub struct BeanArgument {
-    /// The argument name without leading underscores. `None` for a pattern such as `Payload(order)`.
+    /// The argument name without leading underscores. `None` for a pattern such as
+    /// `Payload(order)`.
     pub name: Option<&'static str>,
     /// The name of the bean to inject, if the argument has a `#[bean("name")]` attribute.
     pub bean: Option<&'static str>,
@@ -15,7 +16,8 @@ pub struct BeanArgument {
 }
 
 impl BeanArgument {
-    /// Returns the bean that this argument gets from `candidates`, which are the named beans of the requested type.
+    /// Returns the bean that this argument gets from `candidates`, which are the named beans of the
+    /// requested type.
     pub(crate) fn select<'a, T>(
         &self,
         mut candidates: impl Iterator<Item = (&'a str, T)> + Clone,
@@ -40,8 +42,8 @@ pub(super) enum Choice<T> {
     Ambiguous(Vec<String>),
 }
 
-/// Selects the bean to inject into an argument. If a candidate has the same name as the argument, that
-/// candidate is selected. Otherwise there must be exactly one candidate.
+/// Selects the bean to inject into an argument. If a candidate has the same name as the argument,
+/// that candidate is selected. Otherwise there must be exactly one candidate.
 #[inline]
 pub(super) fn choose<'a, T>(
     argument: Option<&str>,

@@ -1,4 +1,5 @@
-//! Registry of the bean types that the `type` key of a `[beans.NAME]` configuration table can refer to.
+//! Registry of the bean types that the `type` key of a `[beans.NAME]` configuration table can refer
+//! to.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -15,10 +16,12 @@ use super::{BeanArgument, BeanBuildError, BeanConstructor, BeanRequest, BeanSett
 pub struct BeanType {
     /// The type name used in the configuration.
     pub name: &'static str,
-    /// Identifies the bean's Rust type. An argument that requests this type can be injected with the bean.
+    /// Identifies the bean's Rust type. An argument that requests this type can be injected with
+    /// the bean.
     pub bean: BeanRequest,
-    /// The trait objects that the bean can be injected as. There is one entry per framework trait, such as
-    /// `MessageConverter`. An entry is `None` if the bean type does not implement that trait.
+    /// The trait objects that the bean can be injected as. There is one entry per framework trait,
+    /// such as `MessageConverter`. An entry is `None` if the bean type does not implement that
+    /// trait.
     pub interfaces: &'static [Option<BeanRequest>],
     /// The constructor's arguments.
     pub arguments: &'static [BeanArgument],
@@ -71,8 +74,8 @@ impl<T: Upcast<I>, I: ?Sized + 'static> InterfaceProbe<T, I> {
     pub const UPCAST: Option<UpcastFn<T, I>> = Some(T::upcast);
 }
 
-/// Provides fallback values for the constants of [`InterfaceProbe`] when `T` cannot be converted to the trait
-/// object type `I`.
+/// Provides fallback values for the constants of [`InterfaceProbe`] when `T` cannot be converted to
+/// the trait object type `I`.
 pub trait NoInterface<T, I: ?Sized> {
     /// Always `None`, because the bean cannot be injected as `I`.
     const REQUEST: Option<BeanRequest> = None;

@@ -1,7 +1,7 @@
 //! Support for `#[corriere::bean(close = "…")]`.
 //!
-//! Close methods take `&self` rather than `self`, so that shutdown can close a bean without waiting for
-//! handlers to release it.
+//! Close methods take `&self` rather than `self`, so that shutdown can close a bean without waiting
+//! for handlers to release it.
 
 use std::error::Error as StdError;
 use std::future::{Ready, ready};
@@ -23,8 +23,8 @@ pub type CloseError = Box<dyn StdError + Send + Sync>;
 /// The result of closing a bean.
 pub type CloseResult = Result<(), CloseError>;
 
-/// Wraps the return value of a bean's close method. The wrapper gives generated code a single `finish` method
-/// that works for both synchronous and async close methods.
+/// Wraps the return value of a bean's close method. The wrapper gives generated code a single
+/// `finish` method that works for both synchronous and async close methods.
 #[derive(Debug)]
 pub struct CloseOutput<R>(pub R);
 
@@ -72,14 +72,14 @@ pub enum CloseKind {
     Blocking,
 }
 
-/// Compile-time probe that uses a close method's return type to determine whether the method is async or
-/// blocking. See [`CloseKind`].
+/// Compile-time probe that uses a close method's return type to determine whether the method is
+/// async or blocking. See [`CloseKind`].
 #[derive(Debug)]
 pub struct CloseProbe<R>(PhantomData<R>);
 
 impl<R> CloseProbe<R> {
-    /// Creates a `CloseProbe` for the return type of a close method. The method is used only for type
-    /// inference and is not called.
+    /// Creates a `CloseProbe` for the return type of a close method. The method is used only for
+    /// type inference and is not called.
     #[must_use]
     pub fn of<T: 'static>(_method: fn(&'static T) -> R) -> Self {
         Self(PhantomData)
@@ -94,7 +94,8 @@ impl<F: Future> CloseProbe<F> {
     }
 }
 
-/// Fallback for [`CloseProbe`] that classifies a close method as blocking if it does not return a future.
+/// Fallback for [`CloseProbe`] that classifies a close method as blocking if it does not return a
+/// future.
 pub trait NotAsync {
     /// Returns [`CloseKind::Blocking`].
     fn kind(&self) -> CloseKind {
@@ -122,8 +123,8 @@ impl Closer {
         }
     }
 
-    /// Calls the bean's close method. If the method panics, returns the panic message as `Err`. A blocking
-    /// close method that has started keeps running even if this future is dropped.
+    /// Calls the bean's close method. If the method panics, returns the panic message as `Err`. A
+    /// blocking close method that has started keeps running even if this future is dropped.
     pub(super) async fn close(&self) -> Result<CloseResult, String> {
         match self.kind {
             CloseKind::Async => catch_panic::<BoxFuture<'static, CloseResult>>(&*self.method).await,
@@ -143,8 +144,8 @@ impl Closer {
     }
 }
 
-/// Implemented for the types that a close method may return: `()` and `Result`. The `Ok` value of a `Result`
-/// is ignored.
+/// Implemented for the types that a close method may return: `()` and `Result`. The `Ok` value of a
+/// `Result` is ignored.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a valid return type for the close method of a `#[corriere::bean]`",
     label = "expected `()` or `Result<_, E>` where `E: std::error::Error + Send + Sync + 'static`"

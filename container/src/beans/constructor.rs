@@ -1,7 +1,7 @@
 //! Argument and return types of `#[corriere::bean]` constructors.
 //!
-//! The macro identifies these types through trait resolution rather than by name, so that it also recognizes
-//! type aliases.
+//! The macro identifies these types through trait resolution rather than by name, so that it also
+//! recognizes type aliases.
 
 use std::collections::VecDeque;
 use std::error::Error as StdError;
@@ -13,7 +13,8 @@ use serde::de::DeserializeOwned;
 
 use super::{Bean, BeanBuildError, BeanError, BeanInstance, BeanRequest, BeanSettings};
 
-/// A closure that creates a bean from its dependencies. The closure captures the bean's parsed configuration.
+/// A closure that creates a bean from its dependencies. The closure captures the bean's parsed
+/// configuration.
 pub type BeanConstructor = Box<
     dyn FnOnce(ArgumentBeans) -> BoxFuture<'static, Result<BeanInstance, BeanBuildError>> + Send,
 >;
@@ -42,8 +43,8 @@ impl ArgumentBeans {
     }
 }
 
-/// A bean constructor argument: another bean, or the bean's configuration. `Via` is a marker type that
-/// distinguishes the two cases.
+/// A bean constructor argument: another bean, or the bean's configuration. `Via` is a marker type
+/// that distinguishes the two cases.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be used as a bean constructor argument",
     label = "expected a bean or a deserializable configuration type",
@@ -52,8 +53,8 @@ impl ArgumentBeans {
          `Send`"
 )]
 pub trait ConstructorArgument<Via>: Sized {
-    /// Parses the configuration, if any, and returns a closure that builds the argument. The closure is
-    /// called after the bean's dependencies have been created.
+    /// Parses the configuration, if any, and returns a closure that builds the argument. The
+    /// closure is called after the bean's dependencies have been created.
     ///
     /// # Errors
     /// Fails if the configuration is invalid.
@@ -75,8 +76,9 @@ pub mod via {
     #[derive(Clone, Copy, Debug)]
     pub enum Configuration {}
 
-    /// Marks an argument that is neither a bean nor the bean's configuration. `ConstructorArgument` is
-    /// deliberately not implemented for this marker, so that such an argument causes a clear compile error.
+    /// Marks an argument that is neither a bean nor the bean's configuration. `ConstructorArgument`
+    /// is deliberately not implemented for this marker, so that such an argument causes a clear
+    /// compile error.
     #[derive(Clone, Copy, Debug)]
     pub enum Neither {}
 }
@@ -123,7 +125,8 @@ impl<T: DeserializeOwned + Send + 'static> ArgumentProbe<T> {
     pub const IS_CONFIGURATION: bool = true;
 }
 
-/// Fallback trait that supplies the default constants of [`ArgumentProbe`] when the argument is not a bean.
+/// Fallback trait that supplies the default constants of [`ArgumentProbe`] when the argument is not
+/// a bean.
 pub trait NoBean {
     /// Always `false`, because the argument is not a bean.
     const IS_BEAN: bool = false;
@@ -132,8 +135,8 @@ pub trait NoBean {
     const BEANS: &'static [BeanRequest] = &[];
 }
 
-/// Fallback trait that supplies `IS_CONFIGURATION` for an [`ArgumentProbe`] whose type cannot be deserialized
-/// as a bean's configuration.
+/// Fallback trait that supplies `IS_CONFIGURATION` for an [`ArgumentProbe`] whose type cannot be
+/// deserialized as a bean's configuration.
 pub trait NoConfiguration {
     /// Always `false`, because the argument is not the bean's configuration.
     const IS_CONFIGURATION: bool = false;
@@ -147,8 +150,8 @@ impl<T> NoConfiguration for ArgumentProbe<T> {}
 #[derive(Debug)]
 pub enum BeanArgumentKind<const IS_BEAN: bool, const IS_CONFIGURATION: bool> {}
 
-/// Chooses how a constructor argument is supplied, by mapping its [`BeanArgumentKind`] to the marker type
-/// that selects a [`ConstructorArgument`] implementation.
+/// Chooses how a constructor argument is supplied, by mapping its [`BeanArgumentKind`] to the
+/// marker type that selects a [`ConstructorArgument`] implementation.
 pub trait SelectBeanVia {
     /// The marker type that selects the `ConstructorArgument` implementation for the argument.
     type Via;

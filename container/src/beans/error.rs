@@ -22,7 +22,8 @@ pub enum BeanError {
         type_name: &'static str,
         /// The available beans, as `name: type`.
         known: Vec<String>,
-        /// The path of the configuration file, if the application did not find that file. The missing file may be the reason why the bean is undefined.
+        /// The path of the configuration file, if the application did not find that file. The
+        /// missing file may be the reason why the bean is undefined.
         missing_file: Option<Box<Path>>,
     },
     /// Several beans have the requested type.
@@ -53,7 +54,8 @@ pub enum BeanError {
         nearest: Option<String>,
         /// The available beans, as `name: type`.
         known: Vec<String>,
-        /// The path of the configuration file, if the application did not find that file. The missing file may be the reason why the bean is undefined.
+        /// The path of the configuration file, if the application did not find that file. The
+        /// missing file may be the reason why the bean is undefined.
         missing_file: Option<Box<Path>>,
     },
     /// The bean was not created, because only listeners use it and `application.send_only` is set.
@@ -127,7 +129,8 @@ pub enum BeanBuildError {
     /// The constructor returned an error.
     #[error("{}", error_chain(.0.as_ref()))]
     Constructor(Box<dyn StdError + Send + Sync>),
-    /// A panic occurred in the bean's constructor or while the bean's settings were being deserialized.
+    /// A panic occurred in the bean's constructor or while the bean's settings were being
+    /// deserialized.
     #[error("the constructor panicked: {0}")]
     Panic(String),
     /// A dependency is missing.
@@ -136,7 +139,8 @@ pub enum BeanBuildError {
 }
 
 impl BeanError {
-    /// If this error is about a missing bean, adds a note that the configuration file at `path` does not exist.
+    /// If this error is about a missing bean, adds a note that the configuration file at `path`
+    /// does not exist.
     pub(crate) fn with_missing_file(mut self, path: Option<&Path>) -> Self {
         if let Self::NoSuchType { missing_file, .. } | Self::NoSuchName { missing_file, .. } =
             &mut self

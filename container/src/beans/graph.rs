@@ -1,7 +1,7 @@
 //! Resolves the dependencies between beans and computes the order in which the beans are created.
 //!
-//! Unknown names, type mismatches and cycles are detected before any constructor runs. An invalid bean is
-//! reported once and causes no follow-up errors in its dependents.
+//! Unknown names, type mismatches and cycles are detected before any constructor runs. An invalid
+//! bean is reported once and causes no follow-up errors in its dependents.
 
 use std::any::TypeId;
 use std::collections::HashMap;
@@ -21,8 +21,8 @@ pub(crate) struct Node {
     /// The types that the bean can be injected as.
     pub(crate) provided_types: Vec<BeanRequest>,
     pub(crate) dependencies: Vec<Dependency>,
-    /// Whether `provided_types` is a guess. If the configured type name is unknown, an error is reported and
-    /// the type with the most similar name is used instead.
+    /// Whether `provided_types` is a guess. If the configured type name is unknown, an error is
+    /// reported and the type with the most similar name is used instead.
     pub(crate) is_type_guessed: bool,
 }
 
@@ -58,11 +58,12 @@ impl Dependency {
     }
 }
 
-/// The resolved dependency graph. Each bean is identified by its index in the `nodes` passed to `wire`.
+/// The resolved dependency graph. Each bean is identified by its index in the `nodes` passed to
+/// `wire`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wiring {
-    /// The bean indices in creation order. Each bean comes after its dependencies, and beans otherwise keep
-    /// their original order.
+    /// The bean indices in creation order. Each bean comes after its dependencies, and beans
+    /// otherwise keep their original order.
     pub(crate) order: Vec<usize>,
     /// For each bean, the indices of the beans that it depends on.
     pub(crate) dependencies: Vec<Vec<usize>>,
@@ -176,8 +177,8 @@ impl<'a> Resolver<'a> {
         }
     }
 
-    /// Resolves each dependency to the index of a bean. If a dependency cannot be resolved, records an error
-    /// and yields `None` in its place.
+    /// Resolves each dependency to the index of a bean. If a dependency cannot be resolved, records
+    /// an error and yields `None` in its place.
     fn find_all(
         &mut self,
         owner: &'a BeanOwner,
@@ -282,8 +283,8 @@ struct Paths<'a> {
 }
 
 impl Paths<'_> {
-    /// Returns a dependency chain that ends at `owner`. The chain starts at a listener if any listener
-    /// depends on `owner`.
+    /// Returns a dependency chain that ends at `owner`. The chain starts at a listener if any
+    /// listener depends on `owner`.
     fn chain_to(&self, owner: &BeanOwner, injection_point: InjectionPoint) -> Vec<WiringStep> {
         let mut path = vec![WiringStep {
             owner: owner.clone(),
@@ -330,9 +331,9 @@ impl Paths<'_> {
     }
 }
 
-/// Finds the components that depend on the bean with index `bean`. Yields each component's index and the
-/// dependency that refers to the bean. `found[i][j]` is the bean that satisfies dependency `j` of component
-/// `i`.
+/// Finds the components that depend on the bean with index `bean`. Yields each component's index
+/// and the dependency that refers to the bean. `found[i][j]` is the bean that satisfies dependency
+/// `j` of component `i`.
 fn dependents_of<'a>(
     dependencies: impl Iterator<Item = &'a Vec<Dependency>>,
     found: &'a [Vec<Option<usize>>],
@@ -425,8 +426,8 @@ fn sort(
     cycles
 }
 
-/// Builds the error for a dependency cycle. `beans` lists the members of the cycle in order: each bean
-/// depends on the next.
+/// Builds the error for a dependency cycle. `beans` lists the members of the cycle in order: each
+/// bean depends on the next.
 fn cycle(nodes: &[Node], dependencies: &[Vec<Option<usize>>], beans: &[usize]) -> WiringError {
     let following = beans.iter().skip(1).chain(beans.first());
     let steps = beans.iter().zip(following).filter_map(|(bean, next)| {

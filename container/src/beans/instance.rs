@@ -63,8 +63,8 @@ impl BeanInstance {
         }
     }
 
-    /// Allows the bean to be injected as the trait object `I`, in addition to its concrete type. Does nothing
-    /// if `upcast` is `None`.
+    /// Allows the bean to be injected as the trait object `I`, in addition to its concrete type.
+    /// Does nothing if `upcast` is `None`.
     #[must_use]
     pub fn and_interface<T, I: ?Sized + Send + Sync + 'static>(
         mut self,
@@ -110,8 +110,8 @@ impl BeanInstance {
             .cloned()
     }
 
-    /// Returns a clone of the bean's value, or a shared handle if `T` is `Bean<_>`. Returns `None` if the
-    /// bean has a different type.
+    /// Returns a clone of the bean's value, or a shared handle if `T` is `Bean<_>`. Returns `None`
+    /// if the bean has a different type.
     #[must_use]
     pub fn cloned<T: Clone + 'static>(&self) -> Option<T> {
         let shared = self
@@ -146,5 +146,6 @@ impl fmt::Debug for BeanInstance {
     }
 }
 
-/// A function that converts a bean of type `T` to the trait object type `I`. See [`Upcast::upcast`](super::Upcast::upcast).
+/// A function that converts a bean of type `T` to the trait object type `I`. See
+/// [`Upcast::upcast`](super::Upcast::upcast).
 pub type UpcastFn<T, I> = fn(Arc<T>) -> Arc<I>;

@@ -26,9 +26,10 @@ pub(crate) enum Source {
 
 /// Calls the bean constructors sequentially, in dependency order.
 ///
-/// If a constructor fails, the dependents of that bean are skipped. The other constructors still run, so that
-/// all failures are reported together. Before the error is returned, the beans that were created are closed
-/// and dropped in reverse order. `close_timeout` limits the time spent closing them.
+/// If a constructor fails, the dependents of that bean are skipped. The other constructors still
+/// run, so that all failures are reported together. Before the error is returned, the beans that
+/// were created are closed and dropped in reverse order. `close_timeout` limits the time spent
+/// closing them.
 ///
 /// If the future is cancelled, the beans are dropped without being closed.
 pub(crate) async fn instantiate(
@@ -101,7 +102,8 @@ async fn construct(
         .unwrap_or_else(|panic| Err(BeanBuildError::Panic(panic)))
 }
 
-/// Calls `read`, which runs user code to parse a bean's configuration. Converts a panic into an error.
+/// Calls `read`, which runs user code to parse a bean's configuration. Converts a panic into an
+/// error.
 pub(crate) fn prepare(
     read: impl FnOnce() -> Result<BeanConstructor, BeanBuildError>,
 ) -> Result<BeanConstructor, BeanBuildError> {

@@ -1,7 +1,8 @@
 //! Beans: singletons that are injected into listeners and other beans, by type or by name.
 //!
-//! `graph` resolves dependencies and the creation order, `instantiate` calls the constructors, and `registry`
-//! owns the instances. A bean is created after its dependencies, and is closed and dropped before them.
+//! `graph` resolves dependencies and the creation order, `instantiate` calls the constructors, and
+//! `registry` owns the instances. A bean is created after its dependencies, and is closed and
+//! dropped before them.
 
 mod argument;
 mod bean_type;
@@ -49,9 +50,10 @@ pub use settings::BeanSettings;
 ///
 /// The handle dereferences to the value. All clones of a handle refer to the same value.
 ///
-/// A `Bean<T>` argument of a listener or bean constructor is resolved by type at startup. If several beans
-/// have that type, the bean with the same name as the argument is used. Put `#[bean("name")]` on the argument
-/// to select a bean explicitly. Message converters are also available as `Bean<dyn MessageConverter>`.
+/// A `Bean<T>` argument of a listener or bean constructor is resolved by type at startup. If
+/// several beans have that type, the bean with the same name as the argument is used. Put
+/// `#[bean("name")]` on the argument to select a bean explicitly. Message converters are also
+/// available as `Bean<dyn MessageConverter>`.
 ///
 /// ```
 /// use corriere::prelude::*;

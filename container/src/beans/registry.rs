@@ -16,8 +16,8 @@ use super::{Bean, BeanArgument, BeanError, BeanInstance};
 /// The name of a bean.
 pub type BeanName = Arc<str>;
 
-/// The minimum time that each bean's close method is given, even if the timeout for closing all beans has
-/// already expired.
+/// The minimum time that each bean's close method is given, even if the timeout for closing all
+/// beans has already expired.
 const MIN_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The registry of an application's beans.
@@ -79,7 +79,8 @@ impl Beans {
     /// Returns the only bean of type `T`.
     ///
     /// # Errors
-    /// Returns [`BeanError::NoSuchType`] if no bean has that type, or [`BeanError::Ambiguous`] if several do.
+    /// Returns [`BeanError::NoSuchType`] if no bean has that type, or [`BeanError::Ambiguous`] if
+    /// several do.
     pub fn get<T: ?Sized + Send + Sync + 'static>(&self) -> Result<Bean<T>, BeanError> {
         self.for_argument(None)
     }
@@ -87,8 +88,8 @@ impl Beans {
     /// Returns the bean with the given name.
     ///
     /// # Errors
-    /// Returns [`BeanError::NoSuchName`] if the bean does not exist, or [`BeanError::TypeMismatch`] if it is
-    /// not a `T`.
+    /// Returns [`BeanError::NoSuchName`] if the bean does not exist, or [`BeanError::TypeMismatch`]
+    /// if it is not a `T`.
     pub fn named<T: ?Sized + Send + Sync + 'static>(
         &self,
         name: &str,
@@ -129,8 +130,8 @@ impl Beans {
             .collect()
     }
 
-    /// Closes the beans one at a time, in reverse creation order. If a close method fails, panics or times
-    /// out, the failure is logged and the remaining beans are still closed.
+    /// Closes the beans one at a time, in reverse creation order. If a close method fails, panics
+    /// or times out, the failure is logged and the remaining beans are still closed.
     pub(crate) async fn close(&self, total_timeout: Duration) {
         let deadline = Instant::now() + total_timeout;
         for Entry { name, bean } in self.entries.iter().rev() {
@@ -208,12 +209,12 @@ pub impl Beans {
             .filter_map(|entry| Some((&*entry.name, entry.bean.downcast()?)))
     }
 
-    /// Returns the bean to inject into an argument of type `Bean<T>`. If several beans have type `T`, selects
-    /// the bean whose name equals `argument`.
+    /// Returns the bean to inject into an argument of type `Bean<T>`. If several beans have type
+    /// `T`, selects the bean whose name equals `argument`.
     ///
     /// # Errors
-    /// Returns [`BeanError::NoSuchType`] if no bean has type `T`, or [`BeanError::Ambiguous`] if several do
-    /// and none has the argument's name.
+    /// Returns [`BeanError::NoSuchType`] if no bean has type `T`, or [`BeanError::Ambiguous`] if
+    /// several do and none has the argument's name.
     fn for_argument<T: ?Sized + Send + Sync + 'static>(
         &self,
         argument: Option<&str>,

@@ -7,8 +7,8 @@ use super::BeanBuildError;
 use super::settings_reader::SettingsReader;
 use crate::config::{Location, UserKeys};
 
-/// A bean's settings: every key in `[beans.NAME]` except `type`. The `Debug` output omits the values, because
-/// they may be secret.
+/// A bean's settings: every key in `[beans.NAME]` except `type`. The `Debug` output omits the
+/// values, because they may be secret.
 #[derive(Clone, Debug, Default)]
 pub struct BeanSettings(UserKeys);
 
@@ -35,12 +35,15 @@ impl BeanSettings {
 
     /// Deserializes the settings into `C`.
     ///
-    /// A key that matches no field of the target struct is rejected, unless the struct has a `#[serde(flatten)]` field. Strings, such as the values of environment variables, are converted to numbers and booleans as needed. A `Duration` is written with a unit, such as `"20s"`.
+    /// A key that matches no field of the target struct is rejected, unless the struct has a
+    /// `#[serde(flatten)]` field. Strings, such as the values of environment variables, are
+    /// converted to numbers and booleans as needed. A `Duration` is written with a unit, such as
+    /// `"20s"`.
     ///
     /// # Errors
-    /// Fails if a setting is invalid, missing or unknown. The error names the key but omits the value, which
-    /// may be a secret. For values from the environment, the error also omits any message from a custom
-    /// deserializer, because that message could quote the value.
+    /// Fails if a setting is invalid, missing or unknown. The error names the key but omits the
+    /// value, which may be a secret. For values from the environment, the error also omits any
+    /// message from a custom deserializer, because that message could quote the value.
     pub fn read<C: DeserializeOwned>(self) -> Result<C, BeanBuildError> {
         let error = match C::deserialize(SettingsReader::new(self.0.to_value())) {
             Ok(parsed) => return Ok(parsed),

@@ -37,8 +37,8 @@ impl SettingsError {
         self
     }
 
-    /// Replaces the offending value in this error with `replacement`, because a value from an environment
-    /// variable may be a secret.
+    /// Replaces the offending value in this error with `replacement`, because a value from an
+    /// environment variable may be a secret.
     pub(super) fn redact(mut self, replacement: String) -> Self {
         match &mut self.cause {
             Reason::Value { found, .. } if self.path.is_empty() => *found = replacement,

@@ -21,8 +21,8 @@ impl SettingsReader {
         Self(value)
     }
 
-    /// Passes the value to `read`. If `read` fails and the value came from an environment variable, redacts
-    /// the value in the error.
+    /// Passes the value to `read`. If `read` fails and the value came from an environment variable,
+    /// redacts the value in the error.
     fn read<T>(
         self,
         read: impl FnOnce(Value) -> Result<T, SettingsError>,
@@ -69,8 +69,8 @@ fn number(value: &Value, expected: &dyn Expected) -> Result<Number, SettingsErro
     found.ok_or_else(|| SettingsError::invalid_type(unexpected(value), expected))
 }
 
-/// Converts a value to serde's `Unexpected` for use in a type error. The error message shows only the value's
-/// type, never its contents.
+/// Converts a value to serde's `Unexpected` for use in a type error. The error message shows only
+/// the value's type, never its contents.
 fn unexpected(value: &Value) -> Unexpected<'static> {
     match &value.kind {
         ValueKind::Nil => Unexpected::Unit,
@@ -84,8 +84,8 @@ fn unexpected(value: &Value) -> Unexpected<'static> {
 }
 
 impl Number {
-    /// Passes the number to `visitor`. Integers are passed as 64-bit values if they fit, because serde's
-    /// visitors for smaller integer types reject 128-bit values.
+    /// Passes the number to `visitor`. Integers are passed as 64-bit values if they fit, because
+    /// serde's visitors for smaller integer types reject 128-bit values.
     fn visit<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, SettingsError> {
         match self {
             Self::Float(number) => visitor.visit_f64(number),
@@ -187,8 +187,8 @@ impl<'de> Deserializer<'de> for SettingsReader {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, SettingsError> {
-        // Environment variables and placeholders yield strings. Parse them with the same list syntax as
-        // built-in keys.
+        // Environment variables and placeholders yield strings. Parse them with the same list
+        // syntax as built-in keys.
         self.read(|value| match &value.kind {
             ValueKind::String(text) if external_redaction(&value).is_some() => {
                 match parse_list(text) {
@@ -248,9 +248,13 @@ impl<'de> Deserializer<'de> for SettingsReader {
     }
 }
 
-/// Rejects a key that selects where the queues are stored, if the key was put in a bean's table by mistake.
+/// Rejects a key that selects where the queues are stored, if the key was put in a bean's table by
+/// mistake.
 ///
-/// Unknown keys normally cannot be detected in a map. The same is true of a tagged enum and of a struct with a flattened field, because serde reads both like a map. However, ignoring a misplaced queue location would let the service run without the configured queues. These keys are therefore rejected even in a map.
+/// Unknown keys normally cannot be detected in a map. The same is true of a tagged enum and of a
+/// struct with a flattened field, because serde reads both like a map. However, ignoring a
+/// misplaced queue location would let the service run without the configured queues. These keys are
+/// therefore rejected even in a map.
 fn reject_queue_location_keys(table: &Map<String, Value>) -> Result<(), SettingsError> {
     let has = |value: &Value, key| as_table(value).is_some_and(|table| table.contains_key(key));
     let locates_queues = |(name, value): &(&String, &Value)| match name.as_str() {

@@ -18,14 +18,15 @@ pub enum WiringError {
     /// The dependencies form a cycle.
     #[error("dependency cycle: {}", cycle(path))]
     Cycle {
-        /// The beans in the cycle. Each bean depends on the next, and the last bean depends on the first.
+        /// The beans in the cycle. Each bean depends on the next, and the last bean depends on the
+        /// first.
         path: Vec<WiringStep>,
     },
     /// No bean has the required type.
     #[error("{}, but none is defined; {}", missing(path, type_name), remedy(type_name, bean_types, *wrapped))]
     Missing {
-        /// The chain of dependencies that leads to the missing bean. The last entry is the component that
-        /// requires the bean directly.
+        /// The chain of dependencies that leads to the missing bean. The last entry is the
+        /// component that requires the bean directly.
         path: Vec<WiringStep>,
         /// The required type.
         type_name: &'static str,
@@ -201,8 +202,8 @@ pub enum InjectionPoint {
     Key {
         /// The name of the configuration key.
         name: &'static str,
-        /// Where the offending configuration key is set. If the listener inherits the setting from its
-        /// container, this location points to the `[listener_containers.NAME]` table.
+        /// Where the offending configuration key is set. If the listener inherits the setting from
+        /// its container, this location points to the `[listener_containers.NAME]` table.
         location: Location,
     },
 }

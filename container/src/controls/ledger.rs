@@ -1,6 +1,8 @@
 //! Divides a listener's permits among the instances of the service.
 //!
-//! A *permit* is the right to run one handler under the `shared_concurrency` limit. Each instance has an *account* in the ledger, which records how many permits the instance holds and wants. This module does no I/O.
+//! A *permit* is the right to run one handler under the `shared_concurrency` limit. Each instance
+//! has an *account* in the ledger, which records how many permits the instance holds and wants.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +11,12 @@ use serde::{Deserialize, Serialize};
 
 /// How often the order of the instances rotates, in seconds.
 ///
-/// If the permits do not divide evenly, the first instances in the order get the extra permits. Rotating the order gives every instance a turn.
+/// If the permits do not divide evenly, the first instances in the order get the extra permits.
+/// Rotating the order gives every instance a turn.
 const ROTATION_SECONDS: u64 = 5;
 
-/// The accounts of the instances that hold or want permits. Each account is keyed by the id of its instance's lease.
+/// The accounts of the instances that hold or want permits. Each account is keyed by the id of its
+/// instance's lease.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ledger {
     pub(super) accounts: BTreeMap<String, Account>,
@@ -32,7 +36,8 @@ impl Ledger {
             .fold(limit, |free, account| free.saturating_sub(account.held))
     }
 
-    /// Returns the number of permits that `instance` is entitled to. The caller must have removed that instance's own account from the ledger.
+    /// Returns the number of permits that `instance` is entitled to. The caller must have removed
+    /// that instance's own account from the ledger.
     pub(super) fn share(&self, instance: &str, wanted: u32, limit: u32, now: Duration) -> u32 {
         let others = self
             .accounts

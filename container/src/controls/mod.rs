@@ -1,7 +1,8 @@
-//! The limits that apply to a listener across all instances of the service: `shared_concurrency` and a shared `rate_limit`.
+//! The limits that apply to a listener across all instances of the service: `shared_concurrency`
+//! and a shared `rate_limit`.
 //!
-//! This folder reaches the data source only through `ServiceStore` and its leases. It reads a listener's definition and
-//! options, and touches no container, broker or message.
+//! This folder reaches the data source only through `ServiceStore` and its leases. It reads a
+//! listener's definition and options, and touches no container, broker or message.
 
 mod ledger;
 mod permits;
@@ -24,12 +25,14 @@ use crate::listener::ListenerDef;
 
 /// The waiting time at which the limits count as slow.
 ///
-/// Only an uninterrupted wait counts: the time starts again whenever the limits admit any worker of this instance.
+/// Only an uninterrupted wait counts: the time starts again whenever the limits admit any worker of
+/// this instance.
 pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 
 /// Returns the name of the crate that declares `listener`.
 ///
-/// The crate's name identifies the service. A program's name would not, because a service can have a separate program for each of its roles.
+/// The crate's name identifies the service. A program's name would not, because a service can have
+/// a separate program for each of its roles.
 pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
     listener
         .module
@@ -37,17 +40,20 @@ pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
         .map_or(listener.module, |(name, _)| name)
 }
 
-/// The limits that apply to one listener across all instances of the service, and the key under which its limits and its pause are stored.
+/// The limits that apply to one listener across all instances of the service, and the key under
+/// which its limits and its pause are stored.
 #[derive(Debug)]
 pub struct Controls {
-    /// The name of the listener's entries in the store. The name is derived from what the listener consumes.
+    /// The name of the listener's entries in the store. The name is derived from what the listener
+    /// consumes.
     pub(crate) key: String,
     permits: Option<Permits>,
     rate: Option<SharedRate>,
     latest_admission: Mutex<LatestAdmission>,
 }
 
-/// When the limits last admitted a worker of this instance, and whether that worker's wait had reached `SLOW_ADMISSION`.
+/// When the limits last admitted a worker of this instance, and whether that worker's wait had
+/// reached `SLOW_ADMISSION`.
 #[derive(Debug)]
 struct LatestAdmission {
     admitted_at: Instant,
@@ -62,12 +68,14 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Returns whether a handler may still start. The permit may have been lost during an outage of the store.
+    /// Returns whether a handler may still start. The permit may have been lost during an outage of
+    /// the store.
     pub(crate) fn is_valid(&self) -> bool {
         self.permit.as_ref().is_none_or(Permit::is_valid)
     }
 
-    /// Counts the handler call's messages against the rate limit. Returns the permit, which the caller must keep while the handler runs.
+    /// Counts the handler call's messages against the rate limit. Returns the permit, which the
+    /// caller must keep while the handler runs.
     pub(crate) fn begin(self, messages: usize) -> Option<Permit> {
         if let Some(slots) = self.slots {
             slots.end(messages.try_into().unwrap_or(u32::MAX));
@@ -127,7 +135,9 @@ impl Controls {
             if let Some(permits) = &self.permits {
                 admission.permit = Some(permits.acquire().await);
             }
-            // Wait for the permit first, and for the rate limit last. The rate limit spaces out the handlers' start times. If the workers then had to wait for permits, several handlers could start together after all.
+            // Wait for the permit first, and for the rate limit last. The rate limit spaces out the
+            // handlers' start times. If the workers then had to wait for permits, several handlers
+            // could start together after all.
             if let Some(rate) = &self.rate {
                 admission.slots = Some(rate.wait(messages).await);
             }
@@ -144,7 +154,8 @@ impl Controls {
         }
     }
 
-    /// Returns whether a worker has waited for [`SLOW_ADMISSION`] without any worker being admitted. `asked_at` is the time at which the worker began to wait.
+    /// Returns whether a worker has waited for [`SLOW_ADMISSION`] without any worker being
+    /// admitted. `asked_at` is the time at which the worker began to wait.
     pub(crate) fn is_stalled(&self, asked_at: Instant) -> bool {
         self.latest_admission
             .lock()
@@ -154,7 +165,8 @@ impl Controls {
             >= SLOW_ADMISSION
     }
 
-    /// Returns whether the limits are slow, which means that the most recently admitted worker had stalled (see `is_stalled`).
+    /// Returns whether the limits are slow, which means that the most recently admitted worker had
+    /// stalled (see `is_stalled`).
     pub(crate) fn is_slow(&self) -> bool {
         self.latest_admission.lock().is_slow
     }
@@ -170,7 +182,8 @@ impl Controls {
         }
     }
 
-    /// Waits until this instance has returned its permits to the store. Call this method after the handlers have returned.
+    /// Waits until this instance has returned its permits to the store. Call this method after the
+    /// handlers have returned.
     pub(crate) async fn wait_until_released(&self) {
         if let Some(permits) = &self.permits {
             permits.wait_until_released().await;

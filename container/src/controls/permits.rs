@@ -1,8 +1,12 @@
 //! Limits how many handlers of a listener run at once across all instances of the service.
 //!
-//! A background task adjusts this instance's account in the [`Ledger`] to the number of permits that its workers want. Handling a message therefore needs no SQL statement. An idle instance has no account.
+//! A background task adjusts this instance's account in the [`Ledger`] to the number of permits
+//! that its workers want. Handling a message therefore needs no SQL statement. An idle instance has
+//! no account.
 //!
-//! An instance must never run more handlers than its account allows. When the task gives up permits, it therefore lowers the local limit before it writes the account. When it takes permits, it writes the account first.
+//! An instance must never run more handlers than its account allows. When the task gives up
+//! permits, it therefore lowers the local limit before it writes the account. When it takes
+//! permits, it writes the account first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +45,8 @@ struct Local {
 struct State {
     /// The number of workers that hold a permit or wait for one.
     wanted: u32,
-    /// The highest value of `wanted` since the background task's previous round. `wanted` itself would understate the demand, because it drops whenever a worker is between two messages.
+    /// The highest value of `wanted` since the background task's previous round. `wanted` itself
+    /// would understate the demand, because it drops whenever a worker is between two messages.
     peak: u32,
     running: u32,
     allowed: u32,
@@ -66,7 +71,8 @@ impl Permit {
             .is_some_and(|lease| !lease.is_in_doubt())
     }
 
-    /// Waits until the permit can no longer be relied on, because another instance may have taken it. Cancel safe.
+    /// Waits until the permit can no longer be relied on, because another instance may have taken
+    /// it. Cancel safe.
     pub(crate) async fn revoked(&self) {
         if let Some(lease) = &self.lease {
             lease.lost().await;
@@ -100,7 +106,8 @@ impl Permits {
         }
     }
 
-    /// Waits until this instance may run another handler, and returns the permit for it. Cancel safe.
+    /// Waits until this instance may run another handler, and returns the permit for it. Cancel
+    /// safe.
     pub(super) async fn acquire(&self) -> Permit {
         let mut permit = {
             let mut state = self.local.state.lock();
@@ -176,7 +183,8 @@ impl LedgerUpdater {
             }
 
             if let Err(error) = self.round(wanted).await {
-                // The debug level is enough, because the data source's health check reports an outage.
+                // The debug level is enough, because the data source's health check reports an
+                // outage.
                 tracing::debug!(listener = self.key, %error, "cannot update the permits of `shared_concurrency`");
             }
             self.local.changed.notify_waiters();
@@ -226,7 +234,8 @@ impl LedgerUpdater {
         }
     }
 
-    /// Returns the account's lease. If there is no lease or it is lost, acquires a new lease, which starts without permits.
+    /// Returns the account's lease. If there is no lease or it is lost, acquires a new lease, which
+    /// starts without permits.
     async fn lease(&self) -> Result<Arc<dyn Lease>> {
         let current = self.local.state.lock().lease.clone();
         if let Some(lease) = current.filter(|lease| !lease.is_lost()) {
@@ -242,7 +251,8 @@ impl LedgerUpdater {
 
     /// Removes the accounts whose leases have ended, and returns whether there were any.
     ///
-    /// The leases are read after the ledger. In the opposite order, the lease of a new account could be missing from the list, and that account would be removed by mistake.
+    /// The leases are read after the ledger. In the opposite order, the lease of a new account
+    /// could be missing from the list, and that account would be removed by mistake.
     async fn close_ended_accounts(&mut self, ledger: &mut Ledger) -> Result<bool> {
         if ledger.accounts.is_empty() || Instant::now() < self.next_closing {
             return Ok(false);

@@ -1,8 +1,12 @@
 //! A rate limit that all instances share.
 //!
-//! Time is divided into slots, and each slot allows one message. An instance reserves a few slots at a time.
+//! Time is divided into slots, and each slot allows one message. An instance reserves a few slots
+//! at a time.
 //!
-//! Slots can be reserved only shortly before they begin. If the instances raced for that moment, the instance nearest to the database would always win. The instances therefore wait in line, and each may reserve a little later than the instance ahead of it. An instance that has died misses its turn, and the next instance removes it from the line.
+//! Slots can be reserved only shortly before they begin. If the instances raced for that moment,
+//! the instance nearest to the database would always win. The instances therefore wait in line, and
+//! each may reserve a little later than the instance ahead of it. An instance that has died misses
+//! its turn, and the next instance removes it from the line.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +19,21 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::store::{EntryKind, ServiceStore};
 
-/// How far in advance the first instance in line can reserve a slot. The time is short, because a process that stops wastes its reservation.
+/// How far in advance the first instance in line can reserve a slot. The time is short, because a
+/// process that stops wastes its reservation.
 const MAX_RESERVE_AHEAD: Duration = Duration::from_millis(500);
 /// How much earlier an instance may reserve than the one behind it.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// The length of a reservation, unless one message or batch needs more. This length bounds the number of SQL statements at a
-/// high rate.
+/// The length of a reservation, unless one message or batch needs more. This length bounds the
+/// number of SQL statements at a high rate.
 const RESERVATION_LENGTH: Duration = Duration::from_millis(50);
-/// How far in the past a reservation can begin. This makes up for the time that is spent on reserving.
+/// How far in the past a reservation can begin. This makes up for the time that is spent on
+/// reserving.
 const CATCH_UP: Duration = Duration::from_millis(20);
 /// How long after its start a slot can still be used.
 const MAX_LATENESS: Duration = Duration::from_millis(100);
-/// The longest time between two reads of the store. Reading again is worthwhile because another instance may have returned slots, or the store may have recovered from an outage.
+/// The longest time between two reads of the store. Reading again is worthwhile because another
+/// instance may have returned slots, or the store may have recovered from an outage.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -71,7 +78,8 @@ struct Reservation {
 }
 
 impl Reservation {
-    /// Returns the start time of the first slot after this reservation. If the limit has changed, the new limit applies at once, whether it is higher or lower.
+    /// Returns the start time of the first slot after this reservation. If the limit has changed,
+    /// the new limit applies at once, whether it is higher or lower.
     fn end(&self, interval: Duration) -> Duration {
         let Some(gaps) = self.count.checked_sub(1) else {
             return self.start;
@@ -83,7 +91,8 @@ impl Reservation {
     }
 }
 
-/// A worker's right to use the next slots. The other workers of this instance wait until the grant [ends](Self::end).
+/// A worker's right to use the next slots. The other workers of this instance wait until the grant
+/// [ends](Self::end).
 #[derive(Debug)]
 pub(super) struct SlotGrant {
     client: Arc<ScheduleClient>,
@@ -116,7 +125,8 @@ impl SharedRate {
             match self.client.reserve(messages).await {
                 Ok(slots) => *own = slots,
                 Err(error) => {
-                    // The debug level is enough, because the data source's health check reports an outage.
+                    // The debug level is enough, because the data source's health check reports an
+                    // outage.
                     tracing::debug!(listener = self.client.key, %error, "cannot reserve under the shared rate limit");
                     sleep(MAX_PAUSE).await;
                 }
@@ -137,7 +147,8 @@ impl SharedRate {
 }
 
 impl SlotGrant {
-    /// Uses up one slot for each message. `messages` may be smaller than the number of slots that the worker asked for.
+    /// Uses up one slot for each message. `messages` may be smaller than the number of slots that
+    /// the worker asked for.
     pub(super) fn end(mut self, messages: u32) {
         let interval = self.client.interval;
         self.own.count = self.own.count.saturating_sub(messages);
@@ -146,11 +157,13 @@ impl SlotGrant {
         }
 
         self.own.next += interval * messages;
-        // Returning slots costs an SQL statement, which is not worthwhile for just a few slots. This instance either uses those slots later or lets them expire.
+        // Returning slots costs an SQL statement, which is not worthwhile for just a few slots.
+        // This instance either uses those slots later or lets them expire.
         if interval.saturating_mul(self.own.count) > RESERVATION_LENGTH {
             tokio::spawn(async move {
                 let unused = std::mem::take(&mut self.own.count);
-                // Ignore a failure to return the slots. The only effect is that the service runs below its rate limit.
+                // Ignore a failure to return the slots. The only effect is that the service runs
+                // below its rate limit.
                 _ = self.client.give_back(self.own.reservation, unused).await;
             });
         }
@@ -197,7 +210,9 @@ impl ScheduleClient {
                     } else {
                         read_at - (now - start)
                     };
-                    // If the store answered slowly, the reserved slots may already be in the past. Move them forward, or a slow store would make every reservation expire unused.
+                    // If the store answered slowly, the reserved slots may already be in the past.
+                    // Move them forward, or a slow store would make every reservation expire
+                    // unused.
                     let next = next.max(Instant::now() - CATCH_UP);
                     return Ok(Slots {
                         next,
@@ -209,7 +224,8 @@ impl ScheduleClient {
                 schedule.line.push(self.id.clone());
                 self.write(reading.version, &schedule).await?;
             } else {
-                // Wait for the instances that are ahead in the line. Each of them either makes its reservation and leaves the line, or misses its turn.
+                // Wait for the instances that are ahead in the line. Each of them either makes its
+                // reservation and leaves the line, or misses its turn.
                 let step = self.interval.saturating_mul(count).min(HEAD_START);
                 let wake_at = first_may_reserve_at.saturating_add(step * ahead as u32);
                 sleep(wake_at.saturating_sub(now).clamp(CATCH_UP, MAX_PAUSE)).await;
@@ -217,7 +233,8 @@ impl ScheduleClient {
         }
     }
 
-    /// Removes the last `unused` slots from `reservation`. Does nothing if a later reservation has already been made.
+    /// Removes the last `unused` slots from `reservation`. Does nothing if a later reservation has
+    /// already been made.
     async fn give_back(&self, reservation: Reservation, unused: u32) -> Result<()> {
         loop {
             let reading = self.store.read(EntryKind::Rate, &self.key).await?;

@@ -76,7 +76,8 @@ pub trait ServiceStore: Leases {
         lifetime: Option<Duration>,
     ) -> Result<()>;
 
-    /// Writes an entry only if it still has `version` (compare and swap). Returns whether the entry was written.
+    /// Writes an entry only if it still has `version` (compare and swap). Returns whether the entry
+    /// was written.
     ///
     /// The written entry does not expire.
     async fn swap(&self, kind: EntryKind, name: &str, version: i64, content: &str) -> Result<bool>;

@@ -1,6 +1,7 @@
 //! Keeps a job's progress in the embedded broker.
 //!
-//! Only this process runs the job, so only `Progress::claimed` has to be stored. The value is kept as the only message in the queue `corriere.progress.QUEUE`.
+//! Only this process runs the job, so only `Progress::claimed` has to be stored. The value is kept
+//! as the only message in the queue `corriere.progress.QUEUE`.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use crate::lease::Lease;
 pub(crate) struct BrokerStore {
     factory: ConnectionFactory,
     queue: Destination,
-    /// The stored value of `claimed`, or `None` if it must be read, for example after a failed commit.
+    /// The stored value of `claimed`, or `None` if it must be read, for example after a failed
+    /// commit.
     stored: tokio::sync::Mutex<Option<Timestamp>>,
     progress: Mutex<Progress>,
     /// A semaphore with one permit, which the current run of the job holds.
@@ -93,11 +95,14 @@ impl BrokerStore {
         Ok(message.as_ref().and_then(time_of))
     }
 
-    /// Replaces the stored time with `claimed`. If `also_to` is given, also sends the time to that queue in the same transaction.
+    /// Replaces the stored time with `claimed`. If `also_to` is given, also sends the time to that
+    /// queue in the same transaction.
     async fn write(&self, claimed: Timestamp, also_to: Option<&Destination>) -> Result<()> {
         let (session, state_queue) = self.open().await?;
 
-        // The sends must fail rather than wait if the broker is full. Waiting could deadlock, because only a run of the job would free the space, and that run is waiting for this call.
+        // The sends must fail rather than wait if the broker is full. Waiting could deadlock,
+        // because only a run of the job would free the space, and that run is waiting for this
+        // call.
         let message = message_for(claimed);
         let options = SendOptions::default().with_timeout(Duration::ZERO);
         if let Some(queue) = also_to {
@@ -105,7 +110,8 @@ impl BrokerStore {
         }
         session.send(&state_queue, &message, &options).await?;
 
-        // Receive the old message last. Otherwise a send that fails on a full broker would use up one of the old message's delivery attempts.
+        // Receive the old message last. Otherwise a send that fails on a full broker would use up
+        // one of the old message's delivery attempts.
         let consumer = session.create_consumer(&state_queue).await?;
         while consumer.receive_no_wait().await?.is_some() {}
 

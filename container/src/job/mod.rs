@@ -1,10 +1,15 @@
 //! Recurring jobs.
 //!
-//! A job is a listener whose messages the application sends itself. Each time at which the job is due is called an *occurrence*.
+//! A job is a listener whose messages the application sends itself. Each time at which the job is
+//! due is called an *occurrence*.
 //!
-//! The schedule is not stored. Instead, each process computes the occurrences from its own declaration of the job. A process *claims* an occurrence by advancing the job's progress and sending the message in one transaction.
+//! The schedule is not stored. Instead, each process computes the occurrences from its own
+//! declaration of the job. A process *claims* an occurrence by advancing the job's progress and
+//! sending the message in one transaction.
 //!
-//! The process that receives the message holds the job's *lease* while it runs the handler. The lease is a lock that keeps runs from overlapping. A successful run *covers* the occurrences whose work it has done.
+//! The process that receives the message holds the job's *lease* while it runs the handler. The
+//! lease is a lock that keeps runs from overlapping. A successful run *covers* the occurrences
+//! whose work it has done.
 
 mod broker_store;
 mod occurrence;
@@ -28,9 +33,11 @@ pub use self::store::{JobStore, JobStores, Progress};
 
 /// How far the clock may be set back without repeating occurrences, as in Vixie cron.
 const MAX_SET_BACK: Duration = Duration::from_hours(3);
-/// If runs may overlap, an occurrence that is claimed at most this late still gets a run of its own. The Quartz scheduler has the same threshold.
+/// If runs may overlap, an occurrence that is claimed at most this late still gets a run of its
+/// own. The Quartz scheduler has the same threshold.
 const MAX_LATENESS: Duration = Duration::from_secs(60);
-/// How often an idle job refreshes its status by reading the progress that other processes have stored.
+/// How often an idle job refreshes its status by reading the progress that other processes have
+/// stored.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a job checks whether the current run, a pause or an outage has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -54,7 +61,8 @@ pub struct Job {
     status: Mutex<JobStatus>,
     /// The time of the job's next run, as this process last wrote it to the job's store.
     announced: Mutex<Option<Timestamp>>,
-    /// The occurrences that the handler has postponed in this process. Each value is the steady time at which the occurrence is redelivered.
+    /// The occurrences that the handler has postponed in this process. Each value is the steady
+    /// time at which the occurrence is redelivered.
     postponed: Mutex<BTreeMap<Timestamp, Timestamp>>,
 }
 
@@ -67,7 +75,8 @@ pub struct JobStatus {
     pub next_run: Option<Timestamp>,
     /// Whether a run has failed, and no later run has succeeded in doing its work.
     pub is_failing: bool,
-    /// Whether a run in any process holds the job's lease. If runs may overlap, they do not take the lease.
+    /// Whether a run in any process holds the job's lease. If runs may overlap, they do not take
+    /// the lease.
     pub is_running: bool,
     /// The reason why occurrences cannot be claimed.
     pub problem: Option<String>,
@@ -111,7 +120,8 @@ impl Job {
         self.settings.recurrence.to_string()
     }
 
-    /// Claims occurrences as they become due, until the future is dropped. Nothing is claimed while `is_active` returns `false`.
+    /// Claims occurrences as they become due, until the future is dropped. Nothing is claimed while
+    /// `is_active` returns `false`.
     pub(crate) async fn schedule(self: Arc<Self>, is_active: impl Fn() -> bool) {
         loop {
             let next = if is_active() { self.tick().await } else { None };
@@ -122,7 +132,8 @@ impl Job {
         }
     }
 
-    /// Stores the progress of a new job, so that its first occurrence is not missed if the application stops at once.
+    /// Stores the progress of a new job, so that its first occurrence is not missed if the
+    /// application stops at once.
     pub(crate) async fn declare(&self) {
         let declared = async { self.announce(self.load().await?).await };
         if let Err(error) = declared.await {
@@ -130,7 +141,8 @@ impl Job {
         }
     }
 
-    /// Returns the time of the occurrence that follows `progress`, and writes that time to the store if it has changed.
+    /// Returns the time of the occurrence that follows `progress`, and writes that time to the
+    /// store if it has changed.
     async fn announce(&self, progress: Progress) -> anyhow::Result<Timestamp> {
         let next_run = self
             .settings
@@ -144,7 +156,8 @@ impl Job {
         Ok(next_run)
     }
 
-    /// Claims the occurrences that are due. Returns the time of the next occurrence, or `None` if a due occurrence cannot be claimed yet.
+    /// Claims the occurrences that are due. Returns the time of the next occurrence, or `None` if a
+    /// due occurrence cannot be claimed yet.
     pub(crate) async fn tick(&self) -> Option<Timestamp> {
         match self.claim_due().await {
             Ok(next) => {
@@ -181,7 +194,8 @@ impl Job {
         self.announce(progress).await.map(Some)
     }
 
-    /// Returns the next occurrence to claim after `claimed`, if any is due. If earlier occurrences are skipped, the returned occurrence replaces them.
+    /// Returns the next occurrence to claim after `claimed`, if any is due. If earlier occurrences
+    /// are skipped, the returned occurrence replaces them.
     fn next_claim(&self, claimed: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let first = self.settings.recurrence.after(claimed)?;
         if self.settings.allow_overlap && first <= now && now.since(first) <= MAX_LATENESS {

@@ -8,7 +8,8 @@ use crate::listener::{FromDelivery, Invocation, ListenerError};
 /// The name of the property that holds the time of an occurrence, in milliseconds since 1970.
 const TIME: &str = "corriereOccurrence";
 
-/// An argument that tells a `#[corriere::scheduled]` function which scheduled time it is running for.
+/// An argument that tells a `#[corriere::scheduled]` function which scheduled time it is running
+/// for.
 ///
 /// ```standalone_crate
 /// use corriere::prelude::*;
@@ -23,9 +24,11 @@ const TIME: &str = "corriereOccurrence";
 pub struct Occurrence {
     /// The time at which the run was due.
     ///
-    /// The time stays the same when the run is retried. If someone started the run by sending a message, this field is the time at which that message was sent.
+    /// The time stays the same when the run is retried. If someone started the run by sending a
+    /// message, this field is the time at which that message was sent.
     ///
-    /// To use the time in an SQL query, bind `time.as_millis()`. You can also convert the time with `SystemTime::from`.
+    /// To use the time in an SQL query, bind `time.as_millis()`. You can also convert the time with
+    /// `SystemTime::from`.
     pub time: Timestamp,
 }
 

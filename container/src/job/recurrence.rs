@@ -11,7 +11,8 @@ use jiff::tz::TimeZone;
 /// The times at which a job is due.
 #[derive(Clone, Debug)]
 pub(crate) enum Recurrence {
-    /// The job is due at every multiple of the period since the Unix epoch, so all processes compute the same times.
+    /// The job is due at every multiple of the period since the Unix epoch, so all processes
+    /// compute the same times.
     Every(Duration),
     Cron(Box<Cron>, TimeZone),
 }
@@ -25,7 +26,8 @@ pub(crate) fn time_zone(name: &str) -> Result<TimeZone, jiff::Error> {
     }
 }
 
-/// Rewrites the day-of-week field of a cron expression, so that the parser interprets this last field as Spring does.
+/// Rewrites the day-of-week field of a cron expression, so that the parser interprets this last
+/// field as Spring does.
 fn with_spring_weekdays(expression: &str) -> String {
     let Some((others, weekdays)) = expression.trim().rsplit_once(char::is_whitespace) else {
         return expression.to_owned();
@@ -53,7 +55,8 @@ fn with_spring_weekdays(expression: &str) -> String {
 }
 
 impl Recurrence {
-    /// Parses a cron expression as Spring does. Fails if the expression matches no time after `now`.
+    /// Parses a cron expression as Spring does. Fails if the expression matches no time after
+    /// `now`.
     pub(crate) fn cron(expression: &str, zone: TimeZone, now: Timestamp) -> Result<Self, String> {
         if !expression.is_ascii() {
             return Err("it is not ASCII".to_owned());
@@ -97,7 +100,8 @@ impl Recurrence {
     pub(super) fn latest(&self, since: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let mut latest = self.after(since).filter(|first| *first <= now)?;
 
-        // An outage can span millions of occurrences, so use a binary search. The invariant is that no occurrence lies between `end` and `now`.
+        // An outage can span millions of occurrences, so use a binary search. The invariant is that
+        // no occurrence lies between `end` and `now`.
         let mut end = now;
         while latest < end {
             let middle = Timestamp(latest.0.midpoint(end.0));

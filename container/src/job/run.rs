@@ -28,7 +28,8 @@ impl Middleware for Job {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         match self.run(invocation, next).await {
             Ok(outcome) => outcome,
-            // The handler itself has not failed, so postpone the message instead of using up an attempt.
+            // The handler itself has not failed, so postpone the message instead of using up an
+            // attempt.
             Err(error) => Outcome::Failed(ListenerError::new(
                 Disposition::Postpone {
                     delay: Duration::from_secs(1),
@@ -41,13 +42,15 @@ impl Middleware for Job {
 
 impl Job {
     async fn run(&self, invocation: &mut Invocation, next: Next<'_>) -> Result<Outcome> {
-        // A message from an operator has no occurrence time, so it is never skipped on the grounds that another run has done its work.
+        // A message from an operator has no occurrence time, so it is never skipped on the grounds
+        // that another run has done its work.
         let occurrence = time_of(invocation.message()).unwrap_or(NEVER);
         let is_exclusive = !self.settings.allow_overlap;
         let is_redelivery =
             invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
 
-        // Check whether the occurrence is already covered before taking the lease. A backlog of covered occurrences can then be skipped without any writes.
+        // Check whether the occurrence is already covered before taking the lease. A backlog of
+        // covered occurrences can then be skipped without any writes.
         if self.load().await?.covers(occurrence, is_redelivery) && is_exclusive {
             return Ok(self.skip(occurrence));
         }
@@ -75,17 +78,21 @@ impl Job {
         };
 
         if invocation.was_duplicate() {
-            // The inbox has skipped the handler for a duplicate, so this run does not cover any later occurrences.
+            // The inbox has skipped the handler for a duplicate, so this run does not cover any
+            // later occurrences.
             completed = occurrence;
         }
         match &outcome {
             // The run lasts until the container has committed its work.
             Outcome::Handled { .. } => invocation.on_success(run.succeed(completed)),
-            // Release the lease before the process ends, so that the next instance need not wait for it.
+            // Release the lease before the process ends, so that the next instance need not wait
+            // for it.
             Outcome::Failed(error) if invocation.is_interrupted_by(error) => {
                 run.succeed(NEVER).await
             }
-            // Do not record a postponed occurrence as failed. It comes back without the redelivered flag, and `Progress::covers` treats a failed occurrence without that flag as a dead letter that an operator is retrying.
+            // Do not record a postponed occurrence as failed. It comes back without the redelivered
+            // flag, and `Progress::covers` treats a failed occurrence without that flag as a dead
+            // letter that an operator is retrying.
             Outcome::Failed(error) if let Some(delay) = error.disposition().postponement() => {
                 if is_exclusive {
                     self.postponed
@@ -100,9 +107,12 @@ impl Job {
         Ok(outcome)
     }
 
-    /// Returns whether `occurrence` was postponed and an older postponed occurrence is still waiting.
+    /// Returns whether `occurrence` was postponed and an older postponed occurrence is still
+    /// waiting.
     ///
-    /// In that case `occurrence` can be skipped, because a successful run of the older occurrence will cover it. There is no limit on postponements. Without this check, every new occurrence would add more handler calls for as long as the handler keeps postponing.
+    /// In that case `occurrence` can be skipped, because a successful run of the older occurrence
+    /// will cover it. There is no limit on postponements. Without this check, every new occurrence
+    /// would add more handler calls for as long as the handler keeps postponing.
     fn follows_postponed(&self, occurrence: Timestamp, progress: Progress) -> bool {
         let now = self.clock.steady();
         let mut postponed = self.postponed.lock();
@@ -169,7 +179,8 @@ impl Job {
     }
 }
 
-/// A run in progress. Dropping it releases the lease, and records a failure unless the listener is stopping.
+/// A run in progress. Dropping it releases the lease, and records a failure unless the listener is
+/// stopping.
 struct JobRun {
     /// Sends the result of the run: the latest completed occurrence and the failed occurrence.
     result: oneshot::Sender<(Timestamp, Timestamp)>,

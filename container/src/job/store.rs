@@ -12,7 +12,8 @@ use crate::lease::Lease;
 /// The progress of a job. A timestamp of zero means that the event has never happened.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Progress {
-    /// The latest occurrence whose message has been sent. Before the first occurrence, this is the time at which the job was first declared.
+    /// The latest occurrence whose message has been sent. Before the first occurrence, this is the
+    /// time at which the job was first declared.
     pub claimed: Timestamp,
     /// The latest occurrence that a successful run has covered.
     pub completed: Timestamp,
@@ -25,7 +26,9 @@ pub struct Progress {
 impl Progress {
     /// Returns whether another run has done the work of `occurrence`.
     ///
-    /// An operator who retries a dead letter expects the job to run. Such a retry is not flagged as a redelivery. An occurrence that may have failed therefore counts as done only if `is_redelivery` is `true`.
+    /// An operator who retries a dead letter expects the job to run. Such a retry is not flagged as
+    /// a redelivery. An occurrence that may have failed therefore counts as done only if
+    /// `is_redelivery` is `true`.
     pub(super) fn covers(self, occurrence: Timestamp, is_redelivery: bool) -> bool {
         let floor = if is_redelivery {
             Timestamp(0)
@@ -42,7 +45,8 @@ pub trait JobStore: Debug + Send + Sync {
     /// Reads the progress. A new job starts at `now`.
     async fn load(&self, now: Timestamp) -> Result<Progress>;
 
-    /// Atomically advances `claimed` and sends the occurrence. Does nothing unless `claimed` is still `previous`.
+    /// Atomically advances `claimed` and sends the occurrence. Does nothing unless `claimed` is
+    /// still `previous`.
     async fn claim(&self, previous: Timestamp, occurrence: Timestamp) -> Result<()>;
 
     /// Makes the job start afresh at `now`. Does nothing unless `claimed` is still `previous`.
@@ -56,11 +60,13 @@ pub trait JobStore: Debug + Send + Sync {
     /// Takes the job's lease. Returns `None` if another run has it.
     async fn try_lease(&self) -> Result<Option<Arc<dyn Lease>>>;
 
-    /// Records the end of a run by advancing `Progress::completed` and `Progress::failed` to the given times. Neither field advances beyond `Progress::claimed`.
+    /// Records the end of a run by advancing `Progress::completed` and `Progress::failed` to the
+    /// given times. Neither field advances beyond `Progress::claimed`.
     async fn finish(&self, completed: Timestamp, failed: Timestamp) -> Result<()>;
 }
 
-/// Provides a store for each job that a data source coordinates. The data source's bean implements this trait.
+/// Provides a store for each job that a data source coordinates. The data source's bean implements
+/// this trait.
 pub trait JobStores: Send + Sync {
     /// Returns the store of the job whose messages are sent to `queue`.
     fn job_store(&self, queue: Destination) -> Arc<dyn JobStore>;

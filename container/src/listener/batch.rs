@@ -10,13 +10,16 @@ use super::{FromDelivery, Invocation, ListenerError};
 
 /// The payloads of several messages, in delivery order. A batch is never empty.
 ///
-/// A handler with this argument is a batch listener. The `batch(size = …, linger = "…")` setting controls how the container collects messages. By default, a batch contains up to 100 messages, and the container waits 50 ms after the first message for more to arrive.
+/// A handler with this argument is a batch listener. The `batch(size = …, linger = "…")` setting
+/// controls how the container collects messages. By default, a batch contains up to 100 messages,
+/// and the container waits 50 ms after the first message for more to arrive.
 ///
-/// If the handler succeeds, the container acknowledges the whole batch. If the handler fails or a payload
-/// cannot be decoded, the container retries with smaller batches to isolate the failing message. Only the
-/// failure of a single-message batch counts towards the redelivery limit.
+/// If the handler succeeds, the container acknowledges the whole batch. If the handler fails or a
+/// payload cannot be decoded, the container retries with smaller batches to isolate the failing
+/// message. Only the failure of a single-message batch counts towards the redelivery limit.
 ///
-/// The handler should process a batch atomically, because every message of a failed batch is redelivered.
+/// The handler should process a batch atomically, because every message of a failed batch is
+/// redelivered.
 ///
 /// ```
 /// use corriere::prelude::*;

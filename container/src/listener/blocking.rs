@@ -12,11 +12,11 @@ use tracing::Span;
 use super::current::ContainerId;
 use super::{HANDLED_MESSAGE, Invocation, ListenerError, Outcome};
 
-/// Runs a handler on the blocking thread pool. If the handler uses a template, the template joins the
-/// listener's transaction. Panics propagate to the caller.
+/// Runs a handler on the blocking thread pool. If the handler uses a template, the template joins
+/// the listener's transaction. Panics propagate to the caller.
 ///
-/// Dropping the future cancels a call that is still waiting for a thread. A call that has started runs to
-/// completion.
+/// Dropping the future cancels a call that is still waiting for a thread. A call that has started
+/// runs to completion.
 pub async fn call_blocking(
     invocation: &Invocation,
     function: impl FnOnce(&dyn MessageConverter) -> Outcome + Send + 'static,
@@ -56,8 +56,8 @@ pub async fn call_blocking(
     }
 }
 
-/// A blocking handler call that is waiting for a pool thread. If this value is dropped before the call
-/// starts, the call is cancelled and the handler's arguments are dropped.
+/// A blocking handler call that is waiting for a pool thread. If this value is dropped before the
+/// call starts, the call is cancelled and the handler's arguments are dropped.
 struct PendingCall<F>(Arc<Mutex<Option<F>>>);
 
 impl<F> Drop for PendingCall<F> {

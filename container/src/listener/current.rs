@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 tokio::task_local! {
     static CURRENT: ContainerId;
-    /// The message that the current handler is processing, which the default log format reads. Recording the message in a `tracing` span would be far more expensive.
+    /// The message that the current handler is processing, which the default log format reads.
+    /// Recording the message in a `tracing` span would be far more expensive.
     pub(crate) static HANDLED_MESSAGE: corriere_core::Delivery;
 }
 
@@ -18,8 +19,8 @@ impl ContainerId {
         Self(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Returns the id of the container that is running the current handler, or `None` if called outside a
-    /// handler.
+    /// Returns the id of the container that is running the current handler, or `None` if called
+    /// outside a handler.
     #[must_use]
     #[inline]
     pub fn current() -> Option<Self> {

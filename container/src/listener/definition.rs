@@ -29,22 +29,26 @@ use crate::config::{ConfigValue, ListenerDefaults, setting_text};
 /// }
 /// ```
 ///
-/// Settings that the definition omits are taken from the `[listener_containers.NAME]` configuration table. A
-/// `[listeners.ID]` table overrides the definition.
+/// Settings that the definition omits are taken from the `[listener_containers.NAME]` configuration
+/// table. A `[listeners.ID]` table overrides the definition.
 ///
-/// A `ListenerDef` can also be a *group* of definitions. The macros generate a group named `DEFS` for a saga, and for a function with several listener attributes. Groups and single definitions have the same type, so you can mix them, as in `listeners([Checkout::DEFS, on_order::DEF])`. Iterate over a group to get its members.
+/// A `ListenerDef` can also be a *group* of definitions. The macros generate a group named `DEFS`
+/// for a saga, and for a function with several listener attributes. Groups and single definitions
+/// have the same type, so you can mix them, as in `listeners([Checkout::DEFS, on_order::DEF])`.
+/// Iterate over a group to get its members.
 #[derive(Clone, Debug)]
 pub struct ListenerDef {
     /// The listener id. Default: the function name.
     pub id: &'static str,
-    /// The path of the module that defines the listener. For a closure, this is the path of the source file.
+    /// The path of the module that defines the listener. For a closure, this is the path of the
+    /// source file.
     #[doc(hidden)]
     pub module: &'static str,
     /// The source location of the definition, as `file:line:column`.
     #[doc(hidden)]
     pub location: &'static str,
-    /// The settings specified in code, as key-value pairs with unexpanded placeholders. The `[listeners.ID]`
-    /// table overrides them.
+    /// The settings specified in code, as key-value pairs with unexpanded placeholders. The
+    /// `[listeners.ID]` table overrides them.
     #[doc(hidden)]
     pub settings: Cow<'static, [(&'static str, Cow<'static, str>)]>,
     /// The handler's arguments, used to validate bean dependencies at startup.
@@ -53,7 +57,8 @@ pub struct ListenerDef {
     /// Whether the handler can return a reply.
     #[doc(hidden)]
     pub replies: bool,
-    /// Whether the handler is a plain `fn`, which runs on the blocking thread pool and cannot be aborted.
+    /// Whether the handler is a plain `fn`, which runs on the blocking thread pool and cannot be
+    /// aborted.
     #[doc(hidden)]
     pub blocking: bool,
     /// Whether the handler has a [`Batch`](super::Batch) argument.
@@ -68,11 +73,12 @@ pub struct ListenerDef {
     /// The name of the saga that the handler is a method of.
     #[doc(hidden)]
     pub saga: Option<&'static str>,
-    /// Information about the listener that a macro passes to an extension. The container does not read it.
+    /// Information about the listener that a macro passes to an extension. The container does not
+    /// read it.
     #[doc(hidden)]
     pub details: Option<&'static (dyn Any + Send + Sync)>,
-    /// A function that returns the listener's payload and reply types. It returns no types if the handler is
-    /// a closure.
+    /// A function that returns the listener's payload and reply types. It returns no types if the
+    /// handler is a closure.
     #[doc(hidden)]
     pub payload_types: fn() -> PayloadTypes,
     /// The code that handles each message.
@@ -86,11 +92,12 @@ pub struct ListenerDef {
 impl ListenerDef {
     /// Creates a listener that calls an async closure or function.
     ///
-    /// The handler takes up to eight [`FromDelivery`](super::FromDelivery) arguments and supports the same
-    /// return types as a `#[jms_listener]` function. The handler is cloned for each message, so its captured
-    /// values should be cheap to clone, such as an `Arc`.
+    /// The handler takes up to eight [`FromDelivery`](super::FromDelivery) arguments and supports
+    /// the same return types as a `#[jms_listener]` function. The handler is cloned for each
+    /// message, so its captured values should be cheap to clone, such as an `Arc`.
     ///
-    /// The `id` is interned and never freed, so avoid generating an unbounded number of distinct ids.
+    /// The `id` is interned and never freed, so avoid generating an unbounded number of distinct
+    /// ids.
     ///
     /// ```
     /// use corriere::listener::ListenerDef;
@@ -180,10 +187,11 @@ impl ListenerDef {
 
     /// Sets a listener option.
     ///
-    /// `key` can be any key of the `[listeners.ID]` table, such as `selector` or `reply.priority`. The key and the value are validated when the listener starts.
+    /// `key` can be any key of the `[listeners.ID]` table, such as `selector` or `reply.priority`.
+    /// The key and the value are validated when the listener starts.
     ///
-    /// `${…}` placeholders in `value` are expanded. If `value` contains untrusted text, escape each `${` as
-    /// `$${` to prevent expansion.
+    /// `${…}` placeholders in `value` are expanded. If `value` contains untrusted text, escape each
+    /// `${` as `$${` to prevent expansion.
     #[must_use]
     pub fn set(mut self, key: &'static str, value: impl Into<ConfigValue>) -> Self {
         self = self.unset(key);
@@ -198,8 +206,8 @@ impl ListenerDef {
         self
     }
 
-    /// Extracts the handler's arguments from the invocation and calls the handler. Dropping the future cancels
-    /// an async handler.
+    /// Extracts the handler's arguments from the invocation and calls the handler. Dropping the
+    /// future cancels an async handler.
     pub fn invoke<'a>(&self, invocation: &'a mut Invocation) -> BoxFuture<'a, Outcome> {
         match &self.handler {
             Handler::Function(function) => function(invocation),
@@ -217,7 +225,8 @@ impl ListenerDef {
         all
     }
 
-    /// Returns the unparsed value of the setting `key`, or `None` if this definition does not set it.
+    /// Returns the unparsed value of the setting `key`, or `None` if this definition does not set
+    /// it.
     #[must_use]
     pub fn setting(&self, key: &str) -> Option<&str> {
         self.settings
@@ -275,8 +284,8 @@ pub struct ListenerRegistration(pub fn() -> ListenerDef);
 
 inventory::collect!(ListenerRegistration);
 
-/// Interns `text`, leaking one allocation per distinct value. Listener ids are `&'static str` so that
-/// reports, logs and metrics can include them without allocating for each message.
+/// Interns `text`, leaking one allocation per distinct value. Listener ids are `&'static str` so
+/// that reports, logs and metrics can include them without allocating for each message.
 fn intern(text: &str) -> &'static str {
     static STRINGS: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
     let mut strings = STRINGS.lock();

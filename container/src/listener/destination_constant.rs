@@ -1,14 +1,14 @@
 //! Compile-time checks for a constant that `#[jms_listener]` uses as a destination.
 //!
-//! The checks are inherent methods because the generated code calls them in a constant expression, where
-//! trait methods are not available.
+//! The checks are inherent methods because the generated code calls them in a constant expression,
+//! where trait methods are not available.
 
 use corriere_templates::{Queue, Topic};
 
 use super::{Batch, Payload, Reply};
 
-/// Wraps the constant that is given as the `queue`, `topic` or `send_to` argument of `#[jms_listener]`. The
-/// constant is a typed queue, a typed topic or a destination name.
+/// Wraps the constant that is given as the `queue`, `topic` or `send_to` argument of
+/// `#[jms_listener]`. The constant is a typed queue, a typed topic or a destination name.
 #[derive(Clone, Copy, Debug)]
 pub struct DestinationConstant<D>(pub D);
 
@@ -23,8 +23,8 @@ pub trait PayloadOf<T, const IS_PAYLOAD: bool = true> {}
 
 /// A handler return type that is valid for a destination that expects replies of type `T`.
 ///
-/// `REPLIES` is `false` for a handler that never replies, such as one that returns `()`. There is no reply
-/// type to check in that case, so every type implements `ReplyOf<T, false>`.
+/// `REPLIES` is `false` for a handler that never replies, such as one that returns `()`. There is
+/// no reply type to check in that case, so every type implements `ReplyOf<T, false>`.
 #[diagnostic::on_unimplemented(
     message = "the listener returns `{Self}`, but the typed destination expects `{T}`",
     label = "return `{T}`, which may be wrapped in `Reply`, `Option` and `Result`",
@@ -81,30 +81,30 @@ macro_rules! typed_constant {
                 $is_topic
             }
 
-            /// Asserts that `#[jms_listener]` was given a queue constant for `queue = …`, or a topic constant
-            /// for `topic = …`.
+            /// Asserts that `#[jms_listener]` was given a queue constant for `queue = …`, or a
+            /// topic constant for `topic = …`.
             #[track_caller]
             pub const fn check_kind(self, is_topic: bool) -> Self {
                 assert!(is_topic == self.is_topic(), $wrong_key);
                 self
             }
 
-            /// Checks at compile time that the handler argument `A` is compatible with this destination's
-            /// payload type.
+            /// Checks at compile time that the handler argument `A` is compatible with this
+            /// destination's payload type.
             pub const fn check_received<A: PayloadOf<T, IS_PAYLOAD>, const IS_PAYLOAD: bool>(
                 self,
             ) -> Self {
                 self
             }
 
-            /// Checks at compile time that the handler's return type `O` matches the reply type that this
-            /// destination declares.
+            /// Checks at compile time that the handler's return type `O` matches the reply type
+            /// that this destination declares.
             pub const fn check_reply<O: ReplyOf<R, REPLIES>, const REPLIES: bool>(self) -> Self {
                 self
             }
 
-            /// Checks at compile time that the handler's return type `O` matches the payload type of this
-            /// `send_to` destination.
+            /// Checks at compile time that the handler's return type `O` matches the payload type
+            /// of this `send_to` destination.
             pub const fn check_sent<O: ReplyOf<T, REPLIES>, const REPLIES: bool>(self) -> Self {
                 self
             }

@@ -1,5 +1,5 @@
-//! Detects handler return values that are serializable but must not be sent as a reply: `()`, `None` and
-//! `Result`.
+//! Detects handler return values that are serializable but must not be sent as a reply: `()`,
+//! `None` and `Result`.
 
 use std::fmt::{self, Display};
 
@@ -18,10 +18,10 @@ pub(super) enum ReplyKind {
 
 /// Classifies a handler's return value as empty (`()` or `None`), a `Result` or an ordinary reply.
 ///
-/// The check happens at runtime because the blanket `IntoReply` implementation for `Serialize` types cannot
-/// exclude `()`, `Option<T>` and `Result<T, E>`. This function passes the value to a dummy serializer and
-/// infers the kind from the first `Serializer` method that is called. The value's contents are not
-/// serialized.
+/// The check happens at runtime because the blanket `IntoReply` implementation for `Serialize`
+/// types cannot exclude `()`, `Option<T>` and `Result<T, E>`. This function passes the value to a
+/// dummy serializer and infers the kind from the first `Serializer` method that is called. The
+/// value's contents are not serialized.
 pub(super) fn kind_of<T: Serialize + ?Sized>(value: &T) -> ReplyKind {
     match value.serialize(ProbeSerializer) {
         Ok(()) => ReplyKind::Empty,

@@ -12,7 +12,8 @@ use easy_ext::ext;
 use super::ShuttingDown;
 use crate::settlement::Disposition;
 
-/// The minimum delay of a postponed message. A message can be postponed any number of times, so without a delay its worker would run in a busy loop.
+/// The minimum delay of a postponed message. A message can be postponed any number of times, so
+/// without a delay its worker would run in a busy loop.
 const MIN_POSTPONEMENT: Duration = Duration::from_millis(100);
 
 /// How long a message is postponed if its schema is unavailable.
@@ -25,9 +26,13 @@ type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 
 /// A handler error, with a [`Disposition`] for the failed message.
 ///
-/// The disposition says what happens to the message next. If a handler propagates an error with `?`, the message is retried according to the listener's `redelivery` setting, by default six times. If the last retry also fails, the message is *dead-lettered*, which means that it moves to a dead-letter queue.
+/// The disposition says what happens to the message next. If a handler propagates an error with
+/// `?`, the message is retried according to the listener's `redelivery` setting, by default six
+/// times. If the last retry also fails, the message is *dead-lettered*, which means that it moves
+/// to a dead-letter queue.
 ///
-/// To choose another disposition, use one of this type's constructors or a method of [`OrListenerError`].
+/// To choose another disposition, use one of this type's constructors or a method of
+/// [`OrListenerError`].
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -45,12 +50,13 @@ type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 /// }
 /// ```
 ///
-/// The disposition is preserved when `?` converts this error to `anyhow::Error`, to `Box<dyn Error>` or, with the
-/// `eyre` feature, to `eyre::Report`.
+/// The disposition is preserved when `?` converts this error to `anyhow::Error`, to
+/// `Box<dyn Error>` or, with the `eyre` feature, to `eyre::Report`.
 ///
-/// This type does not implement [`std::error::Error`], because doing so would conflict with the blanket
-/// `From` implementation.
-// The details are boxed to keep `Result<_, ListenerError>` small, because successful calls also move such results.
+/// This type does not implement [`std::error::Error`], because doing so would conflict with the
+/// blanket `From` implementation.
+// The details are boxed to keep `Result<_, ListenerError>` small, because successful calls also
+// move such results.
 pub struct ListenerError(Box<Details>);
 
 struct Details {
@@ -59,7 +65,8 @@ struct Details {
     condition: Option<Condition>,
 }
 
-/// A classification that an extension attaches to its error, because the container cannot infer the classification from the error's type.
+/// A classification that an extension attaches to its error, because the container cannot infer the
+/// classification from the error's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
     Outage,
@@ -74,14 +81,15 @@ impl ListenerError {
         source.into().with_disposition(disposition)
     }
 
-    /// Creates a transient error. The message is retried according to the destination's redelivery policy.
+    /// Creates a transient error. The message is retried according to the destination's redelivery
+    /// policy.
     #[must_use]
     pub fn redeliver(source: impl Into<Self>) -> Self {
         Self::new(Disposition::Redeliver { delay: None }, source)
     }
 
-    /// Creates a transient error. The message is redelivered after `delay`. The failed delivery counts
-    /// towards the redelivery limit.
+    /// Creates a transient error. The message is redelivered after `delay`. The failed delivery
+    /// counts towards the redelivery limit.
     #[must_use]
     pub fn retry_after(delay: Duration, source: impl Into<Self>) -> Self {
         Self::new(Disposition::Redeliver { delay: Some(delay) }, source)
@@ -89,14 +97,20 @@ impl ListenerError {
 
     /// Creates an error that postpones the message without using up a delivery attempt.
     ///
-    /// The message is delivered again after `delay`. A delay of less than 100 ms is raised to 100 ms. A batch is postponed as a whole.
+    /// The message is delivered again after `delay`. A delay of less than 100 ms is raised to
+    /// 100 ms. A batch is postponed as a whole.
     ///
-    /// There is no limit on how often a message can be postponed. If the handler is waiting for something that may never happen, use [`retry_after`](Self::retry_after) instead.
+    /// There is no limit on how often a message can be postponed. If the handler is waiting for
+    /// something that may never happen, use [`retry_after`](Self::retry_after) instead.
     ///
     /// Postponing can change the order of messages.
     ///
-    /// - If the message has a message group, only the later messages of that group wait. All other messages can overtake it, even if the listener is exclusive or sets `non_blocking = false`.
-    /// - If the message has no group, other messages normally overtake it. To make the worker wait for the message instead, set `non_blocking = false`. An exclusive listener waits by default, and you can turn that off with `non_blocking = true`.
+    /// - If the message has a message group, only the later messages of that group wait. All other
+    ///   messages can overtake it, even if the listener is exclusive or sets
+    ///   `non_blocking = false`.
+    /// - If the message has no group, other messages normally overtake it. To make the worker wait
+    ///   for the message instead, set `non_blocking = false`. An exclusive listener waits by
+    ///   default, and you can turn that off with `non_blocking = true`.
     ///
     /// If every message must wait, use [`rate_limited`](Self::rate_limited) instead.
     ///
@@ -126,13 +140,20 @@ impl ListenerError {
 
     /// Creates an error that makes *every* message of the listener wait for `delay`.
     ///
-    /// Use this error to back off when another service answers "429 Too Many Requests", for example.
+    /// Use this error to back off when another service answers "429 Too Many Requests", for
+    /// example.
     ///
-    /// The listener starts no new messages until `delay` has passed, or for five minutes at most. This wait is called a *hold*. Handlers that are already running continue. The hold affects only this instance of the service, so other instances discover the rate limit on their own.
+    /// The listener starts no new messages until `delay` has passed, or for five minutes at most.
+    /// This wait is called a *hold*. Handlers that are already running continue. The hold affects
+    /// only this instance of the service, so other instances discover the rate limit on their own.
     ///
-    /// If several handler calls return this error, their holds do not add up. Resuming the listener ends the holds. After three holds with no successful call in between, the listener's health is degraded.
+    /// If several handler calls return this error, their holds do not add up. Resuming the listener
+    /// ends the holds. After three holds with no successful call in between, the listener's health
+    /// is degraded.
     ///
-    /// If the listener preserves its queue's order, a message without a message group keeps its place in the queue after this error. The message is handled again when the hold ends. In all other cases, the message is [postponed](Self::postpone) by `delay`.
+    /// If the listener preserves its queue's order, a message without a message group keeps its
+    /// place in the queue after this error. The message is handled again when the hold ends. In all
+    /// other cases, the message is [postponed](Self::postpone) by `delay`.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -160,7 +181,8 @@ impl ListenerError {
         )
     }
 
-    /// Creates a permanent error. The message moves to the dead-letter queue immediately, without being retried.
+    /// Creates a permanent error. The message moves to the dead-letter queue immediately, without
+    /// being retried.
     #[must_use]
     pub fn dead_letter(source: impl Into<Self>) -> Self {
         Self::new(Disposition::DeadLetter, source)
@@ -168,7 +190,9 @@ impl ListenerError {
 
     /// Creates a permanent error whose text is meant for the sender of the message.
     ///
-    /// The message is dead-lettered immediately. If the message is a request that was sent through a template, the sender's call fails with [`TemplateError::ResponderFailed`], which contains `reason`.
+    /// The message is dead-lettered immediately. If the message is a request that was sent through
+    /// a template, the sender's call fails with [`TemplateError::ResponderFailed`], which contains
+    /// `reason`.
     ///
     /// The text of any other error is never revealed to the sender.
     #[must_use]
@@ -176,7 +200,8 @@ impl ListenerError {
         Self::dead_letter(Rejection(reason.into()))
     }
 
-    /// Returns the text that was passed to [`reject`](Self::reject), if `reject` created this error or one of its causes.
+    /// Returns the text that was passed to [`reject`](Self::reject), if `reject` created this error
+    /// or one of its causes.
     pub(crate) fn rejection(&self) -> Option<String> {
         let first: &(dyn StdError + 'static) = self.source();
         let mut causes = std::iter::successors(Some(first), |error| (*error).source());
@@ -235,7 +260,8 @@ impl ListenerError {
 pub impl ListenerError {
     /// Marks the error as an outage of a resource that every message needs.
     ///
-    /// The container treats the error as back pressure, provided that its disposition is to postpone the message.
+    /// The container treats the error as back pressure, provided that its disposition is to
+    /// postpone the message.
     fn into_outage(mut self) -> Self {
         self.0.condition = Some(Condition::Outage);
         self
@@ -243,7 +269,8 @@ pub impl ListenerError {
 
     /// Creates the error for a failed conversion.
     ///
-    /// Another attempt would normally fail in the same way, so the message is dead-lettered. If a schema is unavailable, the message is postponed instead.
+    /// Another attempt would normally fail in the same way, so the message is dead-lettered. If a
+    /// schema is unavailable, the message is postponed instead.
     fn of_conversion(error: ConversionError) -> Self {
         if matches!(error, ConversionError::Unavailable { .. }) {
             return Self::postpone(SCHEMA_RETRY_DELAY, error).into_outage();
@@ -251,9 +278,11 @@ pub impl ListenerError {
         Self::dead_letter(error)
     }
 
-    /// Marks the error as an interruption, which means that the handler call was stopped from outside, for example by a shutdown.
+    /// Marks the error as an interruption, which means that the handler call was stopped from
+    /// outside, for example by a shutdown.
     ///
-    /// The message is redelivered at once with the redelivered flag, and does not use up an attempt.
+    /// The message is redelivered at once with the redelivered flag, and does not use up an
+    /// attempt.
     fn into_interruption(mut self) -> Self {
         self.0.condition = Some(Condition::Interruption);
         self
@@ -261,7 +290,8 @@ pub impl ListenerError {
 
     /// Marks the error as the reason to skip a message that has already been processed.
     ///
-    /// A single message is then acknowledged. A batch fails instead, so that the container retries smaller batches until it has isolated the duplicate.
+    /// A single message is then acknowledged. A batch fails instead, so that the container retries
+    /// smaller batches until it has isolated the duplicate.
     fn into_duplicate(mut self) -> Self {
         self.0.condition = Some(Condition::Duplicate);
         self
@@ -272,8 +302,8 @@ pub impl ListenerError {
 #[error("{0}")]
 struct Rejection(String);
 
-/// Returns the disposition of the first [`ListenerError`] in the source chain of `error`. If the chain
-/// contains none, the disposition is to redeliver.
+/// Returns the disposition of the first [`ListenerError`] in the source chain of `error`. If the
+/// chain contains none, the disposition is to redeliver.
 fn disposition_of(error: &(dyn StdError + 'static)) -> Disposition {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     let wrapper = causes.find_map(|error| error.downcast_ref::<ErrorWrapper>());
@@ -293,9 +323,9 @@ impl<E: Into<Box<DynError>> + 'static> From<E> for ListenerError {
     }
 }
 
-/// Converts `error` to a `Source`. An `anyhow::Error` or `eyre::Report` is stored as is, because converting
-/// it to `Box<dyn Error>` would prevent downcasting. The container relies on downcasting to find the
-/// disposition and to detect that the broker is full.
+/// Converts `error` to a `Source`. An `anyhow::Error` or `eyre::Report` is stored as is, because
+/// converting it to `Box<dyn Error>` would prevent downcasting. The container relies on downcasting
+/// to find the disposition and to detect that the broker is full.
 fn into_source<E: Into<Box<DynError>> + 'static>(error: E) -> Source {
     fn take<R: AsRef<DynError> + Send + Sync + 'static>(slot: &mut dyn Any) -> Option<Source> {
         Some(Box::new(slot.downcast_mut::<Option<R>>()?.take()?))
@@ -308,8 +338,8 @@ fn into_source<E: Into<Box<DynError>> + 'static>(error: E) -> Source {
     report.unwrap_or_else(|| Box::new(slot.expect("the slot is emptied only for a report").into()))
 }
 
-/// Adapter that implements `std::error::Error` for a [`ListenerError`], so that the disposition survives
-/// conversion to another error type.
+/// Adapter that implements `std::error::Error` for a [`ListenerError`], so that the disposition
+/// survives conversion to another error type.
 #[derive(Debug)]
 struct ErrorWrapper(ListenerError);
 
@@ -344,9 +374,9 @@ impl From<ListenerError> for Box<dyn StdError> {
     }
 }
 
-/// An error type that a handler can return: [`ListenerError`], any [`std::error::Error`], a boxed error,
-/// `anyhow::Error`, `eyre::Report` or a string. `IS_SEND` indicates whether the type is `Send`, and is
-/// inferred by the compiler.
+/// An error type that a handler can return: [`ListenerError`], any [`std::error::Error`], a boxed
+/// error, `anyhow::Error`, `eyre::Report` or a string. `IS_SEND` indicates whether the type is
+/// `Send`, and is inferred by the compiler.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a valid error type for a `#[jms_listener]` function",
     label = "expected `ListenerError`, `anyhow::Error`, `eyre::Report`, a boxed error or a `std::error::Error`",
@@ -367,8 +397,8 @@ impl<E: Into<ListenerError>> IntoListenerError<true> for E {
 #[diagnostic::do_not_recommend]
 impl IntoListenerError<false> for Box<dyn StdError> {
     fn into_listener_error(self) -> ListenerError {
-        // The box cannot move between threads. Keep the error types that the container inspects, and reduce
-        // any other error to its text.
+        // The box cannot move between threads. Keep the error types that the container inspects,
+        // and reduce any other error to its text.
         if ShuttingDown::is_cause_of(&*self) {
             return ShuttingDown.into();
         }
@@ -406,8 +436,8 @@ impl fmt::Debug for ListenerError {
     }
 }
 
-/// Extension methods on `Result` that let a handler choose what happens to the message on error. See
-/// [`Disposition`].
+/// Extension methods on `Result` that let a handler choose what happens to the message on error.
+/// See [`Disposition`].
 ///
 /// ```
 /// use corriere::listener::{ListenerError, OrListenerError, secs};
@@ -421,15 +451,15 @@ impl fmt::Debug for ListenerError {
 /// }
 /// ```
 pub trait OrListenerError<T> {
-    /// Converts an error so that the message is redelivered. A plain `?` has the same effect, unless the
-    /// error already has another disposition.
+    /// Converts an error so that the message is redelivered. A plain `?` has the same effect,
+    /// unless the error already has another disposition.
     ///
     /// # Errors
     /// If `self` is `Err`, returns the error wrapped by [`ListenerError::redeliver`].
     fn or_redeliver(self) -> Result<T, ListenerError>;
 
-    /// Converts an error so that the message is redelivered after `delay`. The failed delivery counts towards
-    /// the redelivery limit.
+    /// Converts an error so that the message is redelivered after `delay`. The failed delivery
+    /// counts towards the redelivery limit.
     ///
     /// # Errors
     /// If `self` is `Err`, returns the error wrapped by [`ListenerError::retry_after`].

@@ -18,14 +18,14 @@ use crate::internal::ListenerErrorInternals;
 ///
 /// - [`via::Body`]: the listener's converter decodes the message body. This applies to every
 ///   [`Deserialize`](serde::Deserialize) type.
-/// - [`via::Context`]: the value is taken from the delivery context. This is the default when you implement
-///   the trait yourself.
+/// - [`via::Context`]: the value is taken from the delivery context. This is the default when you
+///   implement the trait yourself.
 ///
 /// If a type supports both ways, wrap it in [`Payload`] to decode it from the body.
 ///
-/// If extraction fails, the handler is not called, and the error's disposition determines what happens to the
-/// message. Return [`ListenerError::dead_letter`] for an invalid message, because extraction would fail again
-/// on every redelivery.
+/// If extraction fails, the handler is not called, and the error's disposition determines what
+/// happens to the message. Return [`ListenerError::dead_letter`] for an invalid message, because
+/// extraction would fail again on every redelivery.
 ///
 /// ```
 /// use corriere::listener::{FromDelivery, Invocation, ListenerError, OrListenerError};
@@ -50,25 +50,28 @@ use crate::internal::ListenerErrorInternals;
          `Session`, `Bean<T>`, `Message` and types that implement `FromDelivery`"
 )]
 pub trait FromDelivery<Via = via::Context>: Sized {
-    /// Whether this argument is the message payload. A handler can have at most one payload argument.
+    /// Whether this argument is the message payload. A handler can have at most one payload
+    /// argument.
     const IS_PAYLOAD: bool = false;
 
-    /// Whether this argument consumes all of [`Invocation::deliveries`], which makes the handler a batch
-    /// listener.
+    /// Whether this argument consumes all of [`Invocation::deliveries`], which makes the handler a
+    /// batch listener.
     const IS_BATCH: bool = false;
 
-    /// The bean types that this extractor looks up with [`Invocation::bean`]. The application checks at
-    /// startup that these beans exist.
+    /// The bean types that this extractor looks up with [`Invocation::bean`]. The application
+    /// checks at startup that these beans exist.
     const BEANS: &'static [BeanRequest] = &[];
 
     /// Whether a handler can acknowledge its message through this argument.
     ///
-    /// A listener with `ack = "manual"` needs such an argument. The default is `true`, because an extractor may keep the [`Delivery`].
+    /// A listener with `ack = "manual"` needs such an argument. The default is `true`, because an
+    /// extractor may keep the [`Delivery`].
     const CAN_ACKNOWLEDGE: bool = true;
 
     /// Returns the type id that `converter` assigns to this argument's payload type.
     ///
-    /// A listener compares this id with the type id of a message to choose which `#[jms_handler]` method to call.
+    /// A listener compares this id with the type id of a message to choose which `#[jms_handler]`
+    /// method to call.
     fn payload_type_id(_converter: &dyn MessageConverter) -> Option<&str> {
         None
     }
@@ -88,14 +91,14 @@ pub mod via {
     #[derive(Clone, Copy, Debug)]
     pub enum Body {}
 
-    /// Marker type for a handler argument that is extracted from the delivery context rather than the message
-    /// body.
+    /// Marker type for a handler argument that is extracted from the delivery context rather than
+    /// the message body.
     #[derive(Clone, Copy, Debug)]
     pub enum Context {}
 }
 
-/// Marks a handler argument as the message payload. The wrapper is needed only if `T` implements both
-/// `Deserialize` and [`FromDelivery`], which would otherwise be ambiguous.
+/// Marks a handler argument as the message payload. The wrapper is needed only if `T` implements
+/// both `Deserialize` and [`FromDelivery`], which would otherwise be ambiguous.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Payload<T>(pub T);
 
@@ -197,8 +200,8 @@ impl<T: ?Sized + Send + Sync + 'static> FromDelivery for Bean<T> {
     }
 }
 
-/// If `bean` is a `JmsTemplate`, returns a clone that logs a warning when used outside the listener's
-/// transaction. Returns any other bean unchanged.
+/// If `bean` is a `JmsTemplate`, returns a clone that logs a warning when used outside the
+/// listener's transaction. Returns any other bean unchanged.
 fn for_transaction<T: ?Sized + Send + Sync + 'static>(bean: Bean<T>) -> Bean<T> {
     let Some(template) = (&bean as &dyn Any).downcast_ref::<Bean<JmsTemplate>>() else {
         return bean;
@@ -218,7 +221,8 @@ pub(super) fn decode<T: DeserializeOwned>(
 ) -> Result<T, ListenerError> {
     let converted = invocation.converter().decode::<T>(message);
     converted.or_else(|error| {
-        // Reject a message of the wrong type even if its body is empty. The code below would otherwise treat it as an absent payload.
+        // Reject a message of the wrong type even if its body is empty. The code below would
+        // otherwise treat it as an absent payload.
         if matches!(
             error,
             ConversionError::Type { .. } | ConversionError::TypeNotAllowed { .. }

@@ -67,8 +67,8 @@ pub fn reject_type_id(invocation: &mut Invocation) -> BoxFuture<'_, Outcome> {
     Box::pin(std::future::ready(Outcome::Failed(error)))
 }
 
-/// An async closure or function that [`ListenerDef::new`](super::ListenerDef::new) accepts. The compiler infers
-/// `Signature` from the argument and return types.
+/// An async closure or function that [`ListenerDef::new`](super::ListenerDef::new) accepts. The
+/// compiler infers `Signature` from the argument and return types.
 #[diagnostic::on_unimplemented(
     message = "this value cannot be the handler of a listener",
     label = "expected an async closure with typed arguments, such as `async move |order: Order| {{ … }}`",

@@ -10,9 +10,10 @@ use super::ListenerError;
 
 /// A type that can be used for a `#[header("name")]` handler argument.
 ///
-/// `name` identifies a message property or a JMS header. For a JMS header, use either its standard name, such
-/// as `JMSCorrelationID`, or its Spring name, such as `jms_correlationId`. Values are converted as described
-/// in [`FromValue`]. Conversion to an unsigned integer fails if the value is out of range.
+/// `name` identifies a message property or a JMS header. For a JMS header, use either its standard
+/// name, such as `JMSCorrelationID`, or its Spring name, such as `jms_correlationId`. Values are
+/// converted as described in [`FromValue`]. Conversion to an unsigned integer fails if the value is
+/// out of range.
 #[diagnostic::on_unimplemented(
     message = "a `#[header]` argument cannot have the type `{Self}`",
     label = "expected `String`, `bool`, a number, `Value`, or an `Option` of one of these",

@@ -1,7 +1,8 @@
 //! Listener definitions, and the types used in the signatures of `#[jms_listener]` functions.
 //!
-//! A message is dead-lettered if its body cannot be converted or a required header is missing. The dead
-//! letter records the reason. If a handler panics, the panic is caught and the message is redelivered.
+//! A message is dead-lettered if its body cannot be converted or a required header is missing. The
+//! dead letter records the reason. If a handler panics, the panic is caught and the message is
+//! redelivered.
 
 mod batch;
 mod blocking;

@@ -1,4 +1,5 @@
-//! Converts a handler's return value into an `Outcome`, which determines what happens to the message.
+//! Converts a handler's return value into an `Outcome`, which determines what happens to the
+//! message.
 
 use corriere_templates::MessageConverter;
 
@@ -31,15 +32,16 @@ impl From<Result<Option<Box<OutgoingReply>>, ListenerError>> for Outcome {
     }
 }
 
-/// Implemented for the types that a `#[jms_listener]` function may return: `()`, a reply value, or a `Result`
-/// that wraps either.
+/// Implemented for the types that a `#[jms_listener]` function may return: `()`, a reply value, or
+/// a `Result` that wraps either.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a valid return type for a `#[jms_listener]` function",
     label = "expected `()`, a reply, or a `Result` of either",
     note = "a reply is any type with `#[derive(serde::Serialize)]`, an `Option` of it, or `Reply<T>`"
 )]
 pub trait IntoOutcome<Kind> {
-    /// The reply type: `T` if the handler returns `Result<T, E>`, and otherwise the return type itself.
+    /// The reply type: `T` if the handler returns `Result<T, E>`, and otherwise the return type
+    /// itself.
     type Reply;
 
     /// Converts the return value into an outcome, encoding any reply with `converter`.

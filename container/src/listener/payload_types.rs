@@ -7,27 +7,29 @@ use corriere_templates::{DestinationRef, Queue, Topic};
 
 use super::{Batch, Payload, Reply};
 
-/// The payload types that a listener receives and replies with. A listener with several `#[jms_handler]`
-/// methods can have several types in each list.
+/// The payload types that a listener receives and replies with. A listener with several
+/// `#[jms_handler]` methods can have several types in each list.
 #[derive(Clone, Debug, Default)]
 pub struct PayloadTypes {
     /// The types that the handlers receive.
     pub received: Vec<PayloadType>,
     /// The types that the handlers reply with.
     pub replies: Vec<PayloadType>,
-    /// The destination constants that a saga sends to. The type is meaningful only for a typed destination.
+    /// The destination constants that a saga sends to. The type is meaningful only for a typed
+    /// destination.
     pub sent: Vec<(DestinationRef, PayloadType)>,
 }
 
 impl PayloadTypes {
-    /// Builds `received` from the handlers' argument types, and `replies` from their return types. The `bool`
-    /// in each pair is `true` if the type is a message body. Other types are omitted.
+    /// Builds `received` from the handlers' argument types, and `replies` from their return types.
+    /// The `bool` in each pair is `true` if the type is a message body. Other types are omitted.
     #[must_use]
     pub fn select(arguments: &[(bool, PayloadType)], returned: &[(bool, PayloadType)]) -> Self {
         let select = |types: &[(bool, PayloadType)]| {
             let mut selected = Vec::<PayloadType>::new();
             for &(applies, found) in types {
-                // Skip duplicates. For example, the methods of a saga can all take variants of the same enum.
+                // Skip duplicates. For example, the methods of a saga can all take variants of the
+                // same enum.
                 if applies && !selected.iter().any(|known| known.name == found.name) {
                     selected.push(found);
                 }
@@ -60,8 +62,9 @@ pub struct PayloadType {
     pub(crate) schema: Option<fn(&mut schemars::SchemaGenerator) -> schemars::Schema>,
 }
 
-/// Extracts the payload type from a handler's argument type or return type at compile time. The inherent
-/// methods exist only for some `T`. For all other types, method resolution falls back to [`PlainPayload`].
+/// Extracts the payload type from a handler's argument type or return type at compile time. The
+/// inherent methods exist only for some `T`. For all other types, method resolution falls back to
+/// [`PlainPayload`].
 #[derive(Debug)]
 pub struct PayloadProbe<T>(pub PhantomData<T>);
 
@@ -76,7 +79,8 @@ impl<T> PayloadProbe<T> {
 macro_rules! wrapper {
     ($wrapper:ty $(, $parameter:ident)?) => {
         impl<T $(, $parameter)?> PayloadProbe<$wrapper> {
-            /// Removes the outermost wrapper type, and returns a `PayloadProbe` for the inner type `T`.
+            /// Removes the outermost wrapper type, and returns a `PayloadProbe` for the inner type
+            /// `T`.
             #[must_use]
             pub fn strip_wrapper(self) -> PayloadProbe<T> {
                 PayloadProbe(PhantomData)

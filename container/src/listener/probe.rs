@@ -1,9 +1,9 @@
 //! Compile-time probes that `#[jms_listener]` uses to test whether a type implements a trait.
 //!
-//! Each probe is an inherent constant with a trait bound. If the bound does not hold, the compiler falls back
-//! to a trait constant of the same name. A probe therefore compiles for any type, so an unsupported type does
-//! not cause a second compiler error here. Probes inspect types rather than names, so they also work with
-//! type aliases.
+//! Each probe is an inherent constant with a trait bound. If the bound does not hold, the compiler
+//! falls back to a trait constant of the same name. A probe therefore compiles for any type, so an
+//! unsupported type does not cause a second compiler error here. Probes inspect types rather than
+//! names, so they also work with type aliases.
 
 use std::marker::PhantomData;
 
@@ -36,15 +36,15 @@ impl<T: FromDelivery<via::Context>> Probe<T> {
     pub const CAN_ACKNOWLEDGE: bool = T::CAN_ACKNOWLEDGE;
 }
 
-/// Provides the default `IS_BODY` constant for [`Probe`]. The compiler uses it if the argument type is not a
-/// deserializable payload.
+/// Provides the default `IS_BODY` constant for [`Probe`]. The compiler uses it if the argument type
+/// is not a deserializable payload.
 pub trait NoBody {
     /// Always `false`, because the type cannot be deserialized from the message body.
     const IS_BODY: bool = false;
 }
 
-/// The fallback constants for [`Probe`], which apply if the argument type is not extracted from the delivery
-/// context.
+/// The fallback constants for [`Probe`], which apply if the argument type is not extracted from the
+/// delivery context.
 pub trait NoContext {
     /// Always `false`, because the type is not extracted from the delivery context.
     const IS_CONTEXT: bool = false;
@@ -85,12 +85,13 @@ impl Returns<()> {
 }
 
 impl<T, E> Returns<Option<Result<T, E>>> {
-    /// Whether the return type contains a nested `Result`. Such a type is invalid because the inner error
-    /// would be mistaken for a reply.
+    /// Whether the return type contains a nested `Result`. Such a type is invalid because the inner
+    /// error would be mistaken for a reply.
     pub const HIDES_AN_ERROR: bool = true;
 }
 
-/// Provides the default values of the [`Returns`] constants, for return types that do not define their own.
+/// Provides the default values of the [`Returns`] constants, for return types that do not define
+/// their own.
 pub trait PlainReturn {
     /// Whether the return type is a `Result`. Defaults to `false`.
     const IS_RESULT: bool = false;
@@ -98,8 +99,8 @@ pub trait PlainReturn {
     /// Whether the return type can carry a reply. Defaults to `true`.
     const REPLIES: bool = true;
 
-    /// Whether the return type is an `Option<Result<T, E>>`, whose error would be mistaken for a reply.
-    /// Defaults to `false`.
+    /// Whether the return type is an `Option<Result<T, E>>`, whose error would be mistaken for a
+    /// reply. Defaults to `false`.
     const HIDES_AN_ERROR: bool = false;
 }
 
@@ -109,8 +110,8 @@ impl<T> PlainReturn for Returns<T> {}
 #[derive(Debug)]
 pub enum ArgumentKind<const IS_CONTEXT: bool, const IS_BODY: bool> {}
 
-/// Chooses how a handler argument is extracted, by mapping its [`ArgumentKind`] to the `Via` type parameter
-/// of [`FromDelivery`].
+/// Chooses how a handler argument is extracted, by mapping its [`ArgumentKind`] to the `Via` type
+/// parameter of [`FromDelivery`].
 pub trait SelectVia {
     /// The marker type that selects the `FromDelivery` implementation for the argument.
     type Via;
@@ -120,8 +121,8 @@ impl SelectVia for ArgumentKind<true, false> {
     type Via = via::Context;
 }
 
-// A type that is both a payload and a context argument is rejected by an assertion in the generated code.
-// This impl only prevents a second compile error.
+// A type that is both a payload and a context argument is rejected by an assertion in the generated
+// code. This impl only prevents a second compile error.
 impl SelectVia for ArgumentKind<true, true> {
     type Via = via::Context;
 }
@@ -134,21 +135,21 @@ impl SelectVia for ArgumentKind<false, false> {
     type Via = Neither;
 }
 
-/// Marks an unsupported argument type. `FromDelivery` is not implemented for this marker, which produces a
-/// clear compile error.
+/// Marks an unsupported argument type. `FromDelivery` is not implemented for this marker, which
+/// produces a clear compile error.
 #[derive(Debug)]
 pub enum Neither {}
 
-/// Marker type that records whether a handler returns a `Result` (see [`Returns`]), so that a trait can
-/// dispatch on it.
+/// Marker type that records whether a handler returns a `Result` (see [`Returns`]), so that a trait
+/// can dispatch on it.
 #[derive(Debug)]
 pub enum ReturnKind<const IS_RESULT: bool> {}
 
 /// Uses a handler's [`ReturnKind`] to select the marker type that determines which
 /// [`IntoOutcome`](super::IntoOutcome) implementation applies.
 pub trait SelectReturn {
-    /// The marker type that selects the `IntoOutcome` implementation. The `Reply` parameter selects the
-    /// [`IntoReply`](super::IntoReply) implementation in the same way.
+    /// The marker type that selects the `IntoOutcome` implementation. The `Reply` parameter selects
+    /// the [`IntoReply`](super::IntoReply) implementation in the same way.
     type Of<Reply>;
 }
 

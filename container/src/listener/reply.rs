@@ -10,17 +10,22 @@ use crate::internal::ListenerErrorInternals;
 
 /// A reply with its own destination, send options, properties or headers.
 ///
-/// This type corresponds to Spring's `JmsResponse`. The reply goes to the first of these destinations that is set:
+/// This type corresponds to Spring's `JmsResponse`. The reply goes to the first of these
+/// destinations that is set:
 ///
 /// 1. The destination passed to [`Reply::to`].
 /// 2. The reply address in the incoming message's `JMSReplyTo` header.
 /// 3. The listener's `send_to` setting.
 ///
-/// By default, the reply's correlation id is copied from the incoming message. If that message has no correlation id, its message id is used instead.
+/// By default, the reply's correlation id is copied from the incoming message. If that message has
+/// no correlation id, its message id is used instead.
 ///
-/// By default, the reply also inherits the message group of the incoming message. The group is not inherited if the reply goes to the `JMSReplyTo` address of a request, or if the listener sets `inherit_group = false`.
+/// By default, the reply also inherits the message group of the incoming message. The group is not
+/// inherited if the reply goes to the `JMSReplyTo` address of a request, or if the listener sets
+/// `inherit_group = false`.
 ///
-/// A reply supports the same options as a message sent through a template. If an option is invalid, such as a priority of 10, the incoming message is dead-lettered.
+/// A reply supports the same options as a message sent through a template. If an option is invalid,
+/// such as a priority of 10, the incoming message is dead-lettered.
 ///
 /// ```
 /// use corriere::listener::{Reply, secs};
@@ -50,8 +55,8 @@ impl<T> Reply<T> {
         }
     }
 
-    /// Sends the reply to `destination`, even if the request has a `JMSReplyTo`. If `destination` is a name that
-    /// cannot be resolved, the request is dead-lettered.
+    /// Sends the reply to `destination`, even if the request has a `JMSReplyTo`. If `destination`
+    /// is a name that cannot be resolved, the request is dead-lettered.
     pub fn to(mut self, destination: impl Into<DestinationRef>) -> Self {
         self.destination = Some(destination.into());
         self
@@ -66,11 +71,11 @@ impl<T> Reply<T> {
     }
 }
 
-/// Valid reply types of a `#[jms_listener]` function: any [`Serialize`] type, [`Reply`], [`Message`], or an
-/// `Option` of one of these. `()` and `None` send no reply.
+/// Valid reply types of a `#[jms_listener]` function: any [`Serialize`] type, [`Reply`],
+/// [`Message`], or an `Option` of one of these. `()` and `None` send no reply.
 ///
-/// The reply itself must not be a `Result`. If a handler returns a nested `Result`, the invocation fails at
-/// run time.
+/// The reply itself must not be a `Result`. If a handler returns a nested `Result`, the invocation
+/// fails at run time.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a valid reply type for a `#[jms_listener]` function",
     label = "expected `()` or a reply",
@@ -80,8 +85,8 @@ pub trait IntoReply<Kind> {
     /// Converts the value into a reply message. Returns `None` if there is no reply to send.
     ///
     /// # Errors
-    /// Fails if the value cannot be converted to a message. The request is then dead-lettered, because a
-    /// retry would fail in the same way.
+    /// Fails if the value cannot be converted to a message. The request is then dead-lettered,
+    /// because a retry would fail in the same way.
     fn into_reply(
         self,
         converter: &dyn MessageConverter,
@@ -172,7 +177,8 @@ pub struct OutgoingReply {
 /// The parts of a [`Reply`] that depend on the container's broker and destinations.
 #[derive(Clone, Debug)]
 pub(crate) struct Unresolved {
-    /// The reply's send settings, of which only the routing key and `reply_to` remain to be applied.
+    /// The reply's send settings, of which only the routing key and `reply_to` remain to be
+    /// applied.
     pub(crate) settings: SendSettings<'static>,
     /// The reason why JMS would refuse one of the reply's properties, if there is one.
     pub(crate) non_jms_property: Option<MessageError>,

@@ -18,7 +18,7 @@ pub enum Error<const IS_SEND: bool> {}
 #[derive(Clone, Copy, Debug)]
 pub enum Value {}
 
-/// Marker type for a handler that returns a [`Reply`](crate::listener::Reply) or a `Message` rather than
-/// a plain payload.
+/// Marker type for a handler that returns a [`Reply`](crate::listener::Reply) or a `Message` rather
+/// than a plain payload.
 #[derive(Clone, Copy, Debug)]
 pub enum Decorated {}

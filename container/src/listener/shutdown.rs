@@ -1,4 +1,5 @@
-//! Lets a handler stop early when its listener is stopping or the broker has taken its message back.
+//! Lets a handler stop early when its listener is stopping or the broker has taken its message
+//! back.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -9,11 +10,17 @@ use tokio_util::sync::CancellationToken;
 
 /// A handler argument that tells the handler when it should stop early.
 ///
-/// A shutdown is requested when the listener begins to stop, for example during a deployment. It is also requested when the broker has taken the handler's message back, for example because the connection was lost.
+/// A shutdown is requested when the listener begins to stop, for example during a deployment. It is
+/// also requested when the broker has taken the handler's message back, for example because the
+/// connection was lost.
 ///
-/// When a listener stops, any handler that is still running after `shutdown_timeout` (default: 20 s) is aborted. To avoid being aborted, a long-running handler can save its progress and return [`ShuttingDown`].
+/// When a listener stops, any handler that is still running after `shutdown_timeout` (default:
+/// 20 s) is aborted. To avoid being aborted, a long-running handler can save its progress and
+/// return [`ShuttingDown`].
 ///
-/// The message is redelivered whether the handler is aborted or stops early. The interruption does not use up a delivery attempt, unless the broker itself counts it. For example, ActiveMQ counts an attempt the first time that a message is returned.
+/// The message is redelivered whether the handler is aborted or stops early. The interruption does
+/// not use up a delivery attempt, unless the broker itself counts it. For example, ActiveMQ counts
+/// an attempt the first time that a message is returned.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -28,12 +35,15 @@ use tokio_util::sync::CancellationToken;
 /// }
 /// ```
 ///
-/// Listeners stop in order of their `phase`, highest first. A handler sees the request only when its own listener's phase begins to stop.
+/// Listeners stop in order of their `phase`, highest first. A handler sees the request only when
+/// its own listener's phase begins to stop.
 ///
-/// In a test that calls the handler directly, pass `Shutdown::default()`, which never requests a shutdown.
+/// In a test that calls the handler directly, pass `Shutdown::default()`, which never requests a
+/// shutdown.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
-    // The token is in an `Arc` because every handler call clones this value, and cloning the token itself would take a lock.
+    // The token is in an `Arc` because every handler call clones this value, and cloning the token
+    // itself would take a lock.
     stop: Arc<CancellationToken>,
     message: Option<LossWatch>,
 }
@@ -88,15 +98,19 @@ impl Shutdown {
 
 /// The error that a handler returns to stop early after a [`Shutdown`] has been requested.
 ///
-/// The handler's transaction is rolled back, and its message or batch is redelivered without using up an attempt. The error handler is not called. The same applies if another error wraps `ShuttingDown`, regardless of the outer error's disposition.
+/// The handler's transaction is rolled back, and its message or batch is redelivered without using
+/// up an attempt. The error handler is not called. The same applies if another error wraps
+/// `ShuttingDown`, regardless of the outer error's disposition.
 ///
 /// If no shutdown has been requested, this error is treated as an ordinary failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShuttingDown;
 
-/// A marker that every [`ShuttingDown`] error has as its source. The container looks for this marker to recognize the error.
+/// A marker that every [`ShuttingDown`] error has as its source. The container looks for this
+/// marker to recognize the error.
 ///
-/// An `#[error(transparent)]` variant hides the error that it wraps, but still exposes that error's source.
+/// An `#[error(transparent)]` variant hides the error that it wraps, but still exposes that error's
+/// source.
 #[derive(Debug, thiserror::Error)]
 #[error("the listener is stopping or has lost the message")]
 struct Marker;

@@ -13,8 +13,9 @@ impl ListenerThread {
         self.0.load(Ordering::Acquire)
     }
 
-    /// Takes the pending handler call and marks it as running, or returns `None` if it was cancelled. Both
-    /// steps happen under one lock, so a concurrent cancellation can tell whether the call has started.
+    /// Takes the pending handler call and marks it as running, or returns `None` if it was
+    /// cancelled. Both steps happen under one lock, so a concurrent cancellation can tell whether
+    /// the call has started.
     pub(super) fn begin<F>(&self, pending: &Mutex<Option<F>>) -> Option<(F, RunningGuard<'_>)> {
         let mut pending = pending.lock();
         let call = pending.take()?;

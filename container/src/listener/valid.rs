@@ -11,8 +11,8 @@ use super::{FromDelivery, Invocation, ListenerError};
 
 /// A payload that has passed [`garde`] validation, like a parameter with `@Valid` in Spring.
 ///
-/// If validation fails, the handler is not called. The message is dead-lettered, with the violations recorded
-/// as the failure cause.
+/// If validation fails, the handler is not called. The message is dead-lettered, with the
+/// violations recorded as the failure cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Valid<T>(pub T);
 

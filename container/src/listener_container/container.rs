@@ -30,27 +30,33 @@ use crate::stored_retries::{RetryStore, needs_retry_store};
 
 /// A handle to the container that runs one listener.
 ///
-/// The container owns the listener's connection and its workers, which receive messages and call the handler. Clones of the handle refer to the same container. Dropping the last handle starts a graceful stop in the background.
+/// The container owns the listener's connection and its workers, which receive messages and call
+/// the handler. Clones of the handle refer to the same container. Dropping the last handle starts a
+/// graceful stop in the background.
 #[derive(Clone, Debug)]
 pub struct ListenerContainer {
     pub(super) owner: Arc<Owner>,
 }
 
-/// Drop guard shared by all `ListenerContainer` handles. Stops the container when the last handle is dropped.
+/// Drop guard shared by all `ListenerContainer` handles. Stops the container when the last handle
+/// is dropped.
 #[derive(Debug)]
 pub(super) struct Owner(Arc<Shared>);
 
 impl ListenerContainer {
     /// Starts a container that was stopped or that has `auto_start = false`.
     ///
-    /// Does nothing if the container is running or paused. If the container is still stopping, this method first waits until it has stopped. This method is cancel safe.
+    /// Does nothing if the container is running or paused. If the container is still stopping, this
+    /// method first waits until it has stopped. This method is cancel safe.
     ///
-    /// The container connects in the background. Its counters and the state of its middleware are preserved.
+    /// The container connects in the background. Its counters and the state of its middleware are
+    /// preserved.
     ///
     /// # Errors
     ///
     /// - [`ContainerError::Stopped`] if the application is shutting down.
-    /// - [`ContainerError::Stopped`] if one of the container's own handlers calls this method while the container is stopping, because waiting would deadlock.
+    /// - [`ContainerError::Stopped`] if one of the container's own handlers calls this method while
+    ///   the container is stopping, because waiting would deadlock.
     /// - [`ContainerError::SendOnly`] if the process only sends (`application.send_only`).
     pub async fn restart(&self) -> Result<(), ContainerError> {
         if self.settings().is_send_only {
@@ -115,8 +121,8 @@ impl ListenerContainer {
         shared.fill();
     }
 
-    /// Returns whether the result of [`Self::check_stored_retries`] depends on the kind of broker, which is known only after
-    /// connecting.
+    /// Returns whether the result of [`Self::check_stored_retries`] depends on the kind of broker,
+    /// which is known only after connecting.
     pub(crate) fn needs_stored_retry_check(&self) -> bool {
         self.shared()
             .chain()
@@ -125,7 +131,8 @@ impl ListenerContainer {
             .is_some_and(|retries| retries.conflict_with_long_delays().is_some())
     }
 
-    /// Checks that the listener can store its retries, if its redelivery policy relies on stored retries. Call this method after the listener has connected.
+    /// Checks that the listener can store its retries, if its redelivery policy relies on stored
+    /// retries. Call this method after the listener has connected.
     pub(crate) fn check_stored_retries(&self) -> Result<(), ContainerError> {
         let chain = self.shared().chain();
         let Some(retries) = &chain.stored_retries else {
@@ -160,7 +167,8 @@ impl ListenerContainer {
         self.settings().options.phase
     }
 
-    /// Returns the end of the pause that middleware has imposed on the container, in steady (monotonic) time.
+    /// Returns the end of the pause that middleware has imposed on the container, in steady
+    /// (monotonic) time.
     pub(crate) fn paused_until(&self) -> Option<corriere_core::Timestamp> {
         let shared = self.shared();
         shared
@@ -169,7 +177,8 @@ impl ListenerContainer {
             .map(|pause| pause.until)
     }
 
-    /// Returns the destinations of the requests for which running handlers await a reply. The list has at most one destination for each handler.
+    /// Returns the destinations of the requests for which running handlers await a reply. The list
+    /// has at most one destination for each handler.
     pub(crate) fn awaited_requests(&self) -> Vec<Destination> {
         let windows = self.shared().workers.pool().windows();
         let busy = windows.iter().filter(|(_, window)| window.has_current());
@@ -196,7 +205,8 @@ impl ListenerContainer {
 
     /// Waits until the minimum number of workers are ready.
     ///
-    /// A worker is ready when it has subscribed or is held back, for example by a limit. The wait also ends if the container is paused or stopped. This method is cancel safe.
+    /// A worker is ready when it has subscribed or is held back, for example by a limit. The wait
+    /// also ends if the container is paused or stopped. This method is cancel safe.
     pub async fn ready(&self) {
         let shared = self.shared();
         let mut state = shared.lifecycle.subscribe();
@@ -209,9 +219,12 @@ impl ListenerContainer {
 
     /// Stops receiving and waits for running handlers to finish.
     ///
-    /// If the `shutdown_timeout` expires first, the messages of the unfinished handlers are released for redelivery. The interrupted attempt does not count towards the redelivery limit. Repeated calls return the same report.
+    /// If the `shutdown_timeout` expires first, the messages of the unfinished handlers are
+    /// released for redelivery. The interrupted attempt does not count towards the redelivery
+    /// limit. Repeated calls return the same report.
     ///
-    /// If the container's own handler calls this method, the call returns immediately and the container stops after the handler returns. Dropping the future does not cancel the shutdown.
+    /// If the container's own handler calls this method, the call returns immediately and the
+    /// container stops after the handler returns. Dropping the future does not cancel the shutdown.
     pub async fn stop(&self) -> StopReport {
         let shared = self.shared();
         let mut report = shared.lifecycle.stop_report();
@@ -235,7 +248,8 @@ impl ListenerContainer {
         final_report.unwrap_or_default()
     }
 
-    /// Starts a graceful and permanent shutdown, and returns without waiting for the container to stop.
+    /// Starts a graceful and permanent shutdown, and returns without waiting for the container to
+    /// stop.
     pub(crate) fn close(&self) {
         drain::close(self.shared());
     }
@@ -255,8 +269,8 @@ impl ListenerContainer {
         ContainerId::current() == Some(self.shared().id)
     }
 
-    /// Waits until the container fails to connect or receive, and returns the error text. The container keeps
-    /// retrying in the background.
+    /// Waits until the container fails to connect or receive, and returns the error text. The
+    /// container keeps retrying in the background.
     pub(crate) async fn wait_for_failure(&self) -> String {
         self.shared().connector.wait_for_failure().await
     }
@@ -266,8 +280,8 @@ impl ListenerContainer {
         self.shared().lifecycle.pause()
     }
 
-    /// Applies the beginning or the end of a pause that was set through the `Service`. A stopped container keeps the pause for
-    /// its next start.
+    /// Applies the beginning or the end of a pause that was set through the `Service`. A stopped
+    /// container keeps the pause for its next start.
     pub(crate) fn set_service_pause(&self, pause: Option<Hold>) {
         let is_paused = pause.is_some();
         self.shared().lifecycle.set_pause(pause);
@@ -284,8 +298,8 @@ impl ListenerContainer {
     ///
     /// # Errors
     /// Returns [`ContainerError::Stopped`] if the container has stopped, or
-    /// [`ContainerError::ConcurrentTopic`] if the listener consumes from a topic and cannot have more than
-    /// one worker.
+    /// [`ContainerError::ConcurrentTopic`] if the listener consumes from a topic and cannot have
+    /// more than one worker.
     pub fn resize(&self, concurrency: Concurrency) -> Result<(), ContainerError> {
         let shared = self.shared();
         check_bounds(&shared.listener, &shared.settings, concurrency)?;
@@ -307,12 +321,14 @@ impl ListenerContainer {
         holds::status(self.shared())
     }
 
-    /// Returns whether the listener is held back by back pressure or by a blocking retry, which is a retry that later messages must wait for.
+    /// Returns whether the listener is held back by back pressure or by a blocking retry, which is
+    /// a retry that later messages must wait for.
     pub(crate) fn has_awaited_retry(&self) -> bool {
         self.shared().awaited_retries.oldest().is_some()
     }
 
-    /// Forgets the blocking retries that first failed earlier than `before`. Call this method when their messages will not be redelivered.
+    /// Forgets the blocking retries that first failed earlier than `before`. Call this method when
+    /// their messages will not be redelivered.
     pub(crate) fn forget_awaited_retries(&self, before: Instant) {
         self.shared()
             .awaited_retries
@@ -324,7 +340,8 @@ impl ListenerContainer {
         needs_retry_store(&self.settings().factory)
     }
 
-    /// Returns the failed messages that wait for a retry in the listener's connections, and applies `change` to them.
+    /// Returns the failed messages that wait for a retry in the listener's connections, and applies
+    /// `change` to them.
     ///
     /// If `ids` is given, only the messages with these ids are included.
     pub(crate) async fn waiting_retries(
@@ -362,7 +379,8 @@ impl ListenerContainer {
 
     /// Cancels the handler of a message, and dead-letters the message.
     ///
-    /// Returns whether the handler was running. If the handler cannot be cancelled, the error gives the reason.
+    /// Returns whether the handler was running. If the handler cannot be cancelled, the error gives
+    /// the reason.
     pub(crate) fn cancel(&self, message_id: &str) -> Result<bool, &'static str> {
         let windows = self.shared().workers.pool().windows();
         let mut was_running = false;
@@ -425,13 +443,15 @@ pub impl ListenerContainer
 where
     Self: Sized,
 {
-    /// Starts a container for `listener`. The container connects to the broker in the background and retries
-    /// after failures. Use [`ListenerContainer::ready`] to wait until the container has subscribed.
+    /// Starts a container for `listener`. The container connects to the broker in the background
+    /// and retries after failures. Use [`ListenerContainer::ready`] to wait until the container has
+    /// subscribed.
     ///
     /// # Errors
-    /// - [`ContainerError::ConcurrentTopic`] if a topic listener is configured with concurrent consumers.
-    /// - [`ContainerError::SubscriptionWithoutTopic`] if a subscription is configured but the destination is
-    ///   not a topic.
+    /// - [`ContainerError::ConcurrentTopic`] if a topic listener is configured with concurrent
+    ///   consumers.
+    /// - [`ContainerError::SubscriptionWithoutTopic`] if a subscription is configured but the
+    ///   destination is not a topic.
     /// - [`ContainerError::NoClientId`] if a durable subscription has no client id.
     /// - [`ContainerError::Bean`] if a bean that the listener requires cannot be resolved.
     /// - [`ContainerError::Conflict`] if the listener combines incompatible features.
@@ -498,13 +518,15 @@ where
         Ok(container)
     }
 
-    /// Returns the listener's retry store, and the owner name under which the listener's retries are stored.
+    /// Returns the listener's retry store, and the owner name under which the listener's retries
+    /// are stored.
     fn stored_retries(&self) -> Option<(Arc<dyn RetryStore>, String)> {
         let retries = self.shared().chain().stored_retries.clone()?;
         Some((Arc::clone(&retries.table), retries.owner.clone()))
     }
 
-    /// Returns the settings that the container was created with, except that the `beans` field is empty.
+    /// Returns the settings that the container was created with, except that the `beans` field is
+    /// empty.
     fn settings(&self) -> &ContainerSettings {
         &self.shared().settings
     }
@@ -516,7 +538,8 @@ where
             && shared.chain().pause(&shared.settings.clock).is_none()
     }
 
-    /// Waits until the broker has refused the container's connection or consumer. An outage is not a refusal.
+    /// Waits until the broker has refused the container's connection or consumer. An outage is not
+    /// a refusal.
     async fn wait_for_refusal(&self) {
         self.shared().connector.refused().cancelled().await;
     }
@@ -526,14 +549,16 @@ where
 ///
 /// Applications [pause the listener](crate::service::ListenerHandle::pause) instead.
 pub trait SuspendInternals {
-    /// Suspends receiving. Running handlers continue. Prefetched queue messages are released to other consumers, except
-    /// on RabbitMQ. A topic subscription stays open, so no messages are missed.
+    /// Suspends receiving. Running handlers continue. Prefetched queue messages are released to
+    /// other consumers, except on RabbitMQ. A topic subscription stays open, so no messages are
+    /// missed.
     ///
     /// # Errors
     /// Returns [`ContainerError::Stopped`] if the container is stopping or has stopped.
     fn pause(&self) -> Result<(), ContainerError>;
 
-    /// Resumes receiving after a pause, or after the handler has been [rate limited](crate::listener::ListenerError::rate_limited).
+    /// Resumes receiving after a pause, or after the handler has been
+    /// [rate limited](crate::listener::ListenerError::rate_limited).
     ///
     /// # Errors
     /// See [`Self::pause`].
@@ -548,14 +573,16 @@ impl SuspendInternals for ListenerContainer {
     fn resume(&self) -> Result<(), ContainerError> {
         let shared = self.shared();
         if shared.chain().rate_limited.end() {
-            // Wake the workers. They would otherwise sleep until the hold's original end, or until the container's state changes.
+            // Wake the workers. They would otherwise sleep until the hold's original end, or until
+            // the container's state changes.
             shared.lifecycle.wake_workers();
         }
         self.set_state("resume", ContainerState::Running)
     }
 }
 
-/// Checks that a message can reach every `#[jms_handler]` method that is selected by its payload type.
+/// Checks that a message can reach every `#[jms_handler]` method that is selected by its payload
+/// type.
 fn check_routes(
     listener: &ListenerDef,
     converter: &dyn MessageConverter,

@@ -1,6 +1,8 @@
 //! Shuts a listener container down gracefully by waiting for its running handlers.
 //!
-//! A message whose handler is interrupted by the stop has not failed, so it should not lose an attempt. Simply closing the session would use up an attempt. The container therefore requeues the message first, and then closes the session.
+//! A message whose handler is interrupted by the stop has not failed, so it should not lose an
+//! attempt. Simply closing the session would use up an attempt. The container therefore requeues
+//! the message first, and then closes the session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +20,8 @@ use super::{AbandonedInvocation, ContainerState, DeliveryOutcome, DeliveryReport
 use crate::listener::AckMode;
 use crate::settlement::interrupted;
 
-/// Timeout for each cleanup step (aborting tasks, releasing messages, closing), in case the broker is
-/// unresponsive.
+/// Timeout for each cleanup step (aborting tasks, releasing messages, closing), in case the broker
+/// is unresponsive.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Stops receiving and spawns a task that completes the shutdown. Idempotent.
@@ -50,7 +52,8 @@ pub(super) fn close_within(shared: &Arc<Shared>, limit: Duration) {
     }
 }
 
-/// Keeps the session of an exiting worker open if the application may still be processing the session's messages.
+/// Keeps the session of an exiting worker open if the application may still be processing the
+/// session's messages.
 pub(super) fn leave_session(shared: &Shared, session: &OwnedSession) {
     if shared.settings.acknowledge == AckMode::Manual && shared.lifecycle.is_stopping() {
         shared
@@ -61,8 +64,8 @@ pub(super) fn leave_session(shared: &Shared, session: &OwnedSession) {
     }
 }
 
-/// Simulates a process crash: aborts handlers without releasing their messages or notifying the observer. The
-/// returned future completes the cleanup.
+/// Simulates a process crash: aborts handlers without releasing their messages or notifying the
+/// observer. The returned future completes the cleanup.
 pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
     shared.lifecycle.close();
     shared.lifecycle.stored_retry_task.lock().take();
@@ -115,8 +118,8 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     );
 }
 
-/// Waits until the outcomes of the last stored retries are recorded in the data source. If the wait times out, the lease on
-/// those retries expires.
+/// Waits until the outcomes of the last stored retries are recorded in the data source. If the wait
+/// times out, the lease on those retries expires.
 async fn record_stored_retries(shared: &Shared, limit: Duration) {
     let task = shared.lifecycle.stored_retry_task.lock().take();
     if let Some(task) = task {
@@ -138,7 +141,8 @@ async fn wait_for_workers(shared: &Shared) {
         .await;
 }
 
-/// Aborts the handlers that exceeded the shutdown timeout, then releases their messages for redelivery.
+/// Aborts the handlers that exceeded the shutdown timeout, then releases their messages for
+/// redelivery.
 async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
     let windows = shared.workers.pool().windows();
     for task in shared.workers.pool().tasks() {
@@ -150,7 +154,8 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
 
     let mut tasks = Vec::new();
     for (worker, window) in windows {
-        // An aborted worker normally gives up its unsettled messages itself. It cannot do that while its handler blocks the thread, so do it here.
+        // An aborted worker normally gives up its unsettled messages itself. It cannot do that
+        // while its handler blocks the thread, so do it here.
         let jobs = window.abandon();
         outcome_log::log_abandoned(shared.listener.id, &jobs);
         for activity in window.take_abandoned() {
@@ -164,7 +169,8 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
 
     let mut abandoned = Vec::with_capacity(tasks.len());
     for task in tasks {
-        // Joining cannot fail, because the tasks that release the messages neither panic nor get aborted.
+        // Joining cannot fail, because the tasks that release the messages neither panic nor get
+        // aborted.
         abandoned.extend(task.await.ok());
     }
     abandoned
@@ -191,7 +197,8 @@ async fn release_abandoned(
 
     let was_settled = invocation.delivery.is_settled();
     let outcome = if was_settled && invocation.has_succeeded {
-        // The aborted worker has either requeued the message or submitted its commit, but the broker has not confirmed that request.
+        // The aborted worker has either requeued the message or submitted its commit, but the
+        // broker has not confirmed that request.
         DeliveryOutcome::Unsettled
     } else {
         match tokio::time::timeout(STEP_TIMEOUT, session.recover(interrupted())).await {
@@ -244,7 +251,8 @@ async fn close_connection(shared: &Shared, limit: Duration) {
     }
 
     let closing = tokio::spawn(async move {
-        // `recover` fails only if the session or its connection has ended. In that case, the messages have already returned to the broker.
+        // `recover` fails only if the session or its connection has ended. In that case, the
+        // messages have already returned to the broker.
         join_all(
             sessions
                 .iter()

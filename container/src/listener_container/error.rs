@@ -10,7 +10,8 @@ use crate::beans::BeanError;
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ContainerError {
-    /// A topic listener is configured with more than one worker, which would duplicate every message.
+    /// A topic listener is configured with more than one worker, which would duplicate every
+    /// message.
     #[error(
         "listener `{listener}` has a maximum concurrency of {upper} on {destination}; a topic listener must \
          have concurrency 1 or be `shared`, because each worker would receive every message"
@@ -50,8 +51,8 @@ pub enum ContainerError {
         /// The subscription's name.
         subscription: String,
     },
-    /// The listener's settings or handler signature are incompatible, as in a batch listener that returns a
-    /// reply.
+    /// The listener's settings or handler signature are incompatible, as in a batch listener that
+    /// returns a reply.
     #[error("listener `{listener}` is misconfigured: found {found}; expected {expected}")]
     #[non_exhaustive]
     Conflict {
@@ -126,7 +127,8 @@ pub enum ContainerError {
         /// The broker's error message.
         reason: String,
     },
-    /// A saga listens to a topic on a broker without shared subscriptions, such as ActiveMQ Classic.
+    /// A saga listens to a topic on a broker without shared subscriptions, such as ActiveMQ
+    /// Classic.
     #[error(
         "listener `{listener}` of a saga needs a shared subscription to {destination}, which this broker does not \
          support; use a virtual topic: publish to `VirtualTopic.NAME`, and listen to the queue \
@@ -139,7 +141,8 @@ pub enum ContainerError {
         /// The topic that the listener consumes from.
         destination: Destination,
     },
-    /// The listener's redelivery policy has a longer total delay than the default policy, but its retries cannot be stored in the data source.
+    /// The listener's redelivery policy has a longer total delay than the default policy, but its
+    /// retries cannot be stored in the data source.
     #[error("listener `{listener}`: {reason}")]
     #[non_exhaustive]
     RetriesCannotBeStored {

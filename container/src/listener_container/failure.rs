@@ -36,11 +36,15 @@ pub(super) struct Refusal {
     is_unreadable: bool,
 }
 
-/// Turns a handler's error into a `Failure`, after consulting the error handler and the participants.
+/// Turns a handler's error into a `Failure`, after consulting the error handler and the
+/// participants.
 ///
-/// The error handler sees the error first, and can change its disposition (whether to retry the message, for example). Each `Participant` is then asked whether it wants to take over the failed message. A participant, such as a saga, has its own work to commit for the message.
+/// The error handler sees the error first, and can change its disposition (whether to retry the
+/// message, for example). Each `Participant` is then asked whether it wants to take over the failed
+/// message. A participant, such as a saga, has its own work to commit for the message.
 ///
-/// Both steps are skipped for a batch. They are also skipped if the handler has stopped early for a shutdown, because such a handler has not failed.
+/// Both steps are skipped for a batch. They are also skipped if the handler has stopped early for a
+/// shutdown, because such a handler has not failed.
 pub(super) async fn resolve(
     mut error: ListenerError,
     invocation: &mut Invocation,
@@ -50,7 +54,8 @@ pub(super) async fn resolve(
     invocation.roll_back_participants();
     let is_interrupted = invocation.is_interrupted_by(&error);
     if is_batch && error.is_duplicate() {
-        // The error does not say which message is the duplicate. To find that message, redeliver the messages so that they are retried in smaller batches.
+        // The error does not say which message is the duplicate. To find that message, redeliver
+        // the messages so that they are retried in smaller batches.
         error = error.with_disposition(Disposition::Redeliver { delay: None });
     }
 
@@ -58,12 +63,14 @@ pub(super) async fn resolve(
         return describe(error, is_interrupted);
     }
 
-    // Skip the error handler while a schema registry is down. An error handler that dead-letters every conversion failure would otherwise dead-letter the whole queue.
+    // Skip the error handler while a schema registry is down. An error handler that dead-letters
+    // every conversion failure would otherwise dead-letter the whole queue.
     if error.is_outage() && error.source().is::<ConversionError>() {
         return describe(error, false);
     }
 
-    // Skip the error handler after a cancellation. An error handler that retries every failure would otherwise restart the work that an operator has cancelled.
+    // Skip the error handler after a cancellation. An error handler that retries every failure
+    // would otherwise restart the work that an operator has cancelled.
     if let Some(handler) = handler
         && !error.source().is::<Cancelled>()
     {
@@ -121,8 +128,8 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
     let dropped = catch_panic_sync(|| drop(error));
     let panicked = is_panic || text.is_err() || dropped.is_err();
 
-    // If dropping the error panicked, still report the handler's error message, which is more useful than
-    // the panic message.
+    // If dropping the error panicked, still report the handler's error message, which is more
+    // useful than the panic message.
     let text = text.unwrap_or_else(|panic| panic);
     let failure = Failure {
         disposition,
@@ -173,7 +180,9 @@ impl Refusal {
             .clone()
             .or_else(|| headers.jms_message_id().map(Into::into));
 
-        // The sender chooses the reply address. A malicious sender could name a destination that it may not write to, and have any listener write to that destination instead. A listener that never replies therefore reports failures only to temporary destinations.
+        // The sender chooses the reply address. A malicious sender could name a destination that it
+        // may not write to, and have any listener write to that destination instead. A listener
+        // that never replies therefore reports failures only to temporary destinations.
         if !listener.replies && !destination.is_temporary() {
             return;
         }
@@ -185,7 +194,8 @@ impl Refusal {
         let send = async {
             let inputs = settings.send_chain.inputs(std::slice::from_ref(delivery));
             let span = inputs.sync_scope(|| settings.send_chain.run(destination, &mut reply))?;
-            // Send through a new session. The worker's own session may be transacted, and its transaction has been rolled back.
+            // Send through a new session. The worker's own session may be transacted, and its
+            // transaction has been rolled back.
             let session = delivery
                 .session()
                 .connection()
@@ -209,7 +219,8 @@ impl Refusal {
 
 /// Decides whether the message or an unavailable resource is responsible for `error`.
 ///
-/// If back pressure appears anywhere in the error's chain of causes, the attempt does not count towards the redelivery limit.
+/// If back pressure appears anywhere in the error's chain of causes, the attempt does not count
+/// towards the redelivery limit.
 fn classify(error: &ListenerError) -> CauseKind {
     if error.is_outage() {
         return CauseKind::Resource;
@@ -217,7 +228,8 @@ fn classify(error: &ListenerError) -> CauseKind {
 
     let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error.source());
     while let Some(error) = next {
-        // Unwrap these variants by hand: the chain of causes skips a transparent variant, and a `Box` hides the type of its content from a downcast.
+        // Unwrap these variants by hand: the chain of causes skips a transparent variant, and a
+        // `Box` hides the type of its content from a downcast.
         let client_error = match error.downcast_ref() {
             Some(TemplateError::Client(error)) => Some(error),
             Some(TemplateError::Batch { source, .. }) => Some(&**source),

@@ -30,7 +30,8 @@ pub struct ActiveMessage {
     pub attempt: u32,
     /// The time since the worker received the message.
     pub elapsed: Duration,
-    /// Whether the handler has succeeded, so that the message only waits for its outputs or its commit.
+    /// Whether the handler has succeeded, so that the message only waits for its outputs or its
+    /// commit.
     pub is_settling: bool,
 }
 
@@ -43,8 +44,8 @@ pub impl ListenerContainer {
         self.shared().id
     }
 
-    /// Returns the listener's counters and sampled latencies. Latencies are sampled only while this method is called about
-    /// every second.
+    /// Returns the listener's counters and sampled latencies. Latencies are sampled only while this
+    /// method is called about every second.
     fn measure(&self) -> Measurement {
         let shared = self.shared();
         let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);

@@ -1,13 +1,16 @@
 //! Listener containers, the counterpart of Spring's `DefaultMessageListenerContainer`.
 //!
-//! A [`ListenerContainer`] has one connection and a pool of workers. Each worker has its own session and
-//! consumer. For each delivery, a worker calls the handler. The worker's [settlement machine](crate::settlement) then decides
-//! whether to acknowledge, retry or dead-letter the message, and the worker's `settler` carries out that decision.
+//! A [`ListenerContainer`] has one connection and a pool of workers. Each worker has its own
+//! session and consumer. For each delivery, a worker calls the handler. The worker's
+//! [settlement machine](crate::settlement) then decides whether to acknowledge, retry or
+//! dead-letter the message, and the worker's `settler` carries out that decision.
 //!
-//! The container acknowledges a message only after the handler has succeeded or has asked for the message to
-//! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
+//! The container acknowledges a message only after the handler has succeeded or has asked for the
+//! message to be discarded. Messages are acknowledged individually, even in `client` and `manual`
+//! mode.
 //!
-//! Each part in this table uses only the parts below it, except that `container` starts the workers:
+//! Each part in this table uses only the parts below it, except that `container` starts the
+//! workers:
 //!
 //! | Part | Purpose |
 //! | --- | --- |

@@ -12,11 +12,12 @@ use crate::settlement::DeliveryOutcome;
 pub trait DeliveryObserver: Debug + Send + Sync {
     /// Called with the outcome of each delivery.
     ///
-    /// The worker may already have started the handlers of later messages. The worker does nothing else until this method returns.
+    /// The worker may already have started the handlers of later messages. The worker does nothing
+    /// else until this method returns.
     fn on_delivery(&self, report: &DeliveryReport);
 
-    /// Called when a worker stalls: messages are waiting, but the worker's prefetch window is full of
-    /// unacknowledged messages. Runs once per stall, on a background task of the connection.
+    /// Called when a worker stalls: messages are waiting, but the worker's prefetch window is full
+    /// of unacknowledged messages. Runs once per stall, on a background task of the connection.
     fn slow(&self, slow: &SlowListener) {
         let _ = slow;
     }

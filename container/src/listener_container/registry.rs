@@ -60,8 +60,9 @@ impl ContainerSet {
         self.0.lock().containers.clone()
     }
 
-    /// Starts a container and adds it to the set. The set stays locked throughout, so that a container is
-    /// never started and then rejected, and a concurrent shutdown sees every started container.
+    /// Starts a container and adds it to the set. The set stays locked throughout, so that a
+    /// container is never started and then rejected, and a concurrent shutdown sees every started
+    /// container.
     pub(crate) fn start(
         &self,
         listener: ListenerDef,
@@ -85,8 +86,8 @@ impl ContainerSet {
         Ok(container)
     }
 
-    /// Stops a container permanently and then removes it. While the container drains, it remains in the set,
-    /// so that a concurrent shutdown waits for its handlers.
+    /// Stops a container permanently and then removes it. While the container drains, it remains in
+    /// the set, so that a concurrent shutdown waits for its handlers.
     pub(crate) async fn remove(&self, container: &ListenerContainer) -> StopReport {
         container.close();
         let report = container.stop().await;

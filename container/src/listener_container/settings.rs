@@ -36,36 +36,41 @@ pub struct ContainerSettings {
     pub destination: Destination,
     /// The JMS message selector. Default: none.
     pub selector: Option<Selector>,
-    /// The kind and name of the topic subscription. An unshared durable subscription requires a factory with a
-    /// client id. Default: unnamed.
+    /// The kind and name of the topic subscription. An unshared durable subscription requires a
+    /// factory with a client id. Default: unnamed.
     pub subscription: SubscriptionKind,
-    /// The Kafka consumer group or the NATS consumer, and the position at which a new group or consumer starts to read. Default: taken from the URL.
+    /// The Kafka consumer group or the NATS consumer, and the position at which a new group or
+    /// consumer starts to read. Default: taken from the URL.
     pub cursor: Cursor,
-    /// The queue for the messages that the listener gives up on. Default: the broker's dead-letter queue.
+    /// The queue for the messages that the listener gives up on. Default: the broker's dead-letter
+    /// queue.
     pub dead_letter_queue: Option<Destination>,
     /// The acknowledge mode. Default: [`AckMode::Auto`].
     pub acknowledge: AckMode,
-    /// Minimum and maximum number of workers. Must be 1 for an unshared topic subscription. Default: 1.
+    /// Minimum and maximum number of workers. Must be 1 for an unshared topic subscription.
+    /// Default: 1.
     pub concurrency: Concurrency,
-    /// Prefetch size per worker, in messages. Default: the destination's `consumer.prefetchSize` option if
-    /// set, and otherwise `None`.
+    /// Prefetch size per worker, in messages. Default: the destination's `consumer.prefetchSize`
+    /// option if set, and otherwise `None`.
     ///
-    /// A size of 0 makes workers pull each message on demand. `None` adapts the size to the speed of the
-    /// handler, except in the `manual` acknowledge mode, which uses a fixed size of 10. A prefetch size that is configured on the connection factory caps both the adaptive size and the fixed size of 10.
+    /// A size of 0 makes workers pull each message on demand. `None` adapts the size to the speed
+    /// of the handler, except in the `manual` acknowledge mode, which uses a fixed size of 10. A
+    /// prefetch size that is configured on the connection factory caps both the adaptive size and
+    /// the fixed size of 10.
     pub prefetch: Option<u32>,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Destination>,
     /// The options with which replies are sent. Default: persistent, priority 4, no expiry.
     pub reply_options: SendOptions,
-    /// The resolver for destination names that handlers pass to `Reply::to`. The default resolver treats each
-    /// name as a physical destination name.
+    /// The resolver for destination names that handlers pass to `Reply::to`. The default resolver
+    /// treats each name as a physical destination name.
     pub destination_resolver: Arc<dyn DestinationResolver>,
     /// The message converter that decodes payloads and encodes replies.
     pub converter: Arc<dyn MessageConverter>,
     /// How long shutdown waits for running handlers. Default: 20 s.
     pub shutdown_timeout: Duration,
-    /// How long a worker may stay idle before it stops. The pool never shrinks below the minimum concurrency.
-    /// Default: 10 s.
+    /// How long a worker may stay idle before it stops. The pool never shrinks below the minimum
+    /// concurrency. Default: 10 s.
     pub idle_timeout: Duration,
     /// Delay before the first reconnect attempt. The delay doubles after each failed attempt, up to
     /// `maximum_recovery_interval`, and resets when a message is received. Default: 500 ms.
@@ -80,7 +85,8 @@ pub struct ContainerSettings {
     pub clock: Clock,
     /// The observer of delivery outcomes and slow-consumer events.
     pub observer: Option<Arc<dyn DeliveryObserver>>,
-    /// The token that is cancelled when handlers may begin to run. Default: none, so they run at once.
+    /// The token that is cancelled when handlers may begin to run. Default: none, so they run at
+    /// once.
     pub started: Option<CancellationToken>,
     /// The application's send middleware. Default: only tracing.
     pub send_chain: SendChain,
@@ -88,7 +94,8 @@ pub struct ContainerSettings {
     pub layers: Vec<Arc<dyn Middleware>>,
     /// The recurring job that the listener runs. Default: none.
     pub job: Option<Arc<Job>>,
-    /// The pause and the limits that the listener shares with other instances, if there is a data source.
+    /// The pause and the limits that the listener shares with other instances, if there is a data
+    /// source.
     pub controls: Option<Arc<Controls>>,
     /// The pause that is set for the listener through the `Service` when the container is created.
     pub pause: Option<Hold>,
@@ -96,7 +103,8 @@ pub struct ContainerSettings {
     pub retry_data_source: Option<String>,
     /// Whether `retry_data_source` accepts new retries.
     pub stores_retries: bool,
-    /// Whether this process only sends, so that the listener runs only in other processes. Default: `false`.
+    /// Whether this process only sends, so that the listener runs only in other processes. Default:
+    /// `false`.
     pub is_send_only: bool,
 }
 
@@ -144,8 +152,8 @@ impl ContainerSettings {
         }
     }
 
-    /// Checks for a combination of settings that could lose messages or replies. Returns descriptions of the
-    /// conflict and of a valid alternative, or `None` if there is no conflict.
+    /// Checks for a combination of settings that could lose messages or replies. Returns
+    /// descriptions of the conflict and of a valid alternative, or `None` if there is no conflict.
     pub(crate) fn conflict(&self, listener: &ListenerDef) -> Option<(&'static str, &'static str)> {
         let is_manual = self.acknowledge == AckMode::Manual;
         if listener.batch && listener.replies {
@@ -186,7 +194,8 @@ impl ContainerSettings {
         }
     }
 
-    /// Returns the identity that distinguishes the listener from the other readers of its destination.
+    /// Returns the identity that distinguishes the listener from the other readers of its
+    /// destination.
     pub(crate) fn subscriber(&self) -> Subscriber {
         let Self {
             factory,
@@ -210,12 +219,14 @@ impl ContainerSettings {
         self.concurrency.upper() == 1 || self.destination.consumer_exclusive()
     }
 
-    /// Returns whether the listener is guaranteed to get all its messages in order, even when some are retried.
+    /// Returns whether the listener is guaranteed to get all its messages in order, even when some
+    /// are retried.
     pub(crate) fn keeps_queue_order(&self) -> bool {
         self.is_sequential() && self.redelivery_policy().orders_ungrouped()
     }
 
-    /// Returns the listener's redelivery settings, merged with the settings in the broker URL. The result also says which other messages must wait for a retry in order to stay in sequence.
+    /// Returns the listener's redelivery settings, merged with the settings in the broker URL. The
+    /// result also says which other messages must wait for a retry in order to stay in sequence.
     pub(crate) fn redelivery(&self) -> RedeliveryOverrides {
         let own = &self.options.redelivery;
         let mut overrides = self
@@ -223,7 +234,8 @@ impl ContainerSettings {
             .redelivery()
             .map_or_else(|| own.clone(), |from_url| own.or(from_url));
         if self.job.is_some() {
-            // The occurrences of a job are independent, so a retry never makes later occurrences wait. This overrides any policy that the job inherits from a container or a URL.
+            // The occurrences of a job are independent, so a retry never makes later occurrences
+            // wait. This overrides any policy that the job inherits from a container or a URL.
             overrides.non_blocking = Some(true);
         }
 
@@ -237,14 +249,14 @@ impl ContainerSettings {
         overrides
     }
 
-    /// Returns [`Self::redelivery`] with the client's defaults. A Corriere broker may have other defaults, which the client
-    /// does not know.
+    /// Returns [`Self::redelivery`] with the client's defaults. A Corriere broker may have other
+    /// defaults, which the client does not know.
     pub(crate) fn redelivery_policy(&self) -> RedeliveryPolicy {
         self.redelivery().apply_to(&RedeliveryPolicy::default())
     }
 
-    /// Returns [`Self::redelivery`] on top of the broker's policy, and whether the client knows that policy. This method may
-    /// lock an embedded broker.
+    /// Returns [`Self::redelivery`] on top of the broker's policy, and whether the client knows
+    /// that policy. This method may lock an embedded broker.
     pub(crate) fn effective_redelivery(&self) -> (RedeliveryPolicy, bool) {
         let base = self
             .factory
@@ -258,7 +270,8 @@ impl ContainerSettings {
         )
     }
 
-    /// Returns [`Self::redelivery`] for a consumer of `listener`. The result includes the listener's id and dead-letter queue, which the provider needs to write dead letters.
+    /// Returns [`Self::redelivery`] for a consumer of `listener`. The result includes the
+    /// listener's id and dead-letter queue, which the provider needs to write dead letters.
     pub(crate) fn consumer_redelivery(&self, listener: &str) -> RedeliveryOverrides {
         let mut overrides = self.redelivery();
         overrides.listener = Some(listener.into());
@@ -273,9 +286,11 @@ impl ContainerSettings {
             .is_some_and(|setting| setting.value)
     }
 
-    /// Returns whether the listener misses the messages that are published before it first subscribes.
+    /// Returns whether the listener misses the messages that are published before it first
+    /// subscribes.
     ///
-    /// This is the case if the listener consumes from a topic or from the queue of a virtual topic, or if it starts at the end of a log.
+    /// This is the case if the listener consumes from a topic or from the queue of a virtual topic,
+    /// or if it starts at the end of a log.
     #[must_use]
     pub fn is_subscriber(&self) -> bool {
         self.destination.is_topic()
@@ -283,7 +298,8 @@ impl ContainerSettings {
             || self.cursor.start == Some(StartPosition::Latest)
     }
 
-    /// Returns whether the broker delivers an unsettled message again after the listener's connection has ended.
+    /// Returns whether the broker delivers an unsettled message again after the listener's
+    /// connection has ended.
     pub(crate) fn outlives_connection(&self) -> bool {
         !self.destination.is_temporary()
             && (!self.destination.is_topic() || self.subscription.is_durable())
@@ -298,7 +314,9 @@ impl ContainerSettings {
 
     /// Returns whether a consumer can be closed without side effects.
     ///
-    /// Prefetched messages must keep their attempts and their places in the queue, and failed messages must keep their retry delays. The consumer must not be exclusive, because it would lose that role.
+    /// Prefetched messages must keep their attempts and their places in the queue, and failed
+    /// messages must keep their retry delays. The consumer must not be exclusive, because it would
+    /// lose that role.
     pub(crate) fn has_free_handover(&self) -> bool {
         !self.destination.consumer_exclusive()
             && self.factory.profile().retry_delays == RetryDelays::StoredByBroker

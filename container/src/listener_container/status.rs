@@ -30,8 +30,8 @@ pub struct ContainerStatus {
     pub workers: usize,
     /// Number of workers running the handler.
     pub busy: usize,
-    /// Number of workers with an open consumer. A topic listener receives messages only after a worker has
-    /// subscribed.
+    /// Number of workers with an open consumer. A topic listener receives messages only after a
+    /// worker has subscribed.
     pub subscribed: usize,
     /// Number of messages that were handled successfully since startup.
     ///
@@ -39,7 +39,8 @@ pub struct ContainerStatus {
     pub handled: u64,
     /// Number of failed message deliveries since startup, including panics and postponements.
     ///
-    /// A message counts again each time it fails. A failed batch is not counted if it is retried in smaller batches. If a batch is postponed, each of its messages counts separately.
+    /// A message counts again each time it fails. A failed batch is not counted if it is retried in
+    /// smaller batches. If a batch is postponed, each of its messages counts separately.
     pub failed: u64,
     /// Number of the deliveries in `failed` that failed because of a panic.
     pub panicked: u64,
@@ -47,11 +48,13 @@ pub struct ContainerStatus {
     pub connection_error: Option<String>,
     /// Number of handlers that have been running for longer than `stall_threshold`.
     pub stalled: usize,
-    /// What keeps a running or paused listener from starting more messages, or `None` if nothing does.
+    /// What keeps a running or paused listener from starting more messages, or `None` if nothing
+    /// does.
     ///
     /// If there are several holds, a hold that degrades the listener's health takes precedence.
     pub hold: Option<Hold>,
-    /// A problem that keeps some messages from being finished while other messages are handled normally.
+    /// A problem that keeps some messages from being finished while other messages are handled
+    /// normally.
     ///
     /// For example, the broker may be refusing to accept a dead letter.
     pub stuck: Option<String>,
@@ -80,7 +83,8 @@ impl ContainerStatus {
             (Some(hold), ..) if hold.reason == HoldReason::Disconnected => {
                 Condition::Disconnected(hold.description.clone())
             }
-            // The listener has given up. If it were still reconnecting, it would have a `Disconnected` hold.
+            // The listener has given up. If it were still reconnecting, it would have a
+            // `Disconnected` hold.
             (_, Some(error), _) => Condition::Failed(error.clone()),
             (.., Some(stuck)) => Condition::Degraded(stuck.clone()),
             (Some(hold), ..) if hold.is_fault && hold.reason != HoldReason::Stalled => {
@@ -106,7 +110,8 @@ impl ContainerStatus {
             && !self.hold.as_ref().is_some_and(is_suspension)
     }
 
-    /// Describes why the listener's health is not `UP`, or returns `None` if the listener is healthy.
+    /// Describes why the listener's health is not `UP`, or returns `None` if the listener is
+    /// healthy.
     ///
     /// A listener that was paused or stopped on request counts as healthy.
     #[must_use]
@@ -124,8 +129,8 @@ impl ContainerStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StopReport {
-    /// Whether the stop was deferred because `stop` was called from the container's own handler. In that
-    /// case, `abandoned` is empty and the container stops after the handler returns.
+    /// Whether the stop was deferred because `stop` was called from the container's own handler. In
+    /// that case, `abandoned` is empty and the container stops after the handler returns.
     pub deferred: bool,
     /// The handler invocations that were still running when the shutdown timeout expired.
     pub abandoned: Vec<AbandonedInvocation>,
@@ -149,10 +154,11 @@ pub struct AbandonedInvocation {
     pub message_id: String,
     /// How long the handler had been running when the container stopped waiting for it.
     pub running_for: Duration,
-    /// Whether the handler is still running. A handler that blocks or never yields cannot be aborted.
+    /// Whether the handler is still running. A handler that blocks or never yields cannot be
+    /// aborted.
     pub still_running: bool,
-    /// The outcome for the message that the handler was processing. The container releases the message for
-    /// redelivery unless the handler has already settled it.
+    /// The outcome for the message that the handler was processing. The container releases the
+    /// message for redelivery unless the handler has already settled it.
     pub outcome: DeliveryOutcome,
 }
 

@@ -1,28 +1,45 @@
 //! Claims the stored retries that are due, and has the listener's workers handle them.
 //!
-//! A *stored retry* is a failed or postponed message that waits as a row in a data source. The message has been acknowledged to its broker, so the row may be its only copy. To *claim* a row is to mark it with the id of a lease. No other instance can claim the row until the row is released or the lease ends.
+//! A *stored retry* is a failed or postponed message that waits as a row in a data source. The
+//! message has been acknowledged to its broker, so the row may be its only copy. To *claim* a row
+//! is to mark it with the id of a lease. No other instance can claim the row until the row is
+//! released or the lease ends.
 //!
-//! Publishing the message again would deliver it to other subscribers too. Instead, like a retried dead letter, it reaches a worker through `PendingRetries` and a `Loopback` connection.
+//! Publishing the message again would deliver it to other subscribers too. Instead, like a retried
+//! dead letter, it reaches a worker through `PendingRetries` and a `Loopback` connection.
 //!
 //! # Protocol
 //!
-//! 1. `claim_due_retries` claims due rows. It spawns one task for each row, or one task for all the rows if the listener takes batches.
+//! 1. `claim_due_retries` claims due rows. It spawns one task for each row, or one task for all the
+//!    rows if the listener takes batches.
 //! 2. `outcome_without_handler` deals with the rows that must not reach the handler.
-//! 3. `deliver_to_worker` adds the other rows to `PendingRetries`. A worker calls the handler and settles each message. The loopback connection passes each ack to the task instead of the broker.
+//! 3. `deliver_to_worker` adds the other rows to `PendingRetries`. A worker calls the handler and
+//!    settles each message. The loopback connection passes each ack to the task instead of the
+//!    broker.
 //! 4. `outcome_of_ack` turns the ack into a `RowOutcome`, and sends a dead letter if necessary.
 //! 5. `record_outcome` deletes, reschedules or releases the row.
 //!
-//! To *withdraw* retries is to drop them from `PendingRetries` before a worker has taken them. Their tasks then get no ack, and release the rows without counting an attempt.
+//! To *withdraw* retries is to drop them from `PendingRetries` before a worker has taken them.
+//! Their tasks then get no ack, and release the rows without counting an attempt.
 //!
-//! When the listener stops, the poller withdraws its retries, waits for its tasks, and closes the loopback connection. If that takes too long, `drain` aborts the poller and its tasks. Their rows can be claimed again when the lease has ended.
+//! When the listener stops, the poller withdraws its retries, waits for its tasks, and closes the
+//! loopback connection. If that takes too long, `drain` aborts the poller and its tasks. Their rows
+//! can be claimed again when the lease has ended.
 //!
 //! # Invariants
 //!
-//! - A row is deleted only after its message has been acknowledged, accepted as a dead letter, or discarded as expired and non-persistent. A crash before the deletion can repeat the handler call or the dead letter, but cannot lose the message.
-//! - A lease is renewed for as long as it has a handle. Each task holds a handle until it has recorded the outcomes of all its rows.
-//! - If a claimed row may have been left without a task, the poller must drop its handle of the lease. Otherwise the row would stay claimed, and nobody would run it.
-//! - If a lease ends while a row is still claimed, a crash is counted against that row's message. Therefore, release a row explicitly wherever possible.
-//! - No claim and no handler call may start under a lease that is in doubt (lost, or renewed too late), because another instance may have taken its rows. `worker::retry::handle` makes this check for the handler call.
+//! - A row is deleted only after its message has been acknowledged, accepted as a dead letter, or
+//!   discarded as expired and non-persistent. A crash before the deletion can repeat the handler
+//!   call or the dead letter, but cannot lose the message.
+//! - A lease is renewed for as long as it has a handle. Each task holds a handle until it has
+//!   recorded the outcomes of all its rows.
+//! - If a claimed row may have been left without a task, the poller must drop its handle of the
+//!   lease. Otherwise the row would stay claimed, and nobody would run it.
+//! - If a lease ends while a row is still claimed, a crash is counted against that row's message.
+//!   Therefore, release a row explicitly wherever possible.
+//! - No claim and no handler call may start under a lease that is in doubt (lost, or renewed too
+//!   late), because another instance may have taken its rows. `worker::retry::handle` makes this
+//!   check for the handler call.
 //! - A row in `RetryState::DeadLettering` never reaches the handler again.
 
 use std::sync::Arc;
@@ -46,16 +63,19 @@ use super::state::Shared;
 use crate::lease::Lease;
 use crate::stored_retries::{POLL_INTERVAL, RetryState, StoredRetry, Wait};
 
-/// The error for a row that has repeatedly been claimed under a lease that ended before an outcome was recorded.
+/// The error for a row that has repeatedly been claimed under a lease that ended before an outcome
+/// was recorded.
 const REPEATED_CRASH_REASON: &str = "its process ended repeatedly; it may crash its consumers";
 /// The delay before the next attempt to send a dead letter that could not be sent.
 const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);
-/// How many dead letters may wait for a full broker before they keep other stored retries from running.
+/// How many dead letters may wait for a full broker before they keep other stored retries from
+/// running.
 const MAX_BLOCKED_LETTERS: usize = 1_000;
 
 /// Polls for due stored retries and hands them to the workers.
 ///
-/// Returns when the listener is stopping and the outcomes of its last handler calls have been recorded.
+/// Returns when the listener is stopping and the outcomes of its last handler calls have been
+/// recorded.
 pub(super) async fn poll_stored_retries(shared: Arc<Shared>, retries: Arc<StoredRetries>) {
     let mut poller = StoredRetryPoller {
         shared,
@@ -99,13 +119,16 @@ pub(super) async fn poll_stored_retries(shared: Arc<Shared>, retries: Arc<Stored
 struct StoredRetryPoller {
     shared: Arc<Shared>,
     retries: Arc<StoredRetries>,
-    /// The connection on which the workers get the stored retries. It is opened when the first message is due.
+    /// The connection on which the workers get the stored retries. It is opened when the first
+    /// message is due.
     loopback: Option<Loopback>,
-    /// The lease to reuse for the next claim. The poller keeps the lease only while messages are due.
+    /// The lease to reuse for the next claim. The poller keeps the lease only while messages are
+    /// due.
     lease: Option<Arc<dyn Lease>>,
     /// One task for each claimed row or batch.
     ///
-    /// The listener's maximum concurrency limits the number of tasks. Tasks that are counted in `blocked_letters` are exempt, up to `MAX_BLOCKED_LETTERS`.
+    /// The listener's maximum concurrency limits the number of tasks. Tasks that are counted in
+    /// `blocked_letters` are exempt, up to `MAX_BLOCKED_LETTERS`.
     tasks: JoinSet<()>,
     /// The number of tasks that only wait for a full broker to accept a dead letter.
     blocked_letters: Arc<AtomicUsize>,
@@ -114,7 +137,8 @@ struct StoredRetryPoller {
 impl StoredRetryPoller {
     /// Claims as many due retries as the workers can handle at once, and spawns their tasks.
     ///
-    /// A batch listener claims one batch at a time. Returns `true` if any retry was claimed, in which case more retries may be due.
+    /// A batch listener claims one batch at a time. Returns `true` if any retry was claimed, in
+    /// which case more retries may be due.
     async fn claim_due_retries(&mut self) -> Result<bool> {
         while self.tasks.try_join_next().is_some() {}
 
@@ -125,13 +149,15 @@ impl StoredRetryPoller {
         let has_fault = chain
             .pause(&shared.settings.clock)
             .is_some_and(|it| it.fault.is_some());
-        // Resume claiming shortly before a rate limit's hold ends. If the handler is rate limited repeatedly, polling would otherwise miss the brief gaps between the holds.
+        // Resume claiming shortly before a rate limit's hold ends. If the handler is rate limited
+        // repeatedly, polling would otherwise miss the brief gaps between the holds.
         let is_suspended = has_fault || chain.rate_limited.outlasts(2 * POLL_INTERVAL);
         if shared.lifecycle.state() != ContainerState::Running
             || is_suspended
             || shared.connector.failure().is_some()
         {
-            // Give up the claimed retries that no worker has taken, because another instance may be able to handle them.
+            // Give up the claimed retries that no worker has taken, because another instance may be
+            // able to handle them.
             shared.pending_retries.withdraw_stored();
             self.lease = None;
             return Ok(false);
@@ -147,11 +173,14 @@ impl StoredRetryPoller {
             return Ok(false);
         }
 
-        // Take the lease out of `self`, so that every error below drops this handle. A failed claim may have marked rows without returning them, and such rows become free only when their lease ends. The lease is put back only after a successful claim.
+        // Take the lease out of `self`, so that every error below drops this handle. A failed claim
+        // may have marked rows without returning them, and such rows become free only when their
+        // lease ends. The lease is put back only after a successful claim.
         let lease = self.lease.take();
         let has_due = tokio::select! {
             has_due = in_time(retries.table.has_due(&retries.owner)) => has_due?,
-            // Do not delay a stop for this query. Only the outcomes of handler calls are worth waiting for.
+            // Do not delay a stop for this query. Only the outcomes of handler calls are worth
+            // waiting for.
             () = shared.lifecycle.wait_for_stop() => false,
         };
         if !has_due {
@@ -224,7 +253,8 @@ struct Claim {
     shared: Arc<Shared>,
     retries: Arc<StoredRetries>,
     loopback: Loopback,
-    /// The lease under which the rows were claimed. This handle keeps the lease alive while the tasks run.
+    /// The lease under which the rows were claimed. This handle keeps the lease alive while the
+    /// tasks run.
     lease: Arc<dyn Lease>,
     /// See [`StoredRetryPoller::blocked_letters`].
     blocked_letters: Arc<AtomicUsize>,
@@ -241,7 +271,8 @@ enum RowOutcome {
 }
 
 impl Claim {
-    /// Takes one claimed row, or one batch of rows, through the handler, and records an outcome for every row.
+    /// Takes one claimed row, or one batch of rows, through the handler, and records an outcome for
+    /// every row.
     async fn run(self: Arc<Self>, rows: Vec<StoredRetry>) {
         let mut deliverable = Vec::new();
         for row in rows {
@@ -256,14 +287,16 @@ impl Claim {
             let acks = self.deliver_to_worker(&batch).await;
             let is_divisible = batch.len() > 1;
             if acks.iter().any(Option::is_none) {
-                // A row without an ack is due again as soon as it is released. Whatever left the row unsettled may happen again, so wait to avoid a busy loop.
+                // A row without an ack is due again as soon as it is released. Whatever left the
+                // row unsettled may happen again, so wait to avoid a busy loop.
                 _ = timeout(POLL_INTERVAL, self.shared.lifecycle.wait_for_stop()).await;
             }
 
             let mut undecided = Vec::new();
             for (row, ack) in batch.into_iter().zip(acks) {
                 match ack {
-                    // The settlement machine releases a failed batch with this cause, because it does not know which message is responsible.
+                    // The settlement machine releases a failed batch with this cause, because it
+                    // does not know which message is responsible.
                     Some(AckKind::Redelivered { cause, .. })
                         if is_divisible && cause.kind == CauseKind::Resource =>
                     {
@@ -276,7 +309,8 @@ impl Claim {
                 }
             }
 
-            // Halve a failed batch until the failing message is alone. `batches` is a stack, so the first half runs first.
+            // Halve a failed batch until the failing message is alone. `batches` is a stack, so the
+            // first half runs first.
             if !undecided.is_empty() {
                 let second_half = undecided.split_off(undecided.len() / 2);
                 batches.extend([second_half, undecided]);
@@ -284,7 +318,8 @@ impl Claim {
         }
     }
 
-    /// Deals with a row that must not reach the handler, such as an expired message, and returns the row's outcome.
+    /// Deals with a row that must not reach the handler, such as an expired message, and returns
+    /// the row's outcome.
     ///
     /// This method may send a dead letter. It returns `None` if the handler should get the message.
     async fn outcome_without_handler(&self, row: &StoredRetry) -> Option<RowOutcome> {
@@ -316,7 +351,9 @@ impl Claim {
             self.dead_letter(row, &Cause::failure(&*row.error), row.failures)
                 .await
         } else if row.crashes > 1 {
-            // The first crash may have been caused by another message in the same process. A second crash counts as a failure of this message. The jitter of the retry delay then keeps the two messages from running together again.
+            // The first crash may have been caused by another message in the same process. A second
+            // crash counts as a failure of this message. The jitter of the retry delay then keeps
+            // the two messages from running together again.
             self.outcome_of_ack(
                 row,
                 Some(AckKind::Redelivered {
@@ -334,7 +371,8 @@ impl Claim {
 
     /// Has a worker handle `rows` in one handler call, and waits for the result.
     ///
-    /// Returns the acks in the order of `rows`. An entry is `None` if the row was not settled, for example because it was withdrawn.
+    /// Returns the acks in the order of `rows`. An entry is `None` if the row was not settled, for
+    /// example because it was withdrawn.
     async fn deliver_to_worker(&self, rows: &[StoredRetry]) -> Vec<Option<AckKind>> {
         if rows.is_empty() {
             return Vec::new();
@@ -346,7 +384,8 @@ impl Claim {
             let (ack_sender, ack_receiver) = oneshot::channel();
             attempts.push(Attempt {
                 message: Arc::new(row.message.clone()),
-                // After a crash, the message counts as redelivered even if it has no recorded failure.
+                // After a crash, the message counts as redelivered even if it has no recorded
+                // failure.
                 delivery_count: row.failures.max(row.crashes.min(1)).saturating_add(1),
                 is_last: self
                     .retries
@@ -364,7 +403,8 @@ impl Claim {
             attempts,
             is_dead_letter: false,
         });
-        // Check for a stop after adding the retry, because the polling loop may already have withdrawn for the last time.
+        // Check for a stop after adding the retry, because the polling loop may already have
+        // withdrawn for the last time.
         if shared.lifecycle.is_stopping() {
             shared.pending_retries.withdraw_stored();
         }
@@ -406,7 +446,8 @@ impl Claim {
 
     /// Sends the message of `row` to its dead-letter queue.
     ///
-    /// If the send fails, the returned outcome keeps the row, and schedules another send after `DEAD_LETTER_DELAY`.
+    /// If the send fails, the returned outcome keeps the row, and schedules another send after
+    /// `DEAD_LETTER_DELAY`.
     async fn dead_letter(&self, row: &StoredRetry, cause: &Cause, failures: u32) -> RowOutcome {
         let reason = &*cause.text;
         let listener = self.shared.listener.id;
@@ -440,14 +481,17 @@ impl Claim {
 
     /// Waits until the send of a dead letter completes or the listener stops.
     ///
-    /// A send that a full broker has blocked still arrives later, so giving up and resending would duplicate the dead letter. After `REQUEST_TIMEOUT`, the wait therefore continues, but degrades the listener's health. A stop is noticed only at the end of each `REQUEST_TIMEOUT`.
+    /// A send that a full broker has blocked still arrives later, so giving up and resending would
+    /// duplicate the dead letter. After `REQUEST_TIMEOUT`, the wait therefore continues, but
+    /// degrades the listener's health. A stop is noticed only at the end of each `REQUEST_TIMEOUT`.
     async fn await_dead_letter(&self, sending: impl Future<Output = Result<()>>) -> Result<()> {
         let mut sending = Box::pin(sending);
         if let Ok(result) = timeout(REQUEST_TIMEOUT, &mut sending).await {
             return result;
         }
 
-        // This task needs no worker while it waits, so let the poller start another task. Do not return before the matching decrement below.
+        // This task needs no worker while it waits, so let the poller start another task. Do not
+        // return before the matching decrement below.
         self.blocked_letters.fetch_add(1, Ordering::Relaxed);
         let result = loop {
             let error =
@@ -466,7 +510,8 @@ impl Claim {
         result
     }
 
-    /// Asks the provider to write the dead letter. The provider uses the same code as for a message that has stayed in the broker.
+    /// Asks the provider to write the dead letter. The provider uses the same code as for a message
+    /// that has stayed in the broker.
     async fn send_dead_letter(
         &self,
         row: &StoredRetry,
@@ -498,7 +543,8 @@ impl Claim {
 
     /// Writes `outcome` to the row, and retries until the write succeeds.
     ///
-    /// Giving up would make a finished handler run again, so the loop has no limit of its own. If the database stays unavailable, the loop ends when the listener's shutdown aborts this task.
+    /// Giving up would make a finished handler run again, so the loop has no limit of its own. If
+    /// the database stays unavailable, the loop ends when the listener's shutdown aborts this task.
     async fn record_outcome(&self, row: &StoredRetry, outcome: RowOutcome) {
         let table = &self.retries.table;
         loop {

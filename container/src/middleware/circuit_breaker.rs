@@ -11,8 +11,8 @@ use crate::config::CircuitBreakerSettings;
 use crate::hold::HoldReason;
 use crate::listener::{Disposition, Invocation, Outcome};
 
-/// Maximum redelivery delay for a message that fails while the circuit is half-open, as a multiple of
-/// `open_for`.
+/// Maximum redelivery delay for a message that fails while the circuit is half-open, as a multiple
+/// of `open_for`.
 const MAX_POSTPONED_PERIODS: u32 = 10;
 
 /// Pauses a listener after consecutive transient failures.
@@ -29,8 +29,9 @@ enum State {
     Closed {
         failures: u32,
     },
-    /// The circuit is open, and becomes half-open at `until`. A delivery to a half-open circuit is called a *trial*. A successful trial closes the circuit, and a failed trial reopens it. `periods` is the number of times in a row that the circuit has
-    /// opened.
+    /// The circuit is open, and becomes half-open at `until`. A delivery to a half-open circuit is
+    /// called a *trial*. A successful trial closes the circuit, and a failed trial reopens it.
+    /// `periods` is the number of times in a row that the circuit has opened.
     Open {
         until: Timestamp,
         periods: u32,
@@ -42,7 +43,9 @@ impl CircuitBreaker {
         Self {
             threshold: settings.failures,
             open_for: settings.open_for,
-            // On a topic, a failed trial uses up an attempt by default. A topic consumer stays open and waits for its failed message, so no other message could be used for the next trial.
+            // On a topic, a failed trial uses up an attempt by default. A topic consumer stays open
+            // and waits for its failed message, so no other message could be used for the next
+            // trial.
             count_trials: settings.count_trials.unwrap_or(is_topic),
             clock,
             state: Mutex::new(State::Closed { failures: 0 }),
@@ -60,8 +63,9 @@ impl CircuitBreaker {
         *state = State::Closed { failures: 0 };
     }
 
-    /// Records a handler failure. Returns `Some(delay)` if the message should be redelivered after `delay`
-    /// without counting towards its redelivery limit. Returns `None` if normal failure handling applies.
+    /// Records a handler failure. Returns `Some(delay)` if the message should be redelivered after
+    /// `delay` without counting towards its redelivery limit. Returns `None` if normal failure
+    /// handling applies.
     fn on_failure(&self, listener: &str) -> Option<Duration> {
         let now = self.clock.steady();
         let until = now.saturating_add(self.open_for);
@@ -87,8 +91,8 @@ impl CircuitBreaker {
                     periods = MAX_POSTPONED_PERIODS.min(periods + 1);
                     *state = State::Open { until, periods };
                 }
-                // Postpone the message beyond the next trial. Otherwise a poison message would be used for
-                // every trial and keep the circuit open forever.
+                // Postpone the message beyond the next trial. Otherwise a poison message would be
+                // used for every trial and keep the circuit open forever.
                 (!self.count_trials).then(|| self.open_for.saturating_mul(periods))
             }
         }
@@ -104,7 +108,9 @@ impl Middleware for CircuitBreaker {
             return outcome;
         };
 
-        // Ignore permanent errors, because they indicate a bad message rather than a failing dependency. A failed batch is split until a single message fails, and only that failure counts.
+        // Ignore permanent errors, because they indicate a bad message rather than a failing
+        // dependency. A failed batch is split until a single message fails, and only that failure
+        // counts.
         if matches!(error.disposition(), Disposition::Redeliver { .. })
             && invocation.deliveries().len() == 1
             && !invocation.is_interrupted_by(&error)

@@ -7,16 +7,16 @@ use async_trait::async_trait;
 use crate::beans::Upcast;
 use crate::listener::{Disposition, Invocation, ListenerError};
 
-/// The bean name of the default error handler, which applies to listeners that have no `error_handler`
-/// setting.
+/// The bean name of the default error handler, which applies to listeners that have no
+/// `error_handler` setting.
 pub(crate) const DEFAULT_ERROR_HANDLER: &str = "error_handler";
 
 /// Decides what happens to a message after its listener has failed to process it.
 ///
 /// This trait is similar to Spring's `ErrorHandler` and the JMS `ExceptionListener`.
 ///
-/// Every `Fn(&ListenerError, &Invocation) -> Disposition` is an error handler. If an error handler panics, the
-/// container logs the panic and applies the error's own disposition.
+/// Every `Fn(&ListenerError, &Invocation) -> Disposition` is an error handler. If an error handler
+/// panics, the container logs the panic and applies the error's own disposition.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -37,15 +37,17 @@ pub(crate) const DEFAULT_ERROR_HANDLER: &str = "error_handler";
 pub trait ErrorHandler: Send + Sync + 'static {
     /// Decides what happens to a message whose processing failed.
     ///
-    /// The error can come from payload conversion, middleware, the handler or sending the reply. Return `error.disposition()` to keep the default behaviour.
+    /// The error can come from payload conversion, middleware, the handler or sending the reply.
+    /// Return `error.disposition()` to keep the default behaviour.
     ///
-    /// For a transacted listener, the container rolls back the transaction after this method returns. Use a
-    /// `detached()` template to send a message that must survive the rollback.
+    /// For a transacted listener, the container rolls back the transaction after this method
+    /// returns. Use a `detached()` template to send a message that must survive the rollback.
     async fn on_error(&self, error: &ListenerError, invocation: &Invocation) -> Disposition;
 
     /// Called when an error occurs outside a message handler.
     ///
-    /// Examples are a lost connection, a failed reconnect attempt and a failed commit. `listener` is the id of the affected listener, or `None` if the error is not specific to one listener.
+    /// Examples are a lost connection, a failed reconnect attempt and a failed commit. `listener`
+    /// is the id of the affected listener, or `None` if the error is not specific to one listener.
     ///
     /// The container logs the error and recovers automatically. This method must not block.
     fn on_container_error(&self, listener: Option<&str>, error: &corriere_core::JmsError) {

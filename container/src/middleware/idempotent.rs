@@ -13,8 +13,8 @@ use super::key_store::KeyStore;
 use super::layer::{Middleware, Next, record_duplicate};
 use crate::listener::{Bypass, Invocation, ListenerError, OrListenerError, Outcome};
 
-/// Middleware that skips a message if the listener has already processed another message with the same
-/// idempotency key.
+/// Middleware that skips a message if the listener has already processed another message with the
+/// same idempotency key.
 pub(crate) struct IdempotentConsumer {
     /// The name of the header or property that holds the key.
     key_name: String,
@@ -57,8 +57,8 @@ impl IdempotentConsumer {
         next: Next<'_>,
     ) -> Result<Outcome, ListenerError> {
         if invocation.holds_key_locks {
-            // Outer middleware is repeating a successful call. The duplicates have already been removed, and
-            // locking the keys again would deadlock.
+            // Outer middleware is repeating a successful call. The duplicates have already been
+            // removed, and locking the keys again would deadlock.
             return Ok(next.run(invocation).await);
         }
 
@@ -91,12 +91,15 @@ impl IdempotentConsumer {
         // A handler can roll back or release its message and still return `Ok`.
         let was_released = invocation.session().redelivery_requests() != redelivery_requests;
         if !was_released && !matches!(outcome, Outcome::Failed(_)) {
-            // Store the keys only after success, because the reply or the commit can still fail. If the keys were stored now, the redelivery after such a failure would be skipped as a duplicate, and the handler's sends would be lost.
+            // Store the keys only after success, because the reply or the commit can still fail. If
+            // the keys were stored now, the redelivery after such a failure would be skipped as a
+            // duplicate, and the handler's sends would be lost.
             let store = Arc::clone(&self.store);
             let session = invocation.session().clone();
             invocation.holds_key_locks = true;
             invocation.on_success(async move {
-                // Outer middleware or a repeated handler call may have released the message in the meantime.
+                // Outer middleware or a repeated handler call may have released the message in the
+                // meantime.
                 if session.redelivery_requests() != redelivery_requests {
                     return;
                 }
@@ -123,8 +126,8 @@ impl Middleware for IdempotentConsumer {
     }
 }
 
-/// Locks on the idempotency keys of the messages being processed. A worker that receives a duplicate of such
-/// a message waits until processing of the original has finished.
+/// Locks on the idempotency keys of the messages being processed. A worker that receives a
+/// duplicate of such a message waits until processing of the original has finished.
 #[derive(Default)]
 struct KeyLocks {
     locked: Mutex<HashSet<String>>,

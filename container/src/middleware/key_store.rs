@@ -23,8 +23,8 @@ pub trait KeyStore: Send + Sync + 'static {
     /// Records that `listener` has processed a message with this key.
     ///
     /// # Errors
-    /// If this method returns an error, the container logs it. The message is still acknowledged, because the
-    /// handler has already succeeded.
+    /// If this method returns an error, the container logs it. The message is still acknowledged,
+    /// because the handler has already succeeded.
     async fn insert(&self, listener: &str, key: &str) -> Result<(), ListenerError>;
 }
 
@@ -34,7 +34,8 @@ impl<T: KeyStore> Upcast<dyn KeyStore> for T {
     }
 }
 
-/// A key store that holds the most recently used keys in memory. The keys are lost when the process exits.
+/// A key store that holds the most recently used keys in memory. The keys are lost when the process
+/// exits.
 #[derive(Debug)]
 pub struct MemoryKeyStore(Mutex<LruCache<(String, String), ()>>);
 

@@ -13,7 +13,9 @@ use crate::listener::{Bypass, Invocation, ListenerDef, Outcome};
 
 /// A layer around a listener's handler. All workers of a listener share one instance.
 ///
-/// Middleware runs inside the listener's transaction. It runs before the container sends the reply and settles the message, for example by acknowledging it. Use [`Invocation::on_success`] for work that must wait for the reply or the commit.
+/// Middleware runs inside the listener's transaction. It runs before the container sends the reply
+/// and settles the message, for example by acknowledging it. Use [`Invocation::on_success`] for
+/// work that must wait for the reply or the commit.
 ///
 /// ```
 /// use corriere::listener::{Invocation, ListenerError, Outcome};
@@ -34,24 +36,28 @@ use crate::listener::{Bypass, Invocation, ListenerDef, Outcome};
 /// ```
 #[async_trait]
 pub trait Middleware: Send + Sync + 'static {
-    /// Processes one message or batch. Call `next.run(invocation)` to run the remaining middleware and the
-    /// handler.
+    /// Processes one message or batch. Call `next.run(invocation)` to run the remaining middleware
+    /// and the handler.
     ///
-    /// The container drops the returned future if the shutdown timeout expires. It may also drop the future to stop work on a message that the broker has taken back.
+    /// The container drops the returned future if the shutdown timeout expires. It may also drop
+    /// the future to stop work on a message that the broker has taken back.
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome;
 
-    /// Returns a [`Pause`] to stop the workers from receiving messages temporarily, or `None` to let them
-    /// continue. A pause does not count towards the redelivery limit of any waiting message.
+    /// Returns a [`Pause`] to stop the workers from receiving messages temporarily, or `None` to
+    /// let them continue. A pause does not count towards the redelivery limit of any waiting
+    /// message.
     ///
-    /// Workers call this method before every receive, so it must be fast and free of side effects. The
-    /// container ignores a pause whose end time has passed.
+    /// Workers call this method before every receive, so it must be fast and free of side effects.
+    /// The container ignores a pause whose end time has passed.
     fn pause(&self) -> Option<Pause> {
         None
     }
 
-    /// Returns whether a handler call holds a resource, such as a database transaction, that would block another consumer that receives the same message.
+    /// Returns whether a handler call holds a resource, such as a database transaction, that would
+    /// block another consumer that receives the same message.
     ///
-    /// If this method returns `true`, the container cancels the call when the broker takes the message back.
+    /// If this method returns `true`, the container cancels the call when the broker takes the
+    /// message back.
     #[doc(hidden)]
     fn excludes_others(&self) -> bool {
         false
@@ -71,13 +77,20 @@ pub(crate) struct ApplicationMiddleware(pub(crate) Arc<dyn Middleware>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Pause {
-    /// The end of the pause, in the [steady time](corriere_core::Clock::steady) of the application's clock.
+    /// The end of the pause, in the [steady time](corriere_core::Clock::steady) of the
+    /// application's clock.
     pub until: Timestamp,
     /// A description of the fault that caused the pause, or `None` for normal throttling.
     ///
-    /// A fault degrades the listener's health. A listener on a queue or a shared durable subscription then also releases its prefetched messages, so that other consumers can receive them. However, it keeps the messages if releasing them could break the guaranteed order of a message group or of the queue, as on ActiveMQ.
+    /// A fault degrades the listener's health. A listener on a queue or a shared durable
+    /// subscription then also releases its prefetched messages, so that other consumers can receive
+    /// them. However, it keeps the messages if releasing them could break the guaranteed order of a
+    /// message group or of the queue, as on ActiveMQ.
     ///
-    /// During a pause without a fault, such a listener releases its prefetched messages only if more than five seconds of the pause remain. Even then, the listener keeps the messages if releasing them would have a side effect: changing their order, using up a delivery attempt, or costing the listener its role as the exclusive consumer.
+    /// During a pause without a fault, such a listener releases its prefetched messages only if
+    /// more than five seconds of the pause remain. Even then, the listener keeps the messages if
+    /// releasing them would have a side effect: changing their order, using up a delivery attempt,
+    /// or costing the listener its role as the exclusive consumer.
     pub fault: Option<&'static str>,
     pub(crate) reason: HoldReason,
 }
@@ -121,7 +134,8 @@ impl<'a> Next<'a> {
 
     /// Runs the remaining middleware and the handler.
     ///
-    /// A panic is returned as a failure whose source is [`HandlerPanic`]. Dropping the future cancels an async handler.
+    /// A panic is returned as a failure whose source is [`HandlerPanic`]. Dropping the future
+    /// cancels an async handler.
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {
         // Middleware may call the handler again, and each call gets a new database transaction.
         invocation.roll_back_participants();

@@ -1,8 +1,9 @@
 //! Middleware and error handlers, which add behaviour around a listener's handler.
 //!
-//! A message passes through the layers of a listener in this order: the rate limit, the application's
-//! middleware, the listener's own middleware, the idempotent consumer, the circuit breaker, the timeout and
-//! finally the handler. A layer that is not configured is not part of the chain and has no cost.
+//! A message passes through the layers of a listener in this order: the rate limit, the
+//! application's middleware, the listener's own middleware, the idempotent consumer, the circuit
+//! breaker, the timeout and finally the handler. A layer that is not configured is not part of the
+//! chain and has no cost.
 
 mod circuit_breaker;
 mod error_handler;

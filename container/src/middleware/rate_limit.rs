@@ -11,16 +11,17 @@ use crate::hold::{HoldReason, MAX_SHORT_HOLD};
 use crate::internal::ListenerErrorInternals;
 use crate::listener::{Invocation, ListenerError, Outcome};
 
-/// The maximum timer lateness that the rate limiter compensates for. Without this compensation, late timers
-/// would push the actual rate below the configured rate.
+/// The maximum timer lateness that the rate limiter compensates for. Without this compensation,
+/// late timers would push the actual rate below the configured rate.
 const TIMER_TOLERANCE: Duration = Duration::from_millis(10);
 
-/// Middleware that limits a listener's rate by starting to process at most one message per `interval`.
+/// Middleware that limits a listener's rate by starting to process at most one message per
+/// `interval`.
 pub(crate) struct RateLimit {
     interval: Duration,
     clock: Clock,
-    /// The earliest time at which the next message may be processed, measured from the Unix epoch. This is a
-    /// `Duration` because `Timestamp` has only millisecond resolution.
+    /// The earliest time at which the next message may be processed, measured from the Unix epoch.
+    /// This is a `Duration` because `Timestamp` has only millisecond resolution.
     next_slot: Mutex<Duration>,
 }
 
@@ -33,8 +34,8 @@ impl RateLimit {
         }
     }
 
-    /// Reserves one time slot per message. Returns how long the caller must wait until the first reserved
-    /// slot begins, or `None` if that would take longer than [`MAX_SHORT_HOLD`].
+    /// Reserves one time slot per message. Returns how long the caller must wait until the first
+    /// reserved slot begins, or `None` if that would take longer than [`MAX_SHORT_HOLD`].
     fn reserve(&self, messages: usize) -> Option<Duration> {
         let now = self.clock.steady();
         let elapsed = now.since(Timestamp(0));
@@ -62,7 +63,8 @@ impl Middleware for RateLimit {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         // The slot is in the future only if several workers received a message at the same time.
         let Some(wait) = self.reserve(invocation.deliveries().len()) else {
-            // Return the message instead of waiting. A long wait here would look like a stalled handler, and pausing the listener would not end the wait.
+            // Return the message instead of waiting. A long wait here would look like a stalled
+            // handler, and pausing the listener would not end the wait.
             let error = ListenerError::redeliver("another call has reached the `rate_limit`");
             return Outcome::Failed(error.into_interruption());
         };

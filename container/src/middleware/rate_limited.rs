@@ -15,8 +15,8 @@ use crate::hold::{Hold, HoldReason};
 use crate::internal::ListenerErrorInternals;
 use crate::listener::{Invocation, ListenerError, Outcome};
 
-/// The maximum length of a hold. The delay often comes from another service, whose mistake must not stop the listener for
-/// hours.
+/// The maximum length of a hold. The delay often comes from another service, whose mistake must not
+/// stop the listener for hours.
 const MAX_HOLD: Duration = Duration::from_mins(5);
 /// The listener's health is degraded after this many holds with no successful call in between.
 const FAULT_THRESHOLD_HOLDS: u32 = 3;
@@ -25,7 +25,8 @@ const FAULT_THRESHOLD_HOLDS: u32 = 3;
 #[derive(Debug)]
 pub(crate) struct RateLimited {
     clock: Clock,
-    /// Whether `latest` has a value. Workers read this flag for each message, to avoid taking the lock.
+    /// Whether `latest` has a value. Workers read this flag for each message, to avoid taking the
+    /// lock.
     is_set: AtomicBool,
     latest: Mutex<Option<LatestHold>>,
 }
@@ -54,7 +55,8 @@ impl RateLimited {
         }
     }
 
-    /// Returns whether a hold may be active, without taking the lock. If the result is `false`, there is definitely no hold.
+    /// Returns whether a hold may be active, without taking the lock. If the result is `false`,
+    /// there is definitely no hold.
     #[inline]
     pub(crate) fn is_set(&self) -> bool {
         self.is_set.load(Ordering::Relaxed)
@@ -67,7 +69,8 @@ impl RateLimited {
         let mut latest = self.latest.lock();
         let hold = latest.get_or_insert_default();
 
-        // A handler that was already running can report a rate limit during the current hold. Do not count that report as another hold.
+        // A handler that was already running can report a rate limit during the current hold. Do
+        // not count that report as another hold.
         if hold.until <= now {
             hold.holds_without_success = hold.holds_without_success.saturating_add(1);
         }
@@ -78,14 +81,16 @@ impl RateLimited {
         hold.until.since(now)
     }
 
-    /// Ends the hold. Returns `true` if there was a hold, in which case the caller must wake the workers.
+    /// Ends the hold. Returns `true` if there was a hold, in which case the caller must wake the
+    /// workers.
     pub(crate) fn end(&self) -> bool {
         let mut latest = self.latest.lock();
         self.is_set.store(false, Ordering::Relaxed);
         latest.take().is_some()
     }
 
-    /// Records that a handler call has succeeded, or has given up its message for a reason other than a rate limit.
+    /// Records that a handler call has succeeded, or has given up its message for a reason other
+    /// than a rate limit.
     ///
     /// A call that was already running when the hold began does not end the hold.
     #[inline]
@@ -115,7 +120,9 @@ impl RateLimited {
 
     /// Describes the current hold, if any.
     ///
-    /// Repeated holds are still reported as a fault for `grace` after the latest hold has ended. Otherwise, the listener's health would flap whenever the handler is called between two holds.
+    /// Repeated holds are still reported as a fault for `grace` after the latest hold has ended.
+    /// Otherwise, the listener's health would flap whenever the handler is called between two
+    /// holds.
     pub(crate) fn hold(&self, grace: Duration) -> Option<Hold> {
         let moment = self.clock.moment();
         let latest = self.latest.lock();
@@ -145,7 +152,8 @@ impl RateLimited {
 
 /// Releases the messages that reach this middleware during a hold.
 ///
-/// A worker took these messages before the hold began. They have since been waiting for a limit or for the rest of their batch.
+/// A worker took these messages before the hold began. They have since been waiting for a limit or
+/// for the rest of their batch.
 #[async_trait]
 impl Middleware for RateLimited {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {

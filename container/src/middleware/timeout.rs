@@ -17,8 +17,8 @@ use crate::listener::{Invocation, Outcome};
 #[error("the handler exceeded its `timeout` of {0:?}")]
 pub struct HandlerTimeout(Duration);
 
-/// Middleware that cancels a handler after a time limit. The limit is always measured in real time, because a
-/// manual test clock does not affect how long a handler runs.
+/// Middleware that cancels a handler after a time limit. The limit is always measured in real time,
+/// because a manual test clock does not affect how long a handler runs.
 pub(crate) struct Timeout {
     limit: Duration,
     blocking_warning: Once,
@@ -32,8 +32,8 @@ impl Timeout {
         }
     }
 
-    /// Runs `handler`, and warns once if the handler blocks its thread for the whole time limit. A handler cannot be cancelled
-    /// while it blocks.
+    /// Runs `handler`, and warns once if the handler blocks its thread for the whole time limit. A
+    /// handler cannot be cancelled while it blocks.
     async fn watch_blocking(&self, handler: impl Future<Output = Outcome>) -> Outcome {
         let mut handler = pin!(handler);
         poll_fn(|context| {
@@ -76,7 +76,10 @@ impl Middleware for Timeout {
                 return outcome;
             }
 
-            // Certain waits do not count towards the timeout, because the message is not at fault. The handler may have waited for its own blocked send, or for the blocked output of an earlier message. It may also have waited for connections or a lock that other handlers held.
+            // Certain waits do not count towards the timeout, because the message is not at fault.
+            // The handler may have waited for its own blocked send, or for the blocked output of an
+            // earlier message. It may also have waited for connections or a lock that other
+            // handlers held.
             let waited = (blocked.total() + session.time_waited()).saturating_sub(waited_before);
             let used = start.elapsed().saturating_sub(waited);
             if used >= self.limit {

@@ -21,10 +21,12 @@ use self::sampler::Sampler;
 use crate::internal::ListenerContainerInternals;
 use crate::listener_container::{Condition, ContainerState, ContainerStatus, WeakContainerSet};
 
-/// How long the readiness check waits for one broker of a `failover:` URL before it also tries the next one.
+/// How long the readiness check waits for one broker of a `failover:` URL before it also tries the
+/// next one.
 const NEXT_BROKER_DELAY: Duration = Duration::from_millis(250);
 
-/// Checks the health of an application. Clones refer to the same application and do not keep it running.
+/// Checks the health of an application. Clones refer to the same application and do not keep it
+/// running.
 ///
 /// ```
 /// async fn print_health(app: &corriere::Application) {
@@ -48,14 +50,16 @@ pub struct Health {
 
 /// Reports an extension's health, and samples its metrics.
 ///
-/// The methods' `is_running` argument is `false` while the application is starting or shutting down.
+/// The methods' `is_running` argument is `false` while the application is starting or shutting
+/// down.
 pub trait HealthIndicator: Debug + Send + Sync {
     /// Returns the components that `probe` covers, by name. Does no I/O.
     fn check(&self, probe: HealthProbe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)>;
 
     /// Checks the components whose readiness check needs I/O.
     ///
-    /// The future must complete within `timeout`. This method is called only while the application is running.
+    /// The future must complete within `timeout`. This method is called only while the application
+    /// is running.
     fn check_connections(
         &self,
         _timeout: Duration,
@@ -66,7 +70,8 @@ pub trait HealthIndicator: Debug + Send + Sync {
     /// Updates the extension's gauges.
     fn sample_metrics(&self, _is_running: bool) {}
 
-    /// Returns the gauges whose values need I/O. This method is called only when somebody reads the metrics.
+    /// Returns the gauges whose values need I/O. This method is called only when somebody reads the
+    /// metrics.
     fn read_gauges(&self) -> BoxFuture<'_, Vec<GaugeValue>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -164,7 +169,8 @@ impl Health {
     /// Returns the gauges whose values need I/O, including the readiness of each component.
     #[cfg(feature = "metrics")]
     pub(crate) async fn read_gauges(&self) -> Vec<GaugeValue> {
-        // An unresponsive database makes each reading wait for its timeout. The readings run concurrently, so that the waits do not add up.
+        // An unresponsive database makes each reading wait for its timeout. The readings run
+        // concurrently, so that the waits do not add up.
         let indicators = self.indicators.lock().clone();
         let readings = join_all(indicators.iter().map(|indicator| indicator.read_gauges()));
         let (readings, report) = join(readings, self.readiness()).await;
@@ -188,9 +194,9 @@ impl Health {
 
     /// Checks whether the application can continue without a restart. This method does no I/O.
     ///
-    /// The status is [`HealthStatus::Down`] if the embedded broker has failed, a listener has given up
-    /// reconnecting, or the application has stopped. An outage of a remote broker only degrades the status,
-    /// because a restart would not end the outage.
+    /// The status is [`HealthStatus::Down`] if the embedded broker has failed, a listener has given
+    /// up reconnecting, or the application has stopped. An outage of a remote broker only degrades
+    /// the status, because a restart would not end the outage.
     #[must_use]
     pub fn liveness(&self) -> HealthReport {
         let mut checks = local_checks(&self.phase(), HealthStatus::Degraded);
@@ -200,13 +206,15 @@ impl Health {
 
     /// Checks whether the application can send and receive messages now.
     ///
-    /// The status is [`HealthStatus::Down`] in the same cases as for [`Health::liveness`], and also:
+    /// The status is [`HealthStatus::Down`] in the same cases as for [`Health::liveness`], and
+    /// also:
     ///
     /// - during startup and shutdown,
     /// - while a listener cannot subscribe,
     /// - while a broker or a database is unavailable.
     ///
-    /// If a connection factory has no working connection, the check opens a connection and closes it again. It waits at most `management.health_timeout` (default: 2 s).
+    /// If a connection factory has no working connection, the check opens a connection and closes
+    /// it again. It waits at most `management.health_timeout` (default: 2 s).
     ///
     /// This method is cancel safe.
     pub async fn readiness(&self) -> HealthReport {
@@ -251,7 +259,8 @@ pub impl Health {
         (!checks.is_empty()).then(|| HealthReport::new(checks))
     }
 
-    /// Declares that an endpoint calls [`Self::record_gauges`] for each scrape. The gauges are then no longer read periodically in the background.
+    /// Declares that an endpoint calls [`Self::record_gauges`] for each scrape. The gauges are then
+    /// no longer read periodically in the background.
     #[cfg(feature = "metrics")]
     fn set_scraped(&self) {
         self.is_scraped
@@ -260,7 +269,8 @@ pub impl Health {
 
     /// Writes the gauges whose values need I/O into `recorder`.
     ///
-    /// Pass a new recorder for each scrape, so that the series of a deleted queue disappear from the output.
+    /// Pass a new recorder for each scrape, so that the series of a deleted queue disappear from
+    /// the output.
     #[cfg(feature = "metrics")]
     async fn record_gauges(&self, recorder: &(impl metrics::Recorder + Sync)) {
         let gauges = self.read_gauges().await;
@@ -281,8 +291,8 @@ pub impl Health {
     }
 }
 
-/// Runs the health checks that need no I/O. The `unavailable` argument is the status to report for a
-/// component with a temporary outage.
+/// Runs the health checks that need no I/O. The `unavailable` argument is the status to report for
+/// a component with a temporary outage.
 fn local_checks(
     phase: &ApplicationPhase,
     unavailable: HealthStatus,
@@ -325,7 +335,8 @@ fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> Compon
     match (status.condition(), &status.hold) {
         (Condition::Failed(error), _) => ComponentHealth::new(HealthStatus::Down, error),
         (Condition::Disconnected(error), _) => ComponentHealth::new(unavailable, error),
-        // The hold (the reason why the listener starts no handlers) describes the same problem. Use the hold's text, which adds the end time if it is known.
+        // The hold (the reason why the listener starts no handlers) describes the same problem. Use
+        // the hold's text, which adds the end time if it is known.
         (Condition::Degraded(problem), Some(hold)) if hold.description == problem => {
             ComponentHealth::new(HealthStatus::Degraded, hold.to_string())
         }
@@ -345,10 +356,12 @@ async fn check_connection(
     factory: &ConnectionFactory,
     timeout: Duration,
 ) -> (String, ComponentHealth) {
-    // Connect without the client id. Only one connection can use that id, and the application's own connection needs it.
+    // Connect without the client id. Only one connection can use that id, and the application's own
+    // connection needs it.
     let factory = factory.clone().without_client_id();
     let health = match tokio::time::timeout(timeout, reach_any_broker(&factory)).await {
-        // A broker's alarm only degrades the health. Consumers must keep running, because consuming can end the alarm.
+        // A broker's alarm only degrades the health. Consumers must keep running, because consuming
+        // can end the alarm.
         Ok(Ok(())) => match factory
             .provider()
             .ok()
@@ -366,10 +379,12 @@ async fn check_connection(
     (format!("connection_factories.{name}"), health)
 }
 
-/// Succeeds if the factory is connected or any of its brokers accepts a connection, and otherwise returns all the errors.
-/// The attempts run concurrently, so that one unresponsive host cannot use up the whole health check timeout.
+/// Succeeds if the factory is connected or any of its brokers accepts a connection, and otherwise
+/// returns all the errors. The attempts run concurrently, so that one unresponsive host cannot use
+/// up the whole health check timeout.
 async fn reach_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
-    // An open connection already monitors its broker. A new connection could pick an unresponsive address, and fail the check although the application works.
+    // An open connection already monitors its broker. A new connection could pick an unresponsive
+    // address, and fail the check although the application works.
     if factory.is_connected() {
         return Ok(());
     }
@@ -397,8 +412,9 @@ async fn reach_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
 pub struct HealthReport {
     /// The worst status of any component.
     pub status: HealthStatus,
-    /// The components by name: `application`, `broker`, `member`, `bridges.NAME.DIRECTION`, `listeners.ID`,
-    /// `jobs.ID`, `connection_factories.NAME`, `data_sources.NAME` and `message_converters.NAME`.
+    /// The components by name: `application`, `broker`, `member`, `bridges.NAME.DIRECTION`,
+    /// `listeners.ID`, `jobs.ID`, `connection_factories.NAME`, `data_sources.NAME` and
+    /// `message_converters.NAME`.
     pub components: BTreeMap<String, ComponentHealth>,
 }
 
@@ -411,8 +427,8 @@ impl HealthReport {
         }
     }
 
-    /// Returns `true` if the overall status is `Down`, in which case a health probe should fail. Returns
-    /// `false` for `Degraded`.
+    /// Returns `true` if the overall status is `Down`, in which case a health probe should fail.
+    /// Returns `false` for `Degraded`.
     #[must_use]
     pub fn is_down(&self) -> bool {
         self.status == HealthStatus::Down

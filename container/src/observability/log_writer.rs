@@ -1,4 +1,5 @@
-//! Writes the log on a thread of its own, so that a blocked standard error cannot block the program.
+//! Writes the log on a thread of its own, so that a blocked standard error cannot block the
+//! program.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
@@ -24,11 +25,14 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 static STANDARD_ERROR: LazyLock<Option<Arc<LineQueue>>> =
     LazyLock::new(|| LineQueue::start(io::stderr()).ok());
 
-/// A writer to standard error that lets the program continue even if nobody reads the output. The default log uses this writer.
+/// A writer to standard error that lets the program continue even if nobody reads the output. The
+/// default log uses this writer.
 ///
-/// Each write is treated as one line. Up to 4 MiB of lines are queued in memory. Further lines are dropped, and counted in the metric `corriere_log_dropped_lines_total`.
+/// Each write is treated as one line. Up to 4 MiB of lines are queued in memory. Further lines are
+/// dropped, and counted in the metric `corriere_log_dropped_lines_total`.
 ///
-/// [`flush`](Write::flush) waits until the queued lines are written, and fails after 2 s. `#[corriere::main]` flushes the log when `main` ends.
+/// [`flush`](Write::flush) waits until the queued lines are written, and fails after 2 s.
+/// `#[corriere::main]` flushes the log when `main` ends.
 ///
 /// ```no_run
 /// // Needs the crate `tracing-subscriber`.
@@ -44,7 +48,8 @@ pub struct LogWriter;
 /// The methods of [`LogWriter`] that only Corriere's own crates call.
 #[ext(LogWriterInternals)]
 pub impl LogWriter {
-    /// Replaces the panic hook with one that uses this writer. The default hook blocks on standard error.
+    /// Replaces the panic hook with one that uses this writer. The default hook blocks on standard
+    /// error.
     fn capture_panics() {
         std::panic::set_hook(Box::new(|panic| {
             let mut text = format!(
@@ -66,7 +71,8 @@ pub impl LogWriter {
 
     /// Flushes the log and calls `report`, which may print the error that ends the program.
     ///
-    /// If standard error blocks both the flush and `report`, the process exits with `failure_code`, so that a service manager can restart it.
+    /// If standard error blocks both the flush and `report`, the process exits with `failure_code`,
+    /// so that a service manager can restart it.
     fn finish<T>(failure_code: i32, report: impl FnOnce() -> T) -> T {
         let (_reporting, reported) = mpsc::channel::<()>();
         if Self.flush().is_err() {

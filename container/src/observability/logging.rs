@@ -1,8 +1,8 @@
 //! The default `tracing` subscriber of `#[corriere::main]`.
 //!
-//! A process can set its global subscriber only once. The default subscriber is therefore installed late, so
-//! that the first statements of `main` can install a custom subscriber. In the meantime, a temporary
-//! bootstrap subscriber logs the events of the main thread.
+//! A process can set its global subscriber only once. The default subscriber is therefore installed
+//! late, so that the first statements of `main` can install a custom subscriber. In the meantime, a
+//! temporary bootstrap subscriber logs the events of the main thread.
 
 use std::cell::Cell;
 use std::io::IsTerminal;
@@ -26,7 +26,8 @@ use crate::listener::HANDLED_MESSAGE;
 /// Adds an exporter of spans to the default subscriber. Register it with `inventory::submit!`.
 #[derive(Debug)]
 pub struct SpanExport {
-    /// Returns the exporter's layer, `None` if the export is not configured, or the reason why it cannot work.
+    /// Returns the exporter's layer, `None` if the export is not configured, or the reason why it
+    /// cannot work.
     pub layer: fn() -> Result<Option<SpanLayer>, String>,
     /// Exports the buffered spans and stops the exporter.
     pub shutdown: fn(),
@@ -46,8 +47,8 @@ pub(crate) fn begin_bootstrap() {
     BOOTSTRAP.set(Some(set_default(standard_error(Registry::default()))));
 }
 
-/// Removes the temporary bootstrap subscriber, then installs the default global subscriber if the program has
-/// not installed one. Does nothing unless `begin_bootstrap` was called on this thread.
+/// Removes the temporary bootstrap subscriber, then installs the default global subscriber if the
+/// program has not installed one. Does nothing unless `begin_bootstrap` was called on this thread.
 pub(crate) fn finish_bootstrap() {
     if BOOTSTRAP.take().is_none() {
         return;
@@ -88,7 +89,8 @@ where
     let layer = tracing_subscriber::fmt::layer()
         .with_writer(|| LogWriter)
         .with_ansi(std::io::stderr().is_terminal())
-        // Ignore write errors (full disk, closed pipe): reporting them on the same stream would panic.
+        // Ignore write errors (full disk, closed pipe): reporting them on the same stream would
+        // panic.
         .log_internal_errors(false)
         .fmt_fields(EscapedFields)
         .event_format(SingleLineFormat);
@@ -102,16 +104,18 @@ pub fn log_filter() -> Targets {
 }
 
 fn default_filter() -> Targets {
-    // RabbitMQ's client library logs expected answers as errors, for example when a queue does not exist yet.
+    // RabbitMQ's client library logs expected answers as errors, for example when a queue does not
+    // exist yet.
     let filter = Targets::new()
         .with_default(LevelFilter::INFO)
         .with_target("lapin", LevelFilter::OFF);
-    // Keep the audit trail enabled whatever the general log level is. A directive that names `corriere::audit` can still change its level.
+    // Keep the audit trail enabled whatever the general log level is. A directive that names
+    // `corriere::audit` can still change its level.
     filter.with_target("corriere::audit", LevelFilter::INFO)
 }
 
-/// Installs `subscriber` as the global subscriber, then logs a warning if `RUST_LOG` is invalid. Does nothing
-/// if a global subscriber is already installed.
+/// Installs `subscriber` as the global subscriber, then logs a warning if `RUST_LOG` is invalid.
+/// Does nothing if a global subscriber is already installed.
 pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
     let value = std::env::var("RUST_LOG").unwrap_or_default();
     if set_global_default(subscriber).is_ok() && parse_filter(&value).is_none() {
@@ -124,7 +128,8 @@ pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
 
 /// The default field format of `tracing_subscriber`, but with control characters escaped.
 ///
-/// The escaping prevents log injection: no message or field can forge a line of the log, whichever code has logged it.
+/// The escaping prevents log injection: no message or field can forge a line of the log, whichever
+/// code has logged it.
 ///
 /// ```no_run
 /// // Needs the crate `tracing-subscriber`.
@@ -147,8 +152,9 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
     }
 }
 
-/// A log format that writes each event on one line. Span fields are omitted because they duplicate the
-/// event's fields. A line that is logged from a handler also gets the message id and the trace id.
+/// A log format that writes each event on one line. Span fields are omitted because they duplicate
+/// the event's fields. A line that is logged from a handler also gets the message id and the trace
+/// id.
 struct SingleLineFormat;
 
 impl<S, N> FormatEvent<S, N> for SingleLineFormat
@@ -185,7 +191,8 @@ where
 
 /// Parses comma-separated `level` and `module=level` directives. The default level is `info`.
 fn parse_filter(value: &str) -> Option<Targets> {
-    // `Targets::from_str` would treat a misspelled level as a module name and silently disable all other logging.
+    // `Targets::from_str` would treat a misspelled level as a module name and silently disable all
+    // other logging.
     let mut directives = value
         .split(',')
         .map(str::trim)

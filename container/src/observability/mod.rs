@@ -1,8 +1,8 @@
 //! Health checks, metrics, logging and trace export.
 //!
-//! [`Health`] is always available. The Cargo features `metrics`, `prometheus` and `opentelemetry` add
-//! metrics, the management endpoint and distributed tracing. The "Observability" chapter of the user guide
-//! lists the metrics and spans.
+//! [`Health`] is always available. The Cargo features `metrics`, `prometheus` and `opentelemetry`
+//! add metrics, the management endpoint and distributed tracing. The "Observability" chapter of the
+//! user guide lists the metrics and spans.
 
 pub(crate) mod health;
 pub(crate) mod log_writer;

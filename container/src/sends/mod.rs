@@ -1,5 +1,5 @@
-//! Records which listener sends to which destination, and how often. The console draws these routes, and `unreceived` warns of
-//! the destinations that nobody receives from.
+//! Records which listener sends to which destination, and how often. The console draws these
+//! routes, and `unreceived` warns of the destinations that nobody receives from.
 
 pub(crate) mod unreceived;
 
@@ -14,7 +14,9 @@ use tokio::sync::Notify;
 use crate::listener::current::ContainerId;
 
 const SLOTS: usize = 2_048;
-/// The maximum number of hash table slots that are probed for a route. If other routes occupy all of these slots, the route is not recorded. The console then does not show it, and it is not checked for a receiver.
+/// The maximum number of hash table slots that are probed for a route. If other routes occupy all
+/// of these slots, the route is not recorded. The console then does not show it, and it is not
+/// checked for a receiver.
 const MAX_PROBES: usize = 8;
 
 /// A hash table of routes that only grows, so that a send takes no lock.
@@ -78,7 +80,8 @@ struct Recorder {
 
 impl SendObserver for Recorder {
     fn on_send(&self, destination: &Destination) {
-        // Skip temporary destinations. Each requester has its own reply queue, and those queues say nothing about the service's structure.
+        // Skip temporary destinations. Each requester has its own reply queue, and those queues say
+        // nothing about the service's structure.
         if destination.is_temporary() {
             return;
         }
@@ -104,7 +107,8 @@ impl SendObserver for Recorder {
     }
 }
 
-/// Hashes a route to a slot with FNV-1a. The hash does not need to resist collision attacks, because a send probes only a few slots.
+/// Hashes a route to a slot with FNV-1a. The hash does not need to resist collision attacks,
+/// because a send probes only a few slots.
 fn hash(sender: Option<ContainerId>, name: &str) -> usize {
     const PRIME: u32 = 0x0100_0193;
     let mut hash = (0x811c_9dc5 ^ sender.map_or(0, ContainerId::number) as u32).wrapping_mul(PRIME);

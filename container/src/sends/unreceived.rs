@@ -1,6 +1,8 @@
 //! Warns once about each destination that this process sends to, and that nobody receives from.
 //!
-//! Only the embedded broker and PostgreSQL can tell whether a destination has a receiver. A queue counts as having a receiver if it has ever had a consumer. This avoids false warnings about a queue that a template polls, or whose workers are scaled to zero.
+//! Only the embedded broker and PostgreSQL can tell whether a destination has a receiver. A queue
+//! counts as having a receiver if it has ever had a consumer. This avoids false warnings about a
+//! queue that a template polls, or whose workers are scaled to zero.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,9 +25,11 @@ use crate::service::messages::CatalogProvider;
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The longest time for which the last check delays a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of warnings. Names that a program computes, such as a topic for each order, must not fill the log.
+/// The maximum number of warnings. Names that a program computes, such as a topic for each order,
+/// must not fill the log.
 ///
-/// A name that resembles a listener's destination is probably a typo. Such names have a separate limit, so that the other warnings cannot crowd them out.
+/// A name that resembles a listener's destination is probably a typo. Such names have a separate
+/// limit, so that the other warnings cannot crowd them out.
 const MAX_WARNINGS: usize = 10;
 
 /// The task that checks the destinations. Dropping this value aborts it.
@@ -36,7 +40,8 @@ pub(crate) struct ReceiverCheck {
 }
 
 impl ReceiverCheck {
-    /// Starts the task. `accepts_clients` tells whether other processes can connect to the embedded broker.
+    /// Starts the task. `accepts_clients` tells whether other processes can connect to the embedded
+    /// broker.
     pub(crate) fn start(
         sends: Arc<SendTable>,
         listeners: WeakContainerSet,
@@ -55,7 +60,8 @@ impl ReceiverCheck {
         }
     }
 
-    /// Checks the remaining destinations at once, so that the warning also appears in a program that exits right after sending.
+    /// Checks the remaining destinations at once, so that the warning also appears in a program
+    /// that exits right after sending.
     pub(crate) async fn stop(self) {
         self.stopping.cancel();
         _ = timeout(STOP_TIMEOUT, self.task).await;
@@ -96,7 +102,8 @@ async fn keep_checking(
     }
 }
 
-/// Returns whether nobody receives from the destination of `route`. Returns `false` if the broker cannot tell.
+/// Returns whether nobody receives from the destination of `route`. Returns `false` if the broker
+/// cannot tell.
 async fn lacks_receiver(
     route: &Route,
     listeners: &WeakContainerSet,
@@ -107,13 +114,16 @@ async fn lacks_receiver(
         factory,
         ..
     } = route;
-    // These destinations need no warning. A reply address was chosen by the requester, and a dead-letter queue is read by an operator.
+    // These destinations need no warning. A reply address was chosen by the requester, and a
+    // dead-letter queue is read by an operator.
     if destination.is_reply_address() || destination.name().starts_with("DLQ.") {
         return false;
     }
     for container in listeners.all() {
         let settings = container.settings();
-        // If this process only sends, its listeners run in other processes. Such a listener does not count as the receiver of a topic, because it gets nothing until it has subscribed. It also does not count if the broker is embedded and accepts no clients.
+        // If this process only sends, its listeners run in other processes. Such a listener does
+        // not count as the receiver of a topic, because it gets nothing until it has subscribed. It
+        // also does not count if the broker is embedded and accepts no clients.
         let is_private = factory.is_embedded() && !accepts_clients;
         let will_receive = !(settings.is_send_only && (destination.is_topic() || is_private));
         let is_its_own = (will_receive && settings.destination.overlaps(destination))

@@ -18,14 +18,21 @@ use super::model::{Operation, Progress, State};
 
 type Report = Box<dyn Fn(Progress) + Send + Sync>;
 
-/// An operation on the messages of a [`Selection`](super::Selection), such as a retry or a deletion.
+/// An operation on the messages of a [`Selection`](super::Selection), such as a retry or a
+/// deletion.
 ///
-/// The action starts when it is awaited, and returns its final [`Progress`]. The console of every instance shows the action, and can stop it. If you drop the future, the action ends after its current batch of messages, or when the running handlers have returned.
+/// The action starts when it is awaited, and returns its final [`Progress`]. The console of every
+/// instance shows the action, and can stop it. If you drop the future, the action ends after its
+/// current batch of messages, or when the running handlers have returned.
 ///
-/// Each process runs only one action at a time on a listener's dead letters. If the dead letters are collected in a table or are on PostgreSQL, only one such action runs across all processes.
+/// Each process runs only one action at a time on a listener's dead letters. If the dead letters
+/// are collected in a table or are on PostgreSQL, only one such action runs across all processes.
 ///
 /// # Errors
-/// The action fails with [`ServiceError::Refused`] if the broker does not support the operation. It fails with [`ServiceError::NotFound`] if you have selected a single message by its id, and that message does not exist. After an error, the messages that the action has not processed remain where they were.
+/// The action fails with [`ServiceError::Refused`] if the broker does not support the operation. It
+/// fails with [`ServiceError::NotFound`] if you have selected a single message by its id, and that
+/// message does not exist. After an error, the messages that the action has not processed remain
+/// where they were.
 #[must_use = "an action does nothing until it is awaited"]
 pub struct Action {
     components: Weak<ServiceComponents>,
@@ -56,7 +63,8 @@ impl Action {
 
     /// Sets a callback that receives the action's progress.
     ///
-    /// For dead letters, `report` is called after each letter. Other messages are processed in batches, and `report` is called after each batch. The callback must not block.
+    /// For dead letters, `report` is called after each letter. Other messages are processed in
+    /// batches, and `report` is called after each batch. The callback must not block.
     pub fn on_progress(self, report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self {
             report: Some(Box::new(report)),
@@ -120,7 +128,8 @@ impl IntoFuture for Action {
                 stop,
             };
 
-            // Run the action in its own task. If the caller drops this future while a handler is running, the task can still remove the dead letter once it has been handled.
+            // Run the action in its own task. If the caller drops this future while a handler is
+            // running, the task can still remove the dead letter once it has been handled.
             let task = components.tasks.spawn(run.execute(edit, report));
             drop(components);
             task.await.map_err(unavailable)?
@@ -249,7 +258,8 @@ impl RunningAction {
         } = self;
         let sources = criteria.sources(components, *operation).await?;
 
-        // The ids are collected first, so that the action ends even if a sender keeps adding messages.
+        // The ids are collected first, so that the action ends even if a sender keeps adding
+        // messages.
         let (ids, has_found_all) = match &criteria.ids {
             Some(ids) if !criteria.needs_reading() && criteria.limit.is_none() => {
                 (ids.clone(), true)

@@ -11,7 +11,8 @@ use super::instances::Member;
 use super::messages::QueueFinder;
 use super::query_locks::QueryLocks;
 
-/// The components behind the operators' API. The handles refer to them weakly, so that no handle keeps the application running.
+/// The components behind the operators' API. The handles refer to them weakly, so that no handle
+/// keeps the application running.
 #[derive(Debug)]
 pub(super) struct ServiceComponents {
     pub(super) member: Arc<Member>,

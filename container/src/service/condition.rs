@@ -1,4 +1,5 @@
-//! Decides whether a message meets a condition. The same predicate is used wherever the message is stored.
+//! Decides whether a message meets a condition. The same predicate is used wherever the message is
+//! stored.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,7 +11,8 @@ use serde_json::value::RawValue;
 use super::error::{Result, ServiceError};
 
 const MAX_SEARCH_BYTES: usize = 1_000;
-/// The maximum number of segments in a JSON Pointer. The limit is needed because the payload is parsed again for each segment.
+/// The maximum number of segments in a JSON Pointer. The limit is needed because the payload is
+/// parsed again for each segment.
 const MAX_POINTER_STEPS: usize = 32;
 
 /// A condition on the content of a message.
@@ -78,7 +80,8 @@ impl Condition {
 }
 
 impl fmt::Display for Condition {
-    /// Writes the condition as a clause that can follow the words "the messages". Long values are truncated.
+    /// Writes the condition as a clause that can follow the words "the messages". Long values are
+    /// truncated.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Search(text) => write!(f, "that contain `{text:.200}`"),
@@ -113,7 +116,8 @@ fn is_found_by(message: &Message, text: &str) -> bool {
 /// A JSON value that is neither an object nor an array.
 #[derive(PartialEq)]
 enum Scalar<'a> {
-    /// A string with its escape sequences decoded, because different senders escape different characters.
+    /// A string with its escape sequences decoded, because different senders escape different
+    /// characters.
     String(String),
     /// A number, a boolean or null, as it is written.
     Literal(&'a str),
@@ -142,7 +146,8 @@ fn is_pointer(text: &str) -> bool {
 
 /// Returns the scalar at `pointer` in the payload.
 ///
-/// This function avoids `serde_json::Value`, because that type rounds large numbers. After rounding, two different ids could compare as equal.
+/// This function avoids `serde_json::Value`, because that type rounds large numbers. After
+/// rounding, two different ids could compare as equal.
 fn scalar_at<'a>(message: &'a Message, pointer: &str) -> Option<Scalar<'a>> {
     let mut json: &str = match message.body() {
         Body::Text(Some(payload)) => payload,

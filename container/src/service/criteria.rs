@@ -21,10 +21,12 @@ const MAX_PAGE_MESSAGES: usize = 1_000;
 const MAX_LISTING_TIME: Duration = Duration::from_secs(3);
 /// The time limit of a count. The console's requests end after 30 s.
 const MAX_COUNTING_TIME: Duration = Duration::from_secs(20);
-/// Counting stops when the ids of the counted messages reach this total size. The console sends the ids back in one request, and a request is limited to 16 MiB.
+/// Counting stops when the ids of the counted messages reach this total size. The console sends the
+/// ids back in one request, and a request is limited to 16 MiB.
 const MAX_COUNTED_ID_BYTES: usize = 12 << 20;
 const COUNTED_PAGE_MESSAGES: usize = 50_000;
-/// The maximum age of the cached message counts. A selection reads the queue summaries only to find where the messages are stored, so stale counts do no harm.
+/// The maximum age of the cached message counts. A selection reads the queue summaries only to find
+/// where the messages are stored, so stale counts do no harm.
 const MAX_COUNT_AGE: Duration = Duration::from_secs(10);
 
 pub(super) type Sources = BTreeMap<String, Arc<dyn Source>>;
@@ -60,9 +62,11 @@ impl fmt::Display for Scope {
 pub struct Matches {
     /// The number of messages.
     pub messages: u64,
-    /// Whether the count has found all selected messages. If this is `false`, there may be more. A count stops after 20 s, or at about a million messages.
+    /// Whether the count has found all selected messages. If this is `false`, there may be more. A
+    /// count stops after 20 s, or at about a million messages.
     pub is_complete: bool,
-    /// The ids of the messages, or `None` for dead letters that [cannot be listed](super::Causes::can_list).
+    /// The ids of the messages, or `None` for dead letters that
+    /// [cannot be listed](super::Causes::can_list).
     pub ids: Option<Vec<String>>,
     /// The conditions that the messages are known to meet.
     pub(super) conditions: Vec<Condition>,
@@ -77,7 +81,8 @@ pub(super) struct Criteria {
     pub(super) cause: Option<String>,
     pub(super) ids: Option<Vec<String>>,
     pub(super) limit: Option<u64>,
-    /// Whether the ids come from a count. If so, a message that has disappeared since the count is skipped without an error, even if it was the only selected message.
+    /// Whether the ids come from a count. If so, a message that has disappeared since the count is
+    /// skipped without an error, even if it was the only selected message.
     pub(super) is_counted: bool,
 }
 
@@ -169,7 +174,8 @@ impl Criteria {
         })
     }
 
-    /// Returns the sources that have messages in the selected state and support `operation`. Fails if there is no such source.
+    /// Returns the sources that have messages in the selected state and support `operation`. Fails
+    /// if there is no such source.
     pub(super) async fn sources(
         &self,
         components: &ServiceComponents,
@@ -272,7 +278,8 @@ async fn read(
     listing.map_err(|error| error.downcast().unwrap_or_else(unavailable))
 }
 
-/// Returns the first `limit` ids that `query` selects. The flag is `false` if the search has ended early, so that some of these ids may be missing.
+/// Returns the first `limit` ids that `query` selects. The flag is `false` if the search has ended
+/// early, so that some of these ids may be missing.
 async fn find_ids(
     components: &ServiceComponents,
     source: &Arc<dyn Source>,

@@ -13,16 +13,19 @@ use crate::listener_container::ContainerError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ServiceError {
-    /// The listener, the queue or the message does not exist. A missing message may already have been handled, or may be in another state.
+    /// The listener, the queue or the message does not exist. A missing message may already have
+    /// been handled, or may be in another state.
     #[error("{0}")]
     NotFound(String),
     /// A cursor, a search or an edit is not valid.
     #[error("{0}")]
     Invalid(String),
-    /// The broker does not support the operation, or the operation is not possible now. The text says what to do instead.
+    /// The broker does not support the operation, or the operation is not possible now. The text
+    /// says what to do instead.
     #[error("{0}")]
     Refused(String),
-    /// The broker, the data source or another instance has failed or does not answer, or the application has stopped.
+    /// The broker, the data source or another instance has failed or does not answer, or the
+    /// application has stopped.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -42,11 +45,13 @@ pub(super) fn unavailable(reason: impl Display) -> ServiceError {
     ServiceError::Unavailable(reason.to_string())
 }
 
-/// Runs `request` with a timeout. A request through a `failover:` URL, for example, would hang during an outage.
+/// Runs `request` with a timeout. A request through a `failover:` URL, for example, would hang
+/// during an outage.
 pub(super) async fn in_time<T, E: From<anyhow::Error>>(
     request: impl Future<Output = std::result::Result<T, E>>,
 ) -> std::result::Result<T, E> {
-    /// The time limit, which is long enough to join a Kafka group whose previous member has crashed.
+    /// The time limit, which is long enough to join a Kafka group whose previous member has
+    /// crashed.
     const LIMIT: Duration = Duration::from_secs(60);
     match tokio::time::timeout(LIMIT, request).await {
         Ok(result) => result,

@@ -1,4 +1,5 @@
-//! Reads the gauges that describe the whole service, whether or not its listeners run in this process.
+//! Reads the gauges that describe the whole service, whether or not its listeners run in this
+//! process.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -25,10 +26,11 @@ const INTERVAL: Duration = Duration::from_secs(15);
 const MAX_COUNT_AGE: Duration = Duration::from_secs(10);
 /// How long a scrape waits for new values, before it falls back to the previous values.
 const SCRAPE_WAIT: Duration = Duration::from_secs(3);
-/// The pause between two rounds of counting dead letters. It is long because the letters have to be downloaded from the broker to be counted.
+/// The pause between two rounds of counting dead letters. It is long because the letters have to be
+/// downloaded from the broker to be counted.
 const DEAD_LETTER_INTERVAL: Duration = Duration::from_secs(30);
-/// The pause after counting one listener's dead letters. It keeps the load of an idle instance from growing with the number of
-/// its listeners.
+/// The pause after counting one listener's dead letters. It keeps the load of an idle instance from
+/// growing with the number of its listeners.
 const LISTENER_PAUSE: Duration = Duration::from_secs(5);
 
 /// The name and the description of a gauge.
@@ -68,9 +70,11 @@ const DEAD_LETTERS: Metric = ("corriere_dead_letters", "Dead letters of a listen
 #[derive(Clone, Debug)]
 pub(super) struct Gauges {
     components: Weak<ServiceComponents>,
-    /// The values from the most recently completed reading. The gauges that could not be read are missing.
+    /// The values from the most recently completed reading. The gauges that could not be read are
+    /// missing.
     latest: Arc<Mutex<Vec<GaugeValue>>>,
-    /// The lock that is held during a reading. Its value says whether the previous reading has failed.
+    /// The lock that is held during a reading. Its value says whether the previous reading has
+    /// failed.
     reading: Arc<tokio::sync::Mutex<bool>>,
 }
 
@@ -110,12 +114,14 @@ impl Gauges {
     }
 }
 
-/// Periodically writes the gauges to the application's own metrics recorder. Writes nothing if the application has no recorder, or if an endpoint reads the gauges on each scrape.
+/// Periodically writes the gauges to the application's own metrics recorder. Writes nothing if the
+/// application has no recorder, or if an endpoint reads the gauges on each scrape.
 pub(super) async fn publish(health: Health) {
     sleep(FIRST_DELAY).await;
     let mut previous = Vec::<GaugeValue>::new();
     loop {
-        // The no-op recorder of `metrics` has a size of zero. There is no other way to distinguish it from an installed recorder.
+        // The no-op recorder of `metrics` has a size of zero. There is no other way to distinguish
+        // it from an installed recorder.
         let has_recorder = metrics::with_recorder(|recorder| size_of_val(recorder) > 0);
         if has_recorder && !health.is_scraped() {
             let latest = health.read_gauges().await;
@@ -128,8 +134,8 @@ pub(super) async fn publish(health: Health) {
                 gauge.record();
             }
 
-            // A recorder cannot be told to remove a series. An ended series is set to NaN once, and then left to the
-            // recorder's idle timeout.
+            // A recorder cannot be told to remove a series. An ended series is set to NaN once, and
+            // then left to the recorder's idle timeout.
             for gauge in ended.into_values() {
                 GaugeValue {
                     value: f64::NAN,
@@ -151,7 +157,8 @@ impl HealthIndicator for Gauges {
 
     fn read_gauges(&self) -> BoxFuture<'_, Vec<GaugeValue>> {
         Box::pin(async {
-            // The reading runs in its own task. A count that is too slow for this scrape can then still finish, and the next scrape uses its result.
+            // The reading runs in its own task. A count that is too slow for this scrape can then
+            // still finish, and the next scrape uses its result.
             _ = timeout(SCRAPE_WAIT, tokio::spawn(self.clone().renew())).await;
             self.latest.lock().clone()
         })
@@ -200,7 +207,8 @@ async fn read_instances(
             *holds.entry(hold.reason).or_default() += 1;
         }
         for (reason, count) in holds {
-            // Include the queue's labels, so that an alert can match this hold to the queue's backlog. The alert can then distinguish a deliberate backlog from an outage.
+            // Include the queue's labels, so that an alert can match this hold to the queue's
+            // backlog. The alert can then distinguish a deliberate backlog from an outage.
             let labels = vec![
                 ("listener", container.listener().id.to_owned()),
                 ("destination", settings.destination.to_string()),
@@ -278,7 +286,8 @@ fn describe(queue: &QueueSummary, values: &mut Vec<GaugeValue>) {
     values.push(value_of(DUE, labels, due as f64));
 }
 
-/// Keeps publishing each listener's number of dead letters, unless a catalog already counts them as the messages of a queue.
+/// Keeps publishing each listener's number of dead letters, unless a catalog already counts them as
+/// the messages of a queue.
 pub(super) async fn publish_dead_letters(components: Arc<ServiceComponents>) {
     let are_collected = components.letters.table.is_some();
     loop {
@@ -316,7 +325,8 @@ pub(super) async fn publish_dead_letters(components: Arc<ServiceComponents>) {
 
 /// Returns the number of a listener's dead letters, and shares that number among the instances.
 ///
-/// A count that any instance has recently stored is reused. If there is no such count, or the store is unavailable, this function counts the letters and stores the result.
+/// A count that any instance has recently stored is reused. If there is no such count, or the store
+/// is unavailable, this function counts the letters and stores the result.
 async fn count_for_all(
     store: &dyn ServiceStore,
     key: &str,

@@ -20,16 +20,19 @@ use crate::internal::ListenerContainerInternals;
 use crate::internal::SuspendInternals;
 use crate::listener_container::{ContainerState, ListenerContainer};
 
-/// How long pausing a listener waits for the other instances to confirm. The wait needs a limit, because an instance that has died stays listed for a while.
+/// How long pausing a listener waits for the other instances to confirm. The wait needs a limit,
+/// because an instance that has died stays listed for a while.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
 
 /// A cloneable handle for inspecting and controlling a service and its messages.
 ///
-/// The handle covers all instances that share the application's data source. Without a data source, it covers only this process. The handle does not keep the application running.
+/// The handle covers all instances that share the application's data source. Without a data source,
+/// it covers only this process. The handle does not keep the application running.
 ///
-/// To refer to a listener, this process must declare that listener, but it does not have to start it. If you drop the future of a method that makes a change, the change may still take effect.
+/// To refer to a listener, this process must declare that listener, but it does not have to start
+/// it. If you drop the future of a method that makes a change, the change may still take effect.
 ///
 /// ```
 /// use corriere::service::{Service, ServiceError, State};
@@ -63,7 +66,9 @@ impl Service {
 
     /// Returns the instances of the service, ordered by name.
     ///
-    /// The list contains this instance, and every instance that has a listener in common with it. The summaries are about a second old. An instance that has crashed stays listed for up to 15 s.
+    /// The list contains this instance, and every instance that has a listener in common with it.
+    /// The summaries are about a second old. An instance that has crashed stays listed for up to
+    /// 15 s.
     ///
     /// # Errors
     /// Fails if the data source is unavailable.
@@ -75,9 +80,11 @@ impl Service {
             .map_err(unavailable)
     }
 
-    /// Returns the queues and subscriptions that the listeners consume. On PostgreSQL, the list also includes all other queues and subscriptions.
+    /// Returns the queues and subscriptions that the listeners consume. On PostgreSQL, the list
+    /// also includes all other queues and subscriptions.
     ///
-    /// The counts are cached, so this method is cheap enough for polling. A count can be a second old. If counting is slow, the result is cached for up to 20 times as long as counting took.
+    /// The counts are cached, so this method is cheap enough for polling. A count can be a second
+    /// old. If counting is slow, the result is cached for up to 20 times as long as counting took.
     ///
     /// # Errors
     /// Fails if the database does not answer within a minute.
@@ -89,7 +96,8 @@ impl Service {
             .map_err(unavailable)
     }
 
-    /// Returns the handle of the listener with this id. By default, a listener's id is the name of its function.
+    /// Returns the handle of the listener with this id. By default, a listener's id is the name of
+    /// its function.
     ///
     /// # Errors
     /// Returns [`ServiceError::NotFound`] if this process declares no such listener.
@@ -174,7 +182,8 @@ pub struct QueueHandle {
 impl QueueHandle {
     /// Selects the queue's messages in `state`.
     ///
-    /// Dead letters belong to a listener, so they can be selected here only if the queue has exactly one listener.
+    /// Dead letters belong to a listener, so they can be selected here only if the queue has
+    /// exactly one listener.
     pub fn messages(&self, state: State) -> Selection {
         Selection::new(
             Weak::clone(&self.components),
@@ -194,7 +203,8 @@ pub struct ListenerHandle {
 impl ListenerHandle {
     /// Selects the listener's messages in `state`.
     ///
-    /// A selection of dead letters contains only this listener's letters, even if the dead-letter queue is shared.
+    /// A selection of dead letters contains only this listener's letters, even if the dead-letter
+    /// queue is shared.
     pub fn messages(&self, state: State) -> Selection {
         Selection::new(
             Weak::clone(&self.components),
@@ -205,12 +215,15 @@ impl ListenerHandle {
 
     /// Pauses the listener in every instance, including instances that start later.
     ///
-    /// Running handlers finish, and a subscription to a topic stays open. The method returns when the instances have confirmed the pause, or after 5 s.
+    /// Running handlers finish, and a subscription to a topic stays open. The method returns when
+    /// the instances have confirmed the pause, or after 5 s.
     ///
-    /// Without a data source, the pause applies only to this process, and ends when the process stops.
+    /// Without a data source, the pause applies only to this process, and ends when the process
+    /// stops.
     ///
     /// # Errors
-    /// Fails if the data source is unavailable. Also fails if this process only sends and has no data source.
+    /// Fails if the data source is unavailable. Also fails if this process only sends and has no
+    /// data source.
     pub async fn pause(&self) -> Result<()> {
         self.pause_as(&ServiceComponents::of(&self.components)?.member.name.clone())
             .await
@@ -228,7 +241,8 @@ impl ListenerHandle {
 
     /// Resumes the listener after a [pause](Self::pause).
     ///
-    /// In this instance, the method also ends the wait that follows a [`rate_limited`](crate::listener::ListenerError::rate_limited) error.
+    /// In this instance, the method also ends the wait that follows a
+    /// [`rate_limited`](crate::listener::ListenerError::rate_limited) error.
     ///
     /// # Errors
     /// See [`Self::pause`].
@@ -246,13 +260,14 @@ impl ListenerHandle {
         Ok(member.listeners.get(self.id)?.service_pause().is_some())
     }
 
-    /// Cancels the handler of a [running message](ListenerSummary::running), and dead-letters the message.
+    /// Cancels the handler of a [running message](ListenerSummary::running), and dead-letters the
+    /// message.
     ///
     /// The handler is cancelled at its current `await`. It can be running in any instance.
     ///
     /// # Errors
-    /// Returns [`ServiceError::Refused`] if the message is not running or is part of a batch, or if the handler is a plain
-    /// `fn`. Also fails if the data source is unavailable.
+    /// Returns [`ServiceError::Refused`] if the message is not running or is part of a batch, or if
+    /// the handler is a plain `fn`. Also fails if the data source is unavailable.
     pub async fn cancel(&self, message_id: &str) -> Result<()> {
         let member = &ServiceComponents::of(&self.components)?.member;
         let mut result = member
@@ -329,7 +344,10 @@ impl ListenerHandle {
         member.load_pauses().await.map_err(unavailable)?;
 
         if container.service_pause().is_none() {
-            // Also remove any pause under the listener's former key. A key gains the listener's id when a second listener is added to the same destination, so an older pause may be stored under the key without the id. That stale pause affects no listener, but it would keep `queue_demand` at zero.
+            // Also remove any pause under the listener's former key. A key gains the listener's id
+            // when a second listener is added to the same destination, so an older pause may be
+            // stored under the key without the id. That stale pause affects no listener, but it
+            // would keep `queue_demand` at zero.
             if let Some(former_key) = controls.key.strip_suffix(&format!(" listener={}", self.id))
                 && member.has_pause(former_key, service_of(container.listener()))
             {
@@ -338,7 +356,8 @@ impl ListenerHandle {
                     .await
                     .map_err(unavailable)?;
             }
-            // Resuming also ends the wait after `rate_limited`. It fails harmlessly if the listener is stopped in this process.
+            // Resuming also ends the wait after `rate_limited`. It fails harmlessly if the listener
+            // is stopped in this process.
             _ = container.resume();
         }
 

@@ -29,7 +29,8 @@ use crate::observability::HealthIndicator;
 /// How long a stopping instance tries to remove its entries, which otherwise expire.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Represents an application as one of the service's instances. The membership begins before the listeners start. If this value is simply dropped, the other instances see that as a crash.
+/// Represents an application as one of the service's instances. The membership begins before the
+/// listeners start. If this value is simply dropped, the other instances see that as a crash.
 #[derive(Debug)]
 pub(crate) struct Membership {
     member: Arc<Member>,
@@ -65,7 +66,8 @@ impl Membership {
             .map_err(|error| unavailable(format!("cannot read the service's pauses: {error}")))
     }
 
-    /// Warns about the pauses of this service that no longer apply. Call it when the first listeners have started.
+    /// Warns about the pauses of this service that no longer apply. Call it when the first
+    /// listeners have started.
     pub(crate) fn report_unmatched_pauses(&self) {
         self.member.report_unmatched_pauses();
     }
@@ -78,7 +80,8 @@ impl Membership {
             .store
             .as_ref()
             .map(|store| Arc::new(Controls::new(store, key, &settings.options)));
-        // Only a test can have a shared limit without a store. The test is the only instance, so limiting its workers has the same effect as the shared limit.
+        // Only a test can have a shared limit without a store. The test is the only instance, so
+        // limiting its workers has the same effect as the shared limit.
         if let (None, Some(limit)) = (&settings.controls, settings.options.shared_concurrency) {
             let capped = |workers: usize| workers.min(limit as usize);
             settings.concurrency = Concurrency::new(
@@ -88,7 +91,8 @@ impl Membership {
         }
     }
 
-    /// Starts to publish this instance's summary, and to poll for pauses and orders from the other instances.
+    /// Starts to publish this instance's summary, and to poll for pauses and orders from the other
+    /// instances.
     fn start(&self, retries: Executor) {
         self.member.retries.get_or_init(|| Box::new(retries));
         if let Some(store) = self.member.store.clone() {
@@ -98,7 +102,8 @@ impl Membership {
         }
     }
 
-    /// Leaves the service: answers the open orders, returns the permits, and removes this instance's summary.
+    /// Leaves the service: answers the open orders, returns the permits, and removes this
+    /// instance's summary.
     ///
     /// This takes roughly `limit` at most. Call it after the listeners have stopped.
     pub(crate) async fn leave(&self, limit: Duration) {
@@ -129,7 +134,8 @@ impl Default for Membership {
     }
 }
 
-/// The operators' API of a running application. Dropping it ends the actions and the background work.
+/// The operators' API of a running application. Dropping it ends the actions and the background
+/// work.
 #[derive(Debug)]
 pub(crate) struct RunningService {
     components: Arc<ServiceComponents>,
@@ -137,8 +143,8 @@ pub(crate) struct RunningService {
 }
 
 impl RunningService {
-    /// Joins the other instances, and collects dead letters if a data source asks for it. Call it when the listeners have
-    /// started.
+    /// Joins the other instances, and collects dead letters if a data source asks for it. Call it
+    /// when the listeners have started.
     pub(crate) fn start(
         membership: &Membership,
         beans: &Beans,
@@ -187,8 +193,8 @@ impl RunningService {
         )));
     }
 
-    /// Publishes the gauges of the whole service. Counting dead letters can burden a broker, so they are counted only if
-    /// `has_endpoint` is set.
+    /// Publishes the gauges of the whole service. Counting dead letters can burden a broker, so
+    /// they are counted only if `has_endpoint` is set.
     #[cfg(feature = "metrics")]
     pub(crate) fn publish_gauges(&self, health: &crate::observability::Health, has_endpoint: bool) {
         let gauges = super::gauges::Gauges::new(Arc::downgrade(&self.components));
@@ -207,7 +213,8 @@ impl RunningService {
         Service(Arc::downgrade(&self.components))
     }
 
-    /// Waits up to `limit` for the actions to remove the dead letters that have been handled, and disconnects.
+    /// Waits up to `limit` for the actions to remove the dead letters that have been handled, and
+    /// disconnects.
     pub(crate) async fn stop(&self, limit: Duration) {
         self.components.stopping.cancel();
         self.components.tasks.close();

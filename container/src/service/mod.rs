@@ -1,7 +1,9 @@
-//! The API for operators, which shows the instances of a service, pauses its listeners, and lists and changes its messages.
+//! The API for operators, which shows the instances of a service, pauses its listeners, and lists
+//! and changes its messages.
 //!
-//! This folder reaches listeners only through their containers, brokers only through the client API, and databases only through
-//! traits. The modules in each row use only those in the rows below.
+//! This folder reaches listeners only through their containers, brokers only through the client
+//! API, and databases only through traits. The modules in each row use only those in the rows
+//! below.
 //!
 //! | Modules | Responsibility |
 //! | --- | --- |

@@ -9,14 +9,19 @@ use serde::{Deserialize, Serialize};
 
 /// The state of a message that has not been handled yet.
 ///
-/// A message keeps its state when its delay ends. Until a worker takes it, a message that was sent with a delay stays `Scheduled`, and a retry stays `Retrying`. An action on the `Waiting` messages therefore affects neither of them.
+/// A message keeps its state when its delay ends. Until a worker takes it, a message that was sent
+/// with a delay stays `Scheduled`, and a retry stays `Retrying`. An action on the `Waiting`
+/// messages therefore affects neither of them.
 ///
-/// Corriere's broker and ActiveMQ list both kinds of message as `Waiting` once they are in the queue. Even on these brokers, `Selection::count` does not include them in the `Waiting` messages. An action on the counted messages therefore does not affect them.
+/// Corriere's broker and ActiveMQ list both kinds of message as `Waiting` once they are in the
+/// queue. Even on these brokers, `Selection::count` does not include them in the `Waiting`
+/// messages. An action on the counted messages therefore does not affect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum State {
-    /// The message was sent without a delay, and waits for a worker or for an earlier message that it must follow.
+    /// The message was sent without a delay, and waits for a worker or for an earlier message that
+    /// it must follow.
     Waiting,
     /// The message was sent with a delay.
     Scheduled,
@@ -86,11 +91,14 @@ impl fmt::Display for Operation {
 pub struct Count {
     /// The number of messages.
     pub messages: u64,
-    /// Whether `messages` is exact. If this is `false`, `messages` is a lower bound. On PostgreSQL, counting stops at 50,000.
+    /// Whether `messages` is exact. If this is `false`, `messages` is a lower bound. On PostgreSQL,
+    /// counting stops at 50,000.
     pub is_complete: bool,
-    /// The time since the oldest message was sent, or `None` if there is no message or its age is unknown.
+    /// The time since the oldest message was sent, or `None` if there is no message or its age is
+    /// unknown.
     pub oldest: Option<Duration>,
-    /// The number of messages that are known to be due. A due message has no delay left, and is only waiting for a worker.
+    /// The number of messages that are known to be due. A due message has no delay left, and is
+    /// only waiting for a worker.
     pub due: u64,
     /// The longest time for which a due message has waited for a worker, if it is known.
     pub due_for: Option<Duration>,
@@ -106,7 +114,8 @@ pub struct Page {
     pub examined: u64,
     /// The cursor of the next page, or `None` if this is the last page.
     ///
-    /// An action can move the remaining messages to earlier pages, so start again from the first page after an action.
+    /// An action can move the remaining messages to earlier pages, so start again from the first
+    /// page after an action.
     pub next: Option<String>,
     /// Whether the broker may have more messages than it shows. ActiveMQ shows the first 400.
     pub is_truncated: bool,
@@ -116,7 +125,8 @@ pub struct Page {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct QueuedMessage {
-    /// The id with which to select the message. The id can change with the message's state, and when a retry fails.
+    /// The id with which to select the message. The id can change with the message's state, and
+    /// when a retry fails.
     pub id: String,
     /// The number of failed attempts, or `None` if the broker does not record it.
     pub attempts: Option<u32>,
@@ -128,7 +138,8 @@ pub struct QueuedMessage {
     pub due_at: Option<Timestamp>,
     /// The time at which the message became a dead letter, if the broker has recorded it.
     pub failed_at: Option<Timestamp>,
-    /// The name of the instance that keeps the message in memory until its retry, or `None` if the message waits elsewhere.
+    /// The name of the instance that keeps the message in memory until its retry, or `None` if the
+    /// message waits elsewhere.
     pub instance: Option<String>,
     /// The message as its listener gets it.
     pub message: Message,
@@ -157,13 +168,15 @@ pub impl QueuedMessage {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Progress {
-    /// The number of messages that the action has made due, deleted or dead-lettered. For a retry, this is the number of dead letters that the listener has handled and acknowledged.
+    /// The number of messages that the action has made due, deleted or dead-lettered. For a retry,
+    /// this is the number of dead letters that the listener has handled and acknowledged.
     pub succeeded: u64,
     /// The number of dead letters that have failed again, and therefore remain dead letters.
     pub failed: u64,
     /// The number of messages that the action has left unchanged.
     ///
-    /// A message is skipped if it is gone, if a consumer has it, or if its handler does not settle it (give it an outcome, such as an acknowledgement).
+    /// A message is skipped if it is gone, if a consumer has it, or if its handler does not settle
+    /// it (give it an outcome, such as an acknowledgement).
     pub skipped: u64,
     /// Whether the action has ended, and has reached every selected message.
     pub is_complete: bool,

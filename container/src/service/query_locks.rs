@@ -1,4 +1,5 @@
-//! Runs the queries of operators one at a time, so that they never take the connections that the service needs.
+//! Runs the queries of operators one at a time, so that they never take the connections that the
+//! service needs.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use tokio::sync::Mutex;
 use super::error::in_time;
 use super::source::{Backend, Listing, Query, Source};
 
-/// One lock for the queries to databases, and one for the queries to brokers. The locks are separate, so that an unresponsive broker does not delay the database queries.
+/// One lock for the queries to databases, and one for the queries to brokers. The locks are
+/// separate, so that an unresponsive broker does not delay the database queries.
 #[derive(Debug, Default)]
 pub(super) struct QueryLocks {
     database: Arc<Mutex<()>>,
@@ -15,9 +17,11 @@ pub(super) struct QueryLocks {
 }
 
 impl QueryLocks {
-    /// Runs `query` when the earlier queries of `backend` have ended. The time limit includes that wait.
+    /// Runs `query` when the earlier queries of `backend` have ended. The time limit includes that
+    /// wait.
     ///
-    /// A query that has begun keeps its lock even if its caller goes away, because the server continues to work on the query.
+    /// A query that has begun keeps its lock even if its caller goes away, because the server
+    /// continues to work on the query.
     pub(super) async fn run<T: Send + 'static, E: From<anyhow::Error> + Send + 'static>(
         &self,
         backend: Backend,

@@ -17,12 +17,14 @@ use super::model::{Operation, Page, QueuedMessage, State};
 /// A selection of the messages that a listener or a queue has in one [`State`].
 ///
 /// A message is selected if it meets every condition, so the order of the conditions does not
-/// matter. The [limit](Self::limit) is applied after all conditions. If you set several limits, the smallest is used. A selection without conditions has all
-/// messages in its state.
+/// matter. The [limit](Self::limit) is applied after all conditions. If you set several limits, the
+/// smallest is used. A selection without conditions has all messages in its state.
 ///
-/// PostgreSQL supports every operation. If another broker does not support an operation, the operation fails with [`ServiceError::Refused`], which explains why.
+/// PostgreSQL supports every operation. If another broker does not support an operation, the
+/// operation fails with [`ServiceError::Refused`], which explains why.
 ///
-/// Operators' queries must not hold up the service. Each process therefore runs only one such query at a time on its databases, and one at a time on its brokers.
+/// Operators' queries must not hold up the service. Each process therefore runs only one such query
+/// at a time on its databases, and one at a time on its brokers.
 ///
 /// ```
 /// use corriere::service::{Service, ServiceError, State};
@@ -130,11 +132,14 @@ impl Selection {
         self
     }
 
-    /// Keeps at most `limit` messages: the oldest that meet all conditions. If you set several limits, the smallest applies.
+    /// Keeps at most `limit` messages: the oldest that meet all conditions. If you set several
+    /// limits, the smallest applies.
     ///
-    /// For [`Self::list`], the limit is the page size. By default, a page has 100 messages, and it never has more than 1,000.
+    /// For [`Self::list`], the limit is the page size. By default, a page has 100 messages, and it
+    /// never has more than 1,000.
     ///
-    /// Retries can wait in the broker, in the data source and in each instance. They are ordered within each of these places, but not across them.
+    /// Retries can wait in the broker, in the data source and in each instance. They are ordered
+    /// within each of these places, but not across them.
     pub fn limit(mut self, limit: u64) -> Self {
         self.criteria.limit = Some(
             self.criteria
@@ -146,15 +151,18 @@ impl Selection {
 
     /// Keeps only the messages that [`Self::count`] has found.
     ///
-    /// An action then leaves alone any message that has arrived since the count, even if that message has taken the place of a counted message.
+    /// An action then leaves alone any message that has arrived since the count, even if that
+    /// message has taken the place of a counted message.
     ///
-    /// Dead letters that cannot be listed have no ids to select. In that case, the selection keeps the oldest letters, up to the number that was counted.
+    /// Dead letters that cannot be listed have no ids to select. In that case, the selection keeps
+    /// the oldest letters, up to the number that was counted.
     pub fn only(mut self, counted: Matches) -> Self {
         let Some(ids) = counted.ids else {
             return self.limit(counted.messages);
         };
 
-        // The count has already checked these conditions. Dropping them saves the action from reading a large backlog a second time.
+        // The count has already checked these conditions. Dropping them saves the action from
+        // reading a large backlog a second time.
         self.criteria
             .conditions
             .retain(|condition| !counted.conditions.contains(condition));
@@ -164,21 +172,24 @@ impl Selection {
 
     /// Returns the first page of the selected messages.
     ///
-    /// Up to 10,000 messages are examined for a page, or up to 50,000 in a [search](Self::search) on PostgreSQL.
+    /// Up to 10,000 messages are examined for a page, or up to 50,000 in a [search](Self::search)
+    /// on PostgreSQL.
     ///
     /// # Errors
-    /// Fails if the listener or the queue is unknown, a condition is invalid, the broker cannot list these messages, or the
-    /// broker or the database does not answer within a minute.
+    /// Fails if the listener or the queue is unknown, a condition is invalid, the broker cannot
+    /// list these messages, or the broker or the database does not answer within a minute.
     pub async fn list(&self) -> Result<Page> {
         self.criteria
             .list(&*ServiceComponents::of(&self.components)?, None)
             .await
     }
 
-    /// Returns the next page of the selected messages. Pass the [`Page::next`] of the previous page as `cursor`.
+    /// Returns the next page of the selected messages. Pass the [`Page::next`] of the previous page
+    /// as `cursor`.
     ///
     /// # Errors
-    /// Returns [`ServiceError::Invalid`] if `cursor` is not the cursor of a page. For the other errors, see [`Self::list`].
+    /// Returns [`ServiceError::Invalid`] if `cursor` is not the cursor of a page. For the other
+    /// errors, see [`Self::list`].
     pub async fn list_after(&self, cursor: &str) -> Result<Page> {
         self.criteria
             .list(&*ServiceComponents::of(&self.components)?, Some(cursor))
@@ -188,7 +199,8 @@ impl Selection {
     /// Returns the message with this [`QueuedMessage::id`].
     ///
     /// # Errors
-    /// Returns [`ServiceError::NotFound`] if the message is gone or is in another state. For the other errors, see [`Self::list`].
+    /// Returns [`ServiceError::NotFound`] if the message is gone or is in another state. For the
+    /// other errors, see [`Self::list`].
     pub async fn get(&self, id: &str) -> Result<QueuedMessage> {
         let one = self.clone().ids([id]);
         let mut page = one.list().await?;
@@ -204,7 +216,8 @@ impl Selection {
 
     /// Counts the messages that an action would affect now.
     ///
-    /// Use this method to confirm an action: show the number to the operator, and then pass the result to [`Self::only`].
+    /// Use this method to confirm an action: show the number to the operator, and then pass the
+    /// result to [`Self::only`].
     ///
     /// # Errors
     /// See [`Self::list`].
@@ -247,9 +260,13 @@ impl Selection {
         })
     }
 
-    /// Counts all dead letters of the listener, groups them by cause, and says what can be done with them.
+    /// Counts all dead letters of the listener, groups them by cause, and says what can be done
+    /// with them.
     ///
-    /// In a broker's queue, the count examines up to 50,000 letters. If counting takes longer than half a second, it stops early, but not before it has examined either 20,000 letters or 32 MiB of letters. By default, ActiveMQ shows only 400 letters of a queue. In a data source, the count examines up to 200,000 letters.
+    /// In a broker's queue, the count examines up to 50,000 letters. If counting takes longer than
+    /// half a second, it stops early, but not before it has examined either 20,000 letters or
+    /// 32 MiB of letters. By default, ActiveMQ shows only 400 letters of a queue. In a data source,
+    /// the count examines up to 200,000 letters.
     ///
     /// If the count stops early, [`Causes::is_complete`] is `false`.
     ///
@@ -266,7 +283,8 @@ impl Selection {
 
     /// Like [`Self::causes`], but cached, and therefore cheap enough for polling.
     ///
-    /// The result can be 2 s old, or up to a minute old if there are many dead letters. An action in this process invalidates the cached result.
+    /// The result can be 2 s old, or up to a minute old if there are many dead letters. An action
+    /// in this process invalidates the cached result.
     ///
     /// # Errors
     /// See [`Self::causes`].
@@ -287,13 +305,21 @@ impl Selection {
 
     /// Retries the selected dead letters, oldest first.
     ///
-    /// The letters go to the workers of their listener, and each letter gets a fresh set of attempts. If the listener is stopped in this process, another instance carries out the retry.
+    /// The letters go to the workers of their listener, and each letter gets a fresh set of
+    /// attempts. If the listener is stopped in this process, another instance carries out the
+    /// retry.
     ///
-    /// A letter is removed only after the listener has acknowledged it, which normally happens when the handler has succeeded. A crash therefore loses nothing, but a few letters can be handled twice.
+    /// A letter is removed only after the listener has acknowledged it, which normally happens when
+    /// the handler has succeeded. A crash therefore loses nothing, but a few letters can be handled
+    /// twice.
     ///
-    /// If a letter runs out of attempts, it remains a dead letter, and records the new error as its cause. The same happens if its retry delays would add up to more than a minute. Letters that arrive during the action are left for the next retry.
+    /// If a letter runs out of attempts, it remains a dead letter, and records the new error as its
+    /// cause. The same happens if its retry delays would add up to more than a minute. Letters that
+    /// arrive during the action are left for the next retry.
     ///
-    /// The action fails with [`ServiceError::Refused`] if the listener is paused, or is not running in any instance. It ends with the same error if the listener is paused or stopped during the retry.
+    /// The action fails with [`ServiceError::Refused`] if the listener is paused, or is not running
+    /// in any instance. It ends with the same error if the listener is paused or stopped during the
+    /// retry.
     pub fn retry(self) -> Action {
         self.action(Operation::Retry, Edit::default())
     }
@@ -307,14 +333,17 @@ impl Selection {
 
     /// Deletes the selected messages permanently.
     ///
-    /// A message that a worker is about to run is not deleted. If a deleted message belongs to a message group, the group continues with its next message.
+    /// A message that a worker is about to run is not deleted. If a deleted message belongs to a
+    /// message group, the group continues with its next message.
     pub fn delete(self) -> Action {
         self.action(Operation::Delete, Edit::default())
     }
 
-    /// Moves retries that [wait in the memory of a process](QueuedMessage::instance) to their dead-letter queue.
+    /// Moves retries that [wait in the memory of a process](QueuedMessage::instance) to their
+    /// dead-letter queue.
     ///
-    /// The messages get no further attempt, and their message groups continue. On Kafka, the offset can then advance past these messages.
+    /// The messages get no further attempt, and their message groups continue. On Kafka, the offset
+    /// can then advance past these messages.
     pub fn dead_letter(self) -> Action {
         self.action(Operation::DeadLetter, Edit::default())
     }

@@ -1,4 +1,5 @@
-//! The interface of the places in which messages wait, and the searching and paging that all of them share.
+//! The interface of the places in which messages wait, and the searching and paging that all of
+//! them share.
 
 use std::collections::HashSet;
 use std::fmt::Debug;
@@ -15,9 +16,12 @@ use super::model::{Operation, QueuedMessage};
 pub const MAX_PAGE_BYTES: usize = 32 << 20;
 /// The maximum number of messages that this process examines for one page.
 pub const MAX_EXAMINED_MESSAGES: u64 = 10_000;
-/// The maximum number of messages that are examined for one page of a count, or of a search for ids. The limit is high to keep the number of pages low, because each page has to browse the broker's queue from the start.
+/// The maximum number of messages that are examined for one page of a count, or of a search for
+/// ids. The limit is high to keep the number of pages low, because each page has to browse the
+/// broker's queue from the start.
 const MAX_SCANNED_MESSAGES: u64 = 100_000;
-/// The default of ActiveMQ's `maxBrowsePageSize`. ActiveMQ silently stops listing a queue after this many messages.
+/// The default of ActiveMQ's `maxBrowsePageSize`. ActiveMQ silently stops listing a queue after
+/// this many messages.
 pub(super) const ACTIVEMQ_BROWSE_LIMIT: u64 = 400;
 
 /// A place that has messages of one queue in one state.
@@ -31,10 +35,12 @@ pub trait Source: Debug + Send + Sync {
     /// Returns the operations that the source supports.
     fn operations(&self) -> &'static [Operation];
 
-    /// Returns a page of the messages that `query` selects, after examining a bounded number of messages.
+    /// Returns a page of the messages that `query` selects, after examining a bounded number of
+    /// messages.
     async fn list(&self, query: &Query) -> Result<Listing>;
 
-    /// Applies `operation` to the messages with these `ids`, and returns the number of changed messages.
+    /// Applies `operation` to the messages with these `ids`, and returns the number of changed
+    /// messages.
     ///
     /// A message is skipped if the source does not have it, or if a consumer is about to run it.
     async fn apply(&self, operation: Operation, ids: &[String]) -> Result<u64>;
@@ -59,12 +65,14 @@ pub struct Query {
     pub after: u64,
     /// The maximum number of messages to return.
     pub limit: usize,
-    /// Whether the caller needs only the ids, for an action. A browsed queue then leaves out retries, and messages that were sent with a delay.
+    /// Whether the caller needs only the ids, for an action. A browsed queue then leaves out
+    /// retries, and messages that were sent with a delay.
     pub is_count: bool,
 }
 
 impl Query {
-    /// Returns whether the last error of `message` has the query's cause. Returns `true` if the query names no cause.
+    /// Returns whether the last error of `message` has the query's cause. Returns `true` if the
+    /// query names no cause.
     fn has_cause_of(&self, message: &QueuedMessage) -> bool {
         let error = message.last_error.as_deref().unwrap_or_default();
         self.cause
@@ -84,7 +92,8 @@ impl Query {
             && self.has_cause_of(message)
     }
 
-    /// Returns the selected ids above [`Self::after`] in ascending order, for a source whose ids are its positions.
+    /// Returns the selected ids above [`Self::after`] in ascending order, for a source whose ids
+    /// are its positions.
     pub(super) fn row_ids(&self) -> Option<Vec<u64>> {
         let mut ids = row_ids(self.ids.as_ref()?);
         ids.retain(|id| *id > self.after);
@@ -138,7 +147,8 @@ impl<'a> ListingBuilder<'a> {
 
     /// Examines the message at `position`, and returns whether the caller should continue.
     ///
-    /// Returns `false` if the page was already full, or if all the ids that the query asks for have now been found.
+    /// Returns `false` if the page was already full, or if all the ids that the query asks for have
+    /// now been found.
     pub fn examine(&mut self, position: u64, message: QueuedMessage) -> bool {
         if position <= self.query.after {
             return true;

@@ -1,6 +1,8 @@
 //! Tells the author of a test why a fault matters, and what to do about it.
 //!
-//! Depending on how a service is written, the same fault can make it repeat work or lose work. The two problems need different remedies. Comparing the effects of the affected message with its effects in a run without a fault shows whether work was repeated or lost.
+//! Depending on how a service is written, the same fault can make it repeat work or lose work. The
+//! two problems need different remedies. Comparing the effects of the affected message with its
+//! effects in a run without a fault shows whether work was repeated or lost.
 
 use std::cmp::Ordering;
 
@@ -18,10 +20,11 @@ const FOR_UNKNOWN_WORK: &str = "Record work as done in the same transaction, as 
 
 enum Remedy {
     Always(&'static str),
-    /// A remedy for repeated work, which is the usual consequence of the fault. It is shown unless an effect is known to be lost.
+    /// A remedy for repeated work, which is the usual consequence of the fault. It is shown unless
+    /// an effect is known to be lost.
     UnlessLost(&'static str),
-    /// A remedy for repeated work. It is shown only if an effect is known to be repeated, because the fault loses work just
-    /// as often.
+    /// A remedy for repeated work. It is shown only if an effect is known to be repeated, because
+    /// the fault loses work just as often.
     IfRepeated(&'static str),
 }
 

@@ -1,11 +1,13 @@
 //! Names one fault: a step of the application, and what goes wrong before or after it.
 //!
-//! Listeners run in parallel, so a step has no fixed position in a run. A step is named by its owner, its kind, and the
-//! number of messages that have taken this step before.
+//! Listeners run in parallel, so a step has no fixed position in a run. A step is named by its
+//! owner, its kind, and the number of messages that have taken this step before.
 //!
-//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. The stages are numbered from 1. In reports and in the guide, a stage is called a "step of the test".
+//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. The stages
+//! are numbered from 1. In reports and in the guide, a stage is called a "step of the test".
 //!
-//! A *late retry* is a retry that waits until a later stage, so that the messages of that stage can overtake it.
+//! A *late retry* is a retry that waits until a later stage, so that the messages of that stage can
+//! overtake it.
 
 use std::fmt;
 
@@ -50,8 +52,8 @@ pub(super) enum StepKind {
     Committed,
     /// A suspension at an `.await` that a task of the runtime wakes.
     Await,
-    /// A suspension at an `.await` that another thread wakes, such as SQLite's. The number of these suspensions varies from
-    /// run to run, so they are counted apart from `Await`.
+    /// A suspension at an `.await` that another thread wakes, such as SQLite's. The number of these
+    /// suspensions varies from run to run, so they are counted apart from `Await`.
     ThreadAwait,
     /// The start of an [`outside_call`](crate::outside_call).
     OutsideCall,
@@ -83,13 +85,14 @@ pub(super) struct Case {
     pub(super) step: StepId,
     pub(super) kind: FaultKind,
     pub(super) timing: Timing,
-    /// For a late retry, the stage of the test that must end before the affected message is retried. If this is `None`, the message is retried in the stage in which it failed.
+    /// For a late retry, the stage of the test that must end before the affected message is
+    /// retried. If this is `None`, the message is retried in the stage in which it failed.
     pub(super) late_until: Option<u32>,
 }
 
 impl FaultKind {
-    /// All kinds of fault, in the order of exploration. `Repeat` is first, because other faults in the test's call also
-    /// make the call repeat.
+    /// All kinds of fault, in the order of exploration. `Repeat` is first, because other faults in
+    /// the test's call also make the call repeat.
     pub(super) const ALL: [Self; 6] = [
         Self::Repeat,
         Self::Disconnect,
@@ -166,9 +169,11 @@ impl Timing {
 }
 
 impl Case {
-    /// Returns the kind of fault that a test should turn off if its service accepts the consequence of this case.
+    /// Returns the kind of fault that a test should turn off if its service accepts the consequence
+    /// of this case.
     ///
-    /// The result can differ from [`Self::kind`], because turning off that kind would also hide faults with other consequences.
+    /// The result can differ from [`Self::kind`], because turning off that kind would also hide
+    /// faults with other consequences.
     pub(super) fn accepted_as(&self) -> FaultKind {
         let repeats_work = self.kind == FaultKind::Crash || self.timing == Timing::After;
         if self.step.owner == CALLER && repeats_work {

@@ -14,7 +14,8 @@ use tokio::runtime::Handle;
 use super::case::{FaultKind, StepKind, Timing};
 use super::run::{CallId, TestRun};
 
-/// The faults that an outside call can get before its effect. The list includes a timeout, to catch an application that assumes that a timed-out call has taken effect.
+/// The faults that an outside call can get before its effect. The list includes a timeout, to catch
+/// an application that assumes that a timed-out call has taken effect.
 const FAULTS_BEFORE_EFFECT: [(FaultKind, Timing); 3] = [
     (FaultKind::Crash, Timing::Before),
     (FaultKind::Error, Timing::Before),
@@ -25,13 +26,17 @@ const FAULTS_AFTER_EFFECT: [(FaultKind, Timing); 2] = [
     (FaultKind::Timeout, Timing::After),
 ];
 
-/// Runs a mock's side effect as a call to another service, so that a test can inject faults around the call. Returns the result of `effect`.
+/// Runs a mock's side effect as a call to another service, so that a test can inject faults around
+/// the call. Returns the result of `effect`.
 ///
-/// In a `#[corriere::test(faults)]`, some runs make the call fail, and other runs crash the application just before or just after `effect`. The test's report shows the call as `name`. Outside such a test, this function only calls `effect`.
+/// In a `#[corriere::test(faults)]`, some runs make the call fail, and other runs crash the
+/// application just before or just after `effect`. The test's report shows the call as `name`.
+/// Outside such a test, this function only calls `effect`.
 ///
 /// The function works in async and blocking handlers, and in the tasks that they spawn.
 ///
-/// A simulated crash unwinds the caller's stack, which poisons any `std::sync::Mutex` that the caller has locked. Therefore, take the mock's locks inside `effect`.
+/// A simulated crash unwinds the caller's stack, which poisons any `std::sync::Mutex` that the
+/// caller has locked. Therefore, take the mock's locks inside `effect`.
 ///
 /// # Errors
 /// Fails only if the test injects one of these faults:
@@ -41,8 +46,8 @@ const FAULTS_AFTER_EFFECT: [(FaultKind, Timing); 2] = [
 /// | `error` | `ConnectionRefused` | Has not run |
 /// | `timeout` | `TimedOut` | May or may not have run |
 ///
-/// Convert the error to the one that the real client would return. If the mock's method returns no `Result`, call `unwrap`:
-/// the panic fails the handler, and its message is retried.
+/// Convert the error to the one that the real client would return. If the mock's method returns no
+/// `Result`, call `unwrap`: the panic fails the handler, and its message is retried.
 ///
 /// ```
 /// // Needs Corriere's `testing` feature.
@@ -106,7 +111,8 @@ pub fn outside_call<T>(name: &str, effect: impl FnOnce() -> T) -> io::Result<T> 
 
 /// Runs the `code` of `call`, and returns `None` if the process crashes first.
 ///
-/// While `is_in_scope` returns `true`, the process can crash at each `.await` that suspends. The crash happens when the code would resume, so the awaited operation has already taken effect.
+/// While `is_in_scope` returns `true`, the process can crash at each `.await` that suspends. The
+/// crash happens when the code would resume, so the awaited operation has already taken effect.
 pub(super) async fn run_until_crash<F: Future>(
     run: &TestRun,
     call: CallId,
@@ -147,7 +153,8 @@ pub(super) async fn run_until_crash<F: Future>(
 
 /// A waker that records what has woken a handler.
 ///
-/// A handler runs on its worker's task, so it needs a waker of its own to tell its wakeups from the worker's.
+/// A handler runs on its worker's task, so it needs a waker of its own to tell its wakeups from the
+/// worker's.
 struct Wakeup {
     task: Mutex<Waker>,
     cause: Mutex<Option<StepKind>>,
@@ -158,7 +165,9 @@ impl Wake for Wakeup {
         if Handle::try_current().is_ok() {
             *self.cause.lock() = Some(StepKind::Await);
         } else {
-            // This wakeup comes from a thread outside the runtime. If the runtime has already woken the handler, keep `Await` as the cause, so that every run counts the same `Await` steps.
+            // This wakeup comes from a thread outside the runtime. If the runtime has already woken
+            // the handler, keep `Await` as the cause, so that every run counts the same `Await`
+            // steps.
             self.cause.lock().get_or_insert(StepKind::ThreadAwait);
         }
         let task = self.task.lock().clone();

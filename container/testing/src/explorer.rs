@@ -15,12 +15,15 @@ use super::report::{self, CASE_VARIABLE};
 use super::run::{Baseline, RunRecord, TestRun, WAIT_TIMEOUT};
 use super::{TestApp, init_logging, new_runtime};
 
-/// The maximum number of runs for each kind of fault. The same limit applies to the runs with a late retry. Setting [`CASE_VARIABLE`] to `all` removes the limit.
+/// The maximum number of runs for each kind of fault. The same limit applies to the runs with a
+/// late retry. Setting [`CASE_VARIABLE`] to `all` removes the limit.
 const MAX_CASES: usize = 100;
-/// The base timeout of a wait in a run with a fault. The full timeout adds [`SLOWDOWN`] times the duration of a run without a fault.
+/// The base timeout of a wait in a run with a fault. The full timeout adds [`SLOWDOWN`] times the
+/// duration of a run without a fault.
 const MIN_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOWDOWN: u32 = 5;
-/// How long a run's remaining tasks get to end, so that they do not change the state of the next run.
+/// How long a run's remaining tasks get to end, so that they do not change the state of the next
+/// run.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A test function that returns its error as text.
@@ -83,7 +86,8 @@ struct Explorer<'a> {
 impl Explorer<'_> {
     fn run_up_to(&mut self, limit: usize) -> Result<(), String> {
         let start = Instant::now();
-        // The test first runs twice without a fault. Otherwise, a test that cannot be repeated at all would have its failure blamed on a fault.
+        // The test first runs twice without a fault. Otherwise, a test that cannot be repeated at
+        // all would have its failure blamed on a fault.
         let first = self.run(None, None)?;
         let second = self.run(None, None)?;
         let wait_timeout = MIN_WAIT_TIMEOUT + start.elapsed() / 2 * SLOWDOWN;
@@ -96,9 +100,11 @@ impl Explorer<'_> {
                 .chain(&second.cases)
                 .filter(|case| known.insert(*case)),
         );
-        // If some cases must be left out, the cases at each listener's first messages are the most useful.
+        // If some cases must be left out, the cases at each listener's first messages are the most
+        // useful.
         cases.sort_by_key(|case| case.step.number);
-        // Skip the `retry` fault for listeners that the test makes retry on purpose. Such a test may count the attempts, and an extra failure would change the count.
+        // Skip the `retry` fault for listeners that the test makes retry on purpose. Such a test
+        // may count the attempts, and an extra failure would change the count.
         let (skipped_retries, cases): (Vec<_>, Vec<_>) = cases.into_iter().partition(|case| {
             case.kind == FaultKind::Retry && self.baseline.has_retries(&case.step.owner)
         });
@@ -116,7 +122,8 @@ impl Explorer<'_> {
                 if record.fault.is_some() {
                     struck.push(case);
                 } else if !matches!(case.step.action, StepKind::Await | StepKind::ThreadAwait) {
-                    // It is normal for a run to miss a suspension, because an `.await` does not suspend if its result is already available.
+                    // It is normal for a run to miss a suspension, because an `.await` does not
+                    // suspend if its result is already available.
                     unreached += 1;
                 }
             }
@@ -201,7 +208,8 @@ impl Explorer<'_> {
         );
         run.enter_test();
 
-        // The harness's own waits must time out before the whole test does, because they can say what they were waiting for.
+        // The harness's own waits must time out before the whole test does, because they can say
+        // what they were waiting for.
         let limit = wait_timeout.map_or(Duration::MAX, |wait_timeout| wait_timeout * 2);
         let runtime = new_runtime();
         let test = async {
@@ -229,7 +237,8 @@ impl Explorer<'_> {
         Ok(record)
     }
 
-    /// Decides whether a run has passed. `failure` is the error or the panic of the test itself, if it had one.
+    /// Decides whether a run has passed. `failure` is the error or the panic of the test itself, if
+    /// it had one.
     fn judge(&self, record: &RunRecord, failure: Option<&str>) -> Result<(), String> {
         let left_behind = self.baseline.excess(&record.failed);
         match (&record.fault, failure) {
@@ -273,7 +282,8 @@ impl Explorer<'_> {
 
 /// Returns the next case to try that combines the fault of `record` with a late retry.
 ///
-/// The retry that waits longest is tried first, because its run shows which stages of the test can overtake the message at all.
+/// The retry that waits longest is tried first, because its run shows which stages of the test can
+/// overtake the message at all.
 fn next_late_case(record: &RunRecord) -> Option<Case> {
     let case = record.fault.as_ref()?;
     let stage = record

@@ -1,4 +1,5 @@
-//! A provider that connects an application to the test broker and injects the faults that the test asks for.
+//! A provider that connects an application to the test broker and injects the faults that the test
+//! asks for.
 
 use std::sync::{Arc, Weak};
 
@@ -41,7 +42,8 @@ impl FaultProvider {
         self.failing_sends.lock().push(destination);
     }
 
-    /// Returns the open connections of a test with `faults`, except for those that an earlier call has returned.
+    /// Returns the open connections of a test with `faults`, except for those that an earlier call
+    /// has returned.
     pub(super) fn take_interceptors(&self) -> Vec<Arc<Interceptor>> {
         std::mem::take(&mut *self.interceptors.lock())
             .iter()
@@ -53,7 +55,8 @@ impl FaultProvider {
         let connections = std::mem::take(&mut *self.connections.lock());
         for connection in connections.iter().filter_map(Weak::upgrade) {
             let client = connection.sink.0.lock().take();
-            // The broker treats a connection that is dropped without being closed as a client crash.
+            // The broker treats a connection that is dropped without being closed as a client
+            // crash.
             let broker = connection.broker.lock().take();
             drop(broker);
             if let Some(client) = client {
@@ -72,7 +75,8 @@ impl Provider for FaultProvider {
     }
 
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
-        // If the broker has stopped, the check passes, because an outage says nothing about whether the message is valid.
+        // If the broker has stopped, the check passes, because an outage says nothing about whether
+        // the message is valid.
         self.endpoint
             .provider()
             .map_or(Ok(()), |broker| broker.check_send(message))
@@ -135,8 +139,8 @@ struct FaultConnection {
 }
 
 impl FaultConnection {
-    /// Returns the broker connection that should receive `command`. Fails if the test has dropped the
-    /// connection or has injected a failure for this send.
+    /// Returns the broker connection that should receive `command`. Fails if the test has dropped
+    /// the connection or has injected a failure for this send.
     fn route(&self, command: &Command) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let broker = self
             .broker

@@ -1,6 +1,7 @@
 //! Simulates the consumer groups of Kafka and NATS, where each group gets every message of a queue.
 //!
-//! The test broker has no consumer groups. Instead, the first group of a queue consumes the queue itself, and each further group consumes its own copy of the queue.
+//! The test broker has no consumer groups. Instead, the first group of a queue consumes the queue
+//! itself, and each further group consumes its own copy of the queue.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, Message, dead_letter};
 use parking_lot::Mutex;
 
-/// The prefix of each copy's name. It keeps a wildcard that matches the original queue from also matching the copy.
+/// The prefix of each copy's name. It keeps a wildcard that matches the original queue from also
+/// matching the copy.
 const COPY_PREFIX: &str = "corriere-group-";
 
 #[derive(Debug, Default)]
@@ -78,7 +80,8 @@ impl Groups {
         group.map_or(destination, |group| &group.source).clone()
     }
 
-    /// Adds all copies of the queue to the destination of an outgoing message, so that every group receives the message.
+    /// Adds all copies of the queue to the destination of an outgoing message, so that every group
+    /// receives the message.
     pub(super) fn spread(&self, message: &mut Arc<Message>) {
         let groups = self.0.lock();
         let members = groups
@@ -92,7 +95,8 @@ impl Groups {
         }
     }
 
-    /// Replaces the name of a queue's copy in `message` with the name of the original queue. This also covers the original destination of a dead letter.
+    /// Replaces the name of a queue's copy in `message` with the name of the original queue. This
+    /// also covers the original destination of a dead letter.
     pub(super) fn restore(&self, message: &mut Arc<Message>) {
         for Group { queue, source, .. } in self
             .0
@@ -112,7 +116,8 @@ impl Groups {
     }
 }
 
-/// Removes the copies that [`Groups::spread`] has added to a destination name, which leaves the name that the sender used.
+/// Removes the copies that [`Groups::spread`] has added to a destination name, which leaves the
+/// name that the sender used.
 pub(super) fn without_copies(name: &str) -> &str {
     name.split_once(&format!(",{COPY_PREFIX}"))
         .map_or(name, |(queue, _)| queue)

@@ -21,14 +21,15 @@ use corriere_sql::internal::OutboxInternals;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The number of consecutive polls with unchanged statistics after which a non-empty queue is considered
-/// idle. Applies when delivery is blocked, for example by a redelivery delay.
+/// The number of consecutive polls with unchanged statistics after which a non-empty queue is
+/// considered idle. Applies when delivery is blocked, for example by a redelivery delay.
 const STABLE_POLLS: u32 = 10;
 
 impl RunningTestApp {
     /// Waits until all listeners are idle at the same time.
     ///
-    /// At that point, every message has passed through the whole pipeline of listeners. [`RunningTestApp::settled`] describes when a listener is idle.
+    /// At that point, every message has passed through the whole pipeline of listeners.
+    /// [`RunningTestApp::settled`] describes when a listener is idle.
     ///
     /// # Panics
     /// Panics if the listeners are not idle within 30 s.
@@ -43,7 +44,8 @@ impl RunningTestApp {
         };
 
         let wait = || async {
-            // A listener can send to another listener that was already idle, so repeat until nothing changes.
+            // A listener can send to another listener that was already idle, so repeat until
+            // nothing changes.
             loop {
                 let before = snapshot();
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -88,14 +90,19 @@ impl RunningTestApp {
 
     /// Waits until the listener is idle and returns its statistics.
     ///
-    /// A listener is idle when it has settled every message that can currently be delivered. To settle a message is to tell the broker its outcome, for example by acknowledging it. This method does not wait for messages whose redelivery delay has not elapsed, or for messages that are queued behind them.
+    /// A listener is idle when it has settled every message that can currently be delivered. To
+    /// settle a message is to tell the broker its outcome, for example by acknowledging it. This
+    /// method does not wait for messages whose redelivery delay has not elapsed, or for messages
+    /// that are queued behind them.
     ///
-    /// A listener that is stopped, paused, rate limited or behind an open circuit breaker is idle as soon as its handlers have returned.
+    /// A listener that is stopped, paused, rate limited or behind an open circuit breaker is idle
+    /// as soon as its handlers have returned.
     ///
-    /// A handler also counts as idle while it awaits the reply to a request that no listener can take. This lets the test answer the request itself, or advance the clock.
+    /// A handler also counts as idle while it awaits the reply to a request that no listener can
+    /// take. This lets the test answer the request itself, or advance the clock.
     ///
-    /// Before returning, this method waits for pending store writes to complete, so that the listener's acks
-    /// survive a simulated crash.
+    /// Before returning, this method waits for pending store writes to complete, so that the
+    /// listener's acks survive a simulated crash.
     ///
     /// # Panics
     /// Panics if the listener was not started or is not idle within 30 s.
@@ -132,7 +139,8 @@ impl RunningTestApp {
         }
     }
 
-    /// Runs `wait` until the injected fault is over. The wait starts again after a crash has replaced the application, and after each delay that the fault has caused.
+    /// Runs `wait` until the injected fault is over. The wait starts again after a crash has
+    /// replaced the application, and after each delay that the fault has caused.
     async fn outlast_fault<F: Future>(&self, wait: impl Fn() -> F) -> F::Output {
         let run = self.run();
         let _delays = run.keep_delays();
@@ -150,8 +158,8 @@ impl RunningTestApp {
         }
     }
 
-    /// Waits until the listener is idle. Returns the statistics of the listener's destination and the number
-    /// of delayed messages in that destination.
+    /// Waits until the listener is idle. Returns the statistics of the listener's destination and
+    /// the number of delayed messages in that destination.
     async fn wait_until_idle(&self, container: &ListenerContainer) -> (DestinationStats, u64) {
         let destination = &self.source_of(container);
         let selector = &container.settings().selector;
@@ -189,7 +197,8 @@ impl RunningTestApp {
                 return (counts, delayed);
             }
 
-            // A blocked message looks like a message about to be dispatched, so wait for the counts to stabilize.
+            // A blocked message looks like a message about to be dispatched, so wait for the counts
+            // to stabilize.
             let is_blocked = is_idle && (delayed > 0 || !is_receiving);
             stable_polls = if is_blocked && previous == (counts, delayed) {
                 stable_polls + 1
@@ -210,7 +219,8 @@ impl RunningTestApp {
         }
     }
 
-    /// Claims the occurrence of a job that is due. Returns whether that occurrence has yet to reach the broker.
+    /// Claims the occurrence of a job that is due. Returns whether that occurrence has yet to reach
+    /// the broker.
     async fn fire_job(&self, container: &ListenerContainer) -> bool {
         if !container.is_unpaused() || !harness::awaited_requests(container).is_empty() {
             return false;
@@ -257,8 +267,8 @@ impl RunningTestApp {
         pending > 0 && (is_unattended || pending == self.broker().delayed(queue))
     }
 
-    /// Returns `true` if no message in `queue` matches `selector`. Always `false` for a topic, or if there is
-    /// no selector.
+    /// Returns `true` if no message in `queue` matches `selector`. Always `false` for a topic, or
+    /// if there is no selector.
     async fn has_no_match(&self, selector: Option<&Selector>, queue: &Destination) -> bool {
         let Some(selector) = selector else {
             return false;
@@ -308,8 +318,8 @@ impl RunningTestApp {
     }
 }
 
-/// Returns the pause before the next check of work that was first seen at `start`. The pause grows, because each check
-/// takes processor time from that work.
+/// Returns the pause before the next check of work that was first seen at `start`. The pause grows,
+/// because each check takes processor time from that work.
 fn busy_interval(start: Instant) -> Duration {
     (start.elapsed() / 4).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)
 }

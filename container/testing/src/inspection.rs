@@ -1,4 +1,5 @@
-//! Emulates the commands that the dead-letter API uses to read the queues of other brokers. The test broker does not have these commands itself.
+//! Emulates the commands that the dead-letter API uses to read the queues of other brokers. The
+//! test broker does not have these commands itself.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ pub(super) fn count(broker: &Broker, queue: &Destination) -> Receipt {
     Receipt::ready(Ok(Confirmation::Count(count)))
 }
 
-/// Assigns a position to each message that a connection browses, because `Command::RemoveBrowsed` identifies a message by its position.
+/// Assigns a position to each message that a connection browses, because `Command::RemoveBrowsed`
+/// identifies a message by its position.
 #[derive(Debug, Default)]
 pub(super) struct Positions {
     browsers: Mutex<HashSet<SubscriptionId>>,

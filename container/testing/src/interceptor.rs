@@ -1,10 +1,14 @@
-//! The connection of a test with `faults`. It reports each command to the `TestRun`, and carries out the run's fault.
+//! The connection of a test with `faults`. It reports each command to the `TestRun`, and carries
+//! out the run's fault.
 //!
-//! A real outage also affects all other work in progress, in a different way each time. An injected outage affects only the step that its case names. This makes a run repeatable, and lets the rest of the test go as planned. An injected outage has four phases:
+//! A real outage also affects all other work in progress, in a different way each time. An injected
+//! outage affects only the step that its case names. This makes a run repeatable, and lets the rest
+//! of the test go as planned. An injected outage has four phases:
 //!
 //! 1. The affected worker's commands get no answer. No further handler starts on the connection.
 //! 2. The other workers finish their messages.
-//! 3. The broker takes back the unsettled messages, and flags them as redelivered. They are not delayed and do not use up an attempt, unless the case is a late retry.
+//! 3. The broker takes back the unsettled messages, and flags them as redelivered. They are not
+//!    delayed and do not use up an attempt, unless the case is a late retry.
 //! 4. The application learns of the loss, and reconnects.
 //!
 //! In a crash, the `supervisor` goes through these phases for all connections.
@@ -31,9 +35,11 @@ use super::run::{
     sent_to,
 };
 
-/// How long an injected outage waits for the other workers to finish. The wait needs a limit, because they may be waiting for the affected worker.
+/// How long an injected outage waits for the other workers to finish. The wait needs a limit,
+/// because they may be waiting for the affected worker.
 const MAX_OTHER_WORKERS_WAIT: Duration = Duration::from_secs(1);
-/// How long an injected outage waits for the broker's answer. The wait needs a limit, because the broker may be full.
+/// How long an injected outage waits for the broker's answer. The wait needs a limit, because the
+/// broker may be full.
 const MAX_BROKER_WAIT: Duration = Duration::from_secs(5);
 const CONNECTION_LOST: &str = "the connection was lost";
 
@@ -47,12 +53,14 @@ struct Link {
     broker: Arc<dyn ProviderConnection>,
     inbound: Arc<Inbound>,
     runtime: Handle,
-    /// Whether a task of the application has opened the connection. Otherwise the test has opened it, through the
-    /// application's template.
+    /// Whether a task of the application has opened the connection. Otherwise the test has opened
+    /// it, through the application's template.
     ends_with_process: bool,
-    /// A lock that each step holds for reading while it is submitted, so that closing the connection can wait for those steps.
+    /// A lock that each step holds for reading while it is submitted, so that closing the
+    /// connection can wait for those steps.
     submitting: RwLock<()>,
-    /// The state of the connection. The broker may deliver messages while it takes a command, so never submit a command while holding this lock.
+    /// The state of the connection. The broker may deliver messages while it takes a command, so
+    /// never submit a command while holding this lock.
     state: Mutex<State>,
 }
 
@@ -61,13 +69,15 @@ struct State {
     phase: ConnectionPhase,
     /// The commands that fail when the application learns of the loss.
     unanswered: Vec<Confirmer>,
-    /// The call that has lost this connection, until the call learns of the loss. A template's connection is lost only for
-    /// that call.
+    /// The call that has lost this connection, until the call learns of the loss. A template's
+    /// connection is lost only for that call.
     lost_by: Option<CallId>,
     transactions: HashMap<TransactionId, PendingTransaction>,
-    /// For each subscription, the number of the latest delivery that the client has reported as taken.
+    /// For each subscription, the number of the latest delivery that the client has reported as
+    /// taken.
     taken: HashMap<SubscriptionId, u64>,
-    /// The receipt of the command that has the fault, if the command reaches the broker before the connection ends.
+    /// The receipt of the command that has the fault, if the command reaches the broker before the
+    /// connection ends.
     last_command: Option<Receipt>,
     /// The client, which is kept here from the end of the connection until it is told of the loss.
     uninformed: Option<Arc<dyn DeliverySink>>,
@@ -87,7 +97,8 @@ enum ConnectionPhase {
 struct PendingTransaction {
     /// The destination of the latest send.
     destination: Option<Destination>,
-    /// The transaction's acknowledgements. They are held back until the commit, so that a fault can commit the sends without the acknowledgements.
+    /// The transaction's acknowledgements. They are held back until the commit, so that a fault can
+    /// commit the sends without the acknowledgements.
     acks: Vec<Ack>,
 }
 
@@ -117,7 +128,8 @@ impl Interceptor {
         })))
     }
 
-    /// Cuts the listeners off from the broker, so that their cleanup commands have no effect when they are aborted.
+    /// Cuts the listeners off from the broker, so that their cleanup commands have no effect when
+    /// they are aborted.
     pub(super) fn cut_off_listeners(&self) {
         if self.0.run.has_listeners(&self.0.id) {
             self.0.state.lock().phase = ConnectionPhase::Closing;
@@ -131,8 +143,8 @@ impl Interceptor {
         }
     }
 
-    /// Reports the crash to the connection's client, so that a template that the test has taken from the crashed
-    /// application works again.
+    /// Reports the crash to the connection's client, so that a template that the test has taken
+    /// from the crashed application works again.
     pub(super) fn announce_crash(&self) {
         if self.0.ends_with_process {
             self.0.announce_loss();
@@ -285,7 +297,8 @@ impl Link {
 
     /// Sends a row of the outbox.
     ///
-    /// A relay that gets no answer sends the row again after a second. The fault simulates this without the wait, by sending a second copy at once.
+    /// A relay that gets no answer sends the row again after a second. The fault simulates this
+    /// without the wait, by sending a second copy at once.
     fn publish(&self, destination: &Destination, send: SendMessage) -> Receipt {
         let Some(copy_id) = self.run.on_publish(destination) else {
             return self.broker.submit(Command::Send(send));
@@ -323,7 +336,8 @@ impl Link {
                     Command::Acknowledge(ack),
                 );
             }
-            // If the fault caused this redelivery, replace its delay. An error handler may have chosen a delay that the test does not expect.
+            // If the fault caused this redelivery, replace its delay. An error handler may have
+            // chosen a delay that the test does not expect.
             (AckKind::Redelivered { cause, .. }, None) => {
                 match self.run.on_release(&self.id, messages) {
                     Some(call) if self.run.delays_retry(call) => {
@@ -357,7 +371,8 @@ impl Link {
             return lost();
         }
 
-        // The check in `submit` is repeated, because a command is attributed to the test's own call only after that check.
+        // The check in `submit` is repeated, because a command is attributed to the test's own call
+        // only after that check.
         if let Some(receipt) = self.intercept_if_lost(call) {
             return receipt;
         }
@@ -368,7 +383,8 @@ impl Link {
             messages,
             destination,
         };
-        // The supervisor wakes when the fault is injected, and must not close the connection before the command is on its way.
+        // The supervisor wakes when the fault is injected, and must not close the connection before
+        // the command is on its way.
         let _submitting = self.submitting.read();
         let Some(injected) = self.run.on_operation(call, &operation) else {
             return self.apply(acks, command);
@@ -417,8 +433,8 @@ impl Link {
         self.broker.submit(command)
     }
 
-    /// Makes the broker delay the messages that `command`, or the `acks` of its transaction, would acknowledge. Returns the
-    /// last receipt.
+    /// Makes the broker delay the messages that `command`, or the `acks` of its transaction, would
+    /// acknowledge. Returns the last receipt.
     fn delay(&self, mut acks: Vec<Ack>, command: Command) -> Option<Receipt> {
         if let Command::Acknowledge(ack) = command {
             acks.push(ack);
@@ -426,7 +442,8 @@ impl Link {
 
         let mut receipt = None;
         for ack in acks {
-            // Like any failure, this redelivery holds back the messages that must be delivered after it.
+            // Like any failure, this redelivery holds back the messages that must be delivered
+            // after it.
             let kind = AckKind::Redelivered {
                 delay: Some(RETRY_DELAY),
                 cause: Cause::failure(CONNECTION_LOST),
@@ -483,7 +500,8 @@ impl Link {
             drop(self.broker.submit(Command::Acknowledge(ack)));
         }
 
-        // Unlike a dropped connection, a closed one has freed its client id by the time the application reconnects.
+        // Unlike a dropped connection, a closed one has freed its client id by the time the
+        // application reconnects.
         take_effect(Some(self.broker.submit(Command::Close))).await;
     }
 

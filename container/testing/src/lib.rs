@@ -1,18 +1,23 @@
-//! Test harness for listeners. `#[corriere::test]` gives each test its own application, broker and manual
-//! clock.
+//! Test harness for listeners. `#[corriere::test]` gives each test its own application, broker and
+//! manual clock.
 //!
-//! The clock moves only with [`RunningTestApp::advance`]. All waits have a timeout, so a hang fails the test.
+//! The clock moves only with [`RunningTestApp::advance`]. All waits have a timeout, so a hang fails
+//! the test.
 //!
 //! The broker uses the real journal on a simulated file system. Use [`RunningTestApp::crash`] and
 //! [`RunningTestApp::power_cut`] to test recovery.
 //!
 //! A command of the application passes these layers on its way to the test broker:
 //!
-//! 1. `rules` refuses any command that the production broker would refuse. It also copies each message for the consumer `groups`.
+//! 1. `rules` refuses any command that the production broker would refuse. It also copies each
+//!    message for the consumer `groups`.
 //! 2. `faults` injects the failures that the test has explicitly asked for.
-//! 3. `interceptor` exists only in a `#[corriere::test(faults)]`. It reports the command to the `run`, and drops the connection at the chosen step.
+//! 3. `interceptor` exists only in a `#[corriere::test(faults)]`. It reports the command to the
+//!    `run`, and drops the connection at the chosen step.
 //!
-//! The `explorer` runs a test with `faults` once for each `case`. The `probe` reports each call of a handler to the `run`. A crash can happen at a command, or at one of the `crash_points` inside a handler. After a crash, the `supervisor` replaces the application.
+//! The `explorer` runs a test with `faults` once for each `case`. The `probe` reports each call of
+//! a handler to the `run`. A crash can happen at a command, or at one of the `crash_points` inside
+//! a handler. After a crash, the `supervisor` replaces the application.
 
 mod advice;
 mod case;
@@ -75,10 +80,11 @@ use transport::Transport;
 /// Initial time of the test clock: 2026-01-01T00:00:00Z.
 const START_TIME: Timestamp = Timestamp(1_767_225_600_000);
 
-/// Builder for a test application with an isolated broker and a manual clock. Only explicitly added listeners
-/// are started.
+/// Builder for a test application with an isolated broker and a manual clock. Only explicitly added
+/// listeners are started.
 ///
-/// A function with `#[corriere::test]` receives a `TestApp` as its argument. In any other test, call [`TestApp::new`].
+/// A function with `#[corriere::test]` receives a `TestApp` as its argument. In any other test,
+/// call [`TestApp::new`].
 ///
 /// ```
 /// // Needs Corriere's `testing` feature.
@@ -144,11 +150,16 @@ impl TestApp {
 
     /// Sets the configuration from a TOML string.
     ///
-    /// All connection factories connect to the test broker. For each factory, the test broker follows the [rules of the broker](Self::provider) that the factory's URL names. `data_directory` and environment variables are ignored.
+    /// All connection factories connect to the test broker. For each factory, the test broker
+    /// follows the [rules of the broker](Self::provider) that the factory's URL names.
+    /// `data_directory` and environment variables are ignored.
     ///
-    /// The URL of each `[data_sources.NAME]` table is replaced by an empty SQLite database. This database survives simulated crashes, and is deleted after the test.
+    /// The URL of each `[data_sources.NAME]` table is replaced by an empty SQLite database. This
+    /// database survives simulated crashes, and is deleted after the test.
     ///
-    /// To use another database, call `.set("data_sources.NAME.url", url)`. In a PostgreSQL database, the test gets a schema of its own unless the URL sets `postgres.schema`. A schema that was created for the test is dropped afterwards.
+    /// To use another database, call `.set("data_sources.NAME.url", url)`. In a PostgreSQL
+    /// database, the test gets a schema of its own unless the URL sets `postgres.schema`. A schema
+    /// that was created for the test is dropped afterwards.
     ///
     /// # Panics
     /// Panics if `text` is not valid TOML.
@@ -159,8 +170,9 @@ impl TestApp {
         self
     }
 
-    /// Overrides a configuration key, for example `.set("listeners.on_order.redelivery.maximum_redeliveries", 2)`.
-    /// Overrides take precedence over [`TestApp::config`], regardless of call order.
+    /// Overrides a configuration key, for example
+    /// `.set("listeners.on_order.redelivery.maximum_redeliveries", 2)`. Overrides take precedence
+    /// over [`TestApp::config`], regardless of call order.
     pub fn set(mut self, key: &str, value: impl Into<ConfigValue>) -> Self {
         self.overrides.push((key.to_owned(), value.into()));
         self
@@ -168,11 +180,13 @@ impl TestApp {
 
     /// Makes the test broker follow the rules of the named broker, regardless of the configuration.
     ///
-    /// `name` is `kafka`, `nats`, `rabbitmq`, `postgres`, `activemq` or `corriere`. By default, the URL of each connection factory decides which rules apply, and a `tcp:` URL means ActiveMQ.
+    /// `name` is `kafka`, `nats`, `rabbitmq`, `postgres`, `activemq` or `corriere`. By default, the
+    /// URL of each connection factory decides which rules apply, and a `tcp:` URL means ActiveMQ.
     ///
-    /// The rules are the provider's capabilities, its limits for names, and its default limit for a message's size. In a
-    /// `#[corriere::test(faults)]`, a commit can also fail between its sends and its acknowledgements, unless the provider
-    /// commits atomically. No server is started or contacted.
+    /// The rules are the provider's capabilities, its limits for names, and its default limit for a
+    /// message's size. In a `#[corriere::test(faults)]`, a commit can also fail between its sends
+    /// and its acknowledgements, unless the provider commits atomically. No server is started or
+    /// contacted.
     ///
     /// # Panics
     /// Panics if the name is unknown, or if the provider's Cargo feature is not enabled.
@@ -185,7 +199,8 @@ impl TestApp {
         self
     }
 
-    /// Turns off one kind of fault in a `#[corriere::test(faults)]`, for a service that accepts its consequences.
+    /// Turns off one kind of fault in a `#[corriere::test(faults)]`, for a service that accepts its
+    /// consequences.
     ///
     /// | Name | Fault |
     /// | --- | --- |
@@ -196,7 +211,9 @@ impl TestApp {
     /// | `error` | An [`outside_call`] is refused |
     /// | `timeout` | An [`outside_call`] times out, before or after its effect |
     ///
-    /// Some other faults also make a `call` run again: crashes, and any fault that strikes after one of the call's steps, such as a send, has taken effect. Turning off `repeat` turns off these faults for the `call` too.
+    /// Some other faults also make a `call` run again: crashes, and any fault that strikes after
+    /// one of the call's steps, such as a send, has taken effect. Turning off `repeat` turns off
+    /// these faults for the `call` too.
     ///
     /// # Panics
     /// Panics if the name is unknown.
@@ -220,10 +237,11 @@ impl TestApp {
 
     /// Registers a bean under its type name, like [`ApplicationBuilder::bean`].
     ///
-    /// The same instance is reused after a simulated crash. In contrast, beans that are declared in the configuration are recreated.
+    /// The same instance is reused after a simulated crash. In contrast, beans that are declared in
+    /// the configuration are recreated.
     ///
-    /// The bean replaces every `[beans.NAME]` table that has the same type or name. The constructors of the
-    /// replaced beans are not called.
+    /// The bean replaces every `[beans.NAME]` table that has the same type or name. The
+    /// constructors of the replaced beans are not called.
     pub fn bean<T: Send + Sync + 'static>(mut self, value: T) -> Self {
         let bean = Bean::new(value);
         self.customizers.push(Box::new(move |builder| {
@@ -232,7 +250,8 @@ impl TestApp {
         self
     }
 
-    /// Like [`TestApp::bean`], but with an explicit name. Replaces only the configured bean with that name.
+    /// Like [`TestApp::bean`], but with an explicit name. Replaces only the configured bean with
+    /// that name.
     pub fn named_bean<T: Send + Sync + 'static>(mut self, name: &str, value: T) -> Self {
         let name = name.to_owned();
         let bean = Bean::new(value);
@@ -242,8 +261,8 @@ impl TestApp {
         self
     }
 
-    /// Customizes the application builder, for example to add middleware or an error handler. The function is
-    /// called again after each simulated crash or restart.
+    /// Customizes the application builder, for example to add middleware or an error handler. The
+    /// function is called again after each simulated crash or restart.
     pub fn customize(
         mut self,
         customize: impl Fn(ApplicationBuilder) -> ApplicationBuilder + Send + Sync + 'static,
@@ -254,7 +273,9 @@ impl TestApp {
 
     /// Connects the application to the test broker over TCP, as it would connect to a server.
     ///
-    /// The connection uses the OpenWire protocol on a free port of 127.0.0.1. By default, the application connects in process, as with a `vm://` URL. The manual clock and the injected faults work in both cases.
+    /// The connection uses the OpenWire protocol on a free port of 127.0.0.1. By default, the
+    /// application connects in process, as with a `vm://` URL. The manual clock and the injected
+    /// faults work in both cases.
     ///
     /// This method needs the feature `activemq`.
     #[cfg(feature = "openwire")]
@@ -268,7 +289,8 @@ impl TestApp {
     /// # Panics
     /// Panics if startup fails.
     pub async fn start(mut self) -> RunningTestApp {
-        // Each query of the document parses it again, and a test with `faults` pays for that in every run.
+        // Each query of the document parses it again, and a test with `faults` pays for that in
+        // every run.
         let sources = self.document.key_in_each("data_sources", "url");
         let sets_source = self
             .overrides
@@ -283,7 +305,8 @@ impl TestApp {
             self.run.on_shared_database();
         }
 
-        // The configured databases must be replaced. Otherwise the outbox relay would publish a real database's rows to the test broker, and then delete them.
+        // The configured databases must be replaced. Otherwise the outbox relay would publish a
+        // real database's rows to the test broker, and then delete them.
         let databases = use_temporary_databases(&mut self.document, sources);
         for (key, value) in self.overrides {
             self.document.set(key, value);
@@ -331,7 +354,8 @@ impl TestApp {
         RunningTestApp::new(Arc::new(setup).start(SimFileSystem::new(), "").await)
     }
 
-    /// Returns whether the application's queues, if they are in PostgreSQL, share a database with its data source. Always returns `false` if there are several data `sources`.
+    /// Returns whether the application's queues, if they are in PostgreSQL, share a database with
+    /// its data source. Always returns `false` if there are several data `sources`.
     fn shares_database(&self, sources: &[String]) -> bool {
         match (sources.len(), &self.production) {
             (0, _) | (1, Production::Named(_)) => true,
@@ -367,7 +391,8 @@ fn replace_unresolved_urls(document: &mut Document) {
     }
 }
 
-/// Shortens the recovery interval, so that the listeners that share a lost connection reconnect at once.
+/// Shortens the recovery interval, so that the listeners that share a lost connection reconnect at
+/// once.
 fn reconnect_at_once(document: &mut Document) {
     let mut keys = document.key_in_each("listener_containers", "recovery_interval");
     keys.push("listener_containers.default.recovery_interval".to_owned());
@@ -376,7 +401,8 @@ fn reconnect_at_once(document: &mut Document) {
     }
 }
 
-/// Points each data source's URL in `keys` at a new SQLite file. Returns the directory of the files, if there are any.
+/// Points each data source's URL in `keys` at a new SQLite file. Returns the directory of the
+/// files, if there are any.
 fn use_temporary_databases(document: &mut Document, keys: Vec<String>) -> Option<TempDir> {
     if keys.is_empty() {
         return None;

@@ -1,4 +1,5 @@
-//! The outermost middleware of a test with `faults`. It records each call, and injects the faults that involve no command.
+//! The outermost middleware of a test with `faults`. It records each call, and injects the faults
+//! that involve no command.
 
 use std::future::pending;
 use std::pin::pin;
@@ -22,14 +23,16 @@ use super::case::{FaultKind, StepKind, Timing};
 use super::crash_points::run_until_crash;
 use super::run::{BegunCall, CallId, RETRY_DELAY, TestRun};
 
-/// The disposition of a message that the fault has interrupted. The message is redelivered at once, without using up an attempt. Otherwise, the timing and the number of its later retries would differ from what the test expects.
+/// The disposition of a message that the fault has interrupted. The message is redelivered at once,
+/// without using up an attempt. Otherwise, the timing and the number of its later retries would
+/// differ from what the test expects.
 const RETRY_AT_ONCE: Disposition = Disposition::Postpone {
     delay: Duration::ZERO,
 };
 const DATABASE_LOST: &str = "connection to the database lost";
 const TEMPORARY_FAILURE: &str = "a temporary error";
-/// The faults of a database commit. The crashes around the commit are injected at [`StepKind::Return`] and
-/// [`StepKind::Committed`] instead.
+/// The faults of a database commit. The crashes around the commit are injected at
+/// [`StepKind::Return`] and [`StepKind::Committed`] instead.
 const TRANSACTION_FAULTS: [(FaultKind, Timing); 2] = [
     (FaultKind::Disconnect, Timing::Before),
     (FaultKind::Disconnect, Timing::After),
@@ -71,7 +74,8 @@ impl Middleware for CallProbe {
         let _running = Running(run, id);
 
         if is_too_late {
-            // In a crash, the supervisor aborts this wait, as it aborts the waits for `pending` below.
+            // In a crash, the supervisor aborts this wait, as it aborts the waits for `pending`
+            // below.
             run.loss_completed().await;
             return self.retry(
                 invocation,
@@ -79,7 +83,8 @@ impl Middleware for CallProbe {
             );
         }
 
-        // A batch gets no `retry` fault. Its messages would be redelivered at once, so no other message could overtake them.
+        // A batch gets no `retry` fault. Its messages would be redelivered at once, so no other
+        // message could overtake them.
         if is_retriable
             && invocation.deliveries().len() == 1
             && run
@@ -90,7 +95,8 @@ impl Middleware for CallProbe {
             return Outcome::Failed(ListenerError::retry_after(RETRY_DELAY, TEMPORARY_FAILURE));
         }
 
-        // Until an inbox or a saga has begun its transaction, a suspension is in the framework's code and not in the handler's.
+        // Until an inbox or a saga has begun its transaction, a suspension is in the framework's
+        // code and not in the handler's.
         let session = invocation.session().clone();
         let has_preamble = self.listener(invocation).is_some_and(begins_transaction);
         let is_in_handler = || !has_preamble || session.is_capturing();
@@ -130,9 +136,11 @@ impl CallProbe {
             .find(|listener| listener.id == invocation.listener())
     }
 
-    /// Returns whether the messages have an attempt to spare, and would wait for their retry in the broker.
+    /// Returns whether the messages have an attempt to spare, and would wait for their retry in the
+    /// broker.
     ///
-    /// This is `false` for a saga, because a saga stores its failed messages and keeps them in order by itself.
+    /// This is `false` for a saga, because a saga stores its failed messages and keeps them in
+    /// order by itself.
     fn is_retriable(&self, invocation: &Invocation) -> bool {
         let is_saga = self
             .listener(invocation)
@@ -154,7 +162,8 @@ impl CallProbe {
         }
 
         let shortened = match error.disposition() {
-            // Leave the error of a batch unchanged, so that its messages are redelivered in smaller batches, as in production. This does not use up an attempt.
+            // Leave the error of a batch unchanged, so that its messages are redelivered in smaller
+            // batches, as in production. This does not use up an attempt.
             Disposition::Redeliver { .. } if invocation.deliveries().len() > 1 => {
                 self.run.skip_pause(invocation.listener());
                 return Outcome::Failed(error);
@@ -165,7 +174,8 @@ impl CallProbe {
             Disposition::Postpone { .. } | Disposition::RateLimited { .. } => {
                 Disposition::Postpone { delay: RETRY_DELAY }
             }
-            // A handler that drops or dead-letters a message because of the fault has a bug, which the test must see.
+            // A handler that drops or dead-letters a message because of the fault has a bug, which
+            // the test must see.
             _ => return Outcome::Failed(error),
         };
 
@@ -208,7 +218,8 @@ impl CallProbe {
     }
 }
 
-/// A participant that runs after the commit of a database transaction, and injects the faults that follow the commit.
+/// A participant that runs after the commit of a database transaction, and injects the faults that
+/// follow the commit.
 #[derive(Debug)]
 struct AfterCommit {
     run: Arc<TestRun>,

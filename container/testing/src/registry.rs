@@ -7,7 +7,8 @@ use corriere_container::harness::TEST_SCHEME;
 use corriere_core::provider::{Provider, ProviderError, ProviderScheme, provider_for};
 use parking_lot::Mutex;
 
-/// The registered providers, by address. An address is the name of a test broker, optionally followed by a slash and a number.
+/// The registered providers, by address. An address is the name of a test broker, optionally
+/// followed by a slash and a number.
 static PROVIDERS: Mutex<BTreeMap<String, Weak<dyn Provider>>> = Mutex::new(BTreeMap::new());
 
 inventory::submit! {
@@ -24,7 +25,8 @@ fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
     }
 }
 
-/// Registers `provider`, and returns its URL. The URL leads to the provider for as long as the caller keeps the provider alive.
+/// Registers `provider`, and returns its URL. The URL leads to the provider for as long as the
+/// caller keeps the provider alive.
 pub(super) fn register(address: &str, provider: &Arc<dyn Provider>) -> String {
     let mut providers = PROVIDERS.lock();
     providers.retain(|_, provider| provider.strong_count() > 0);

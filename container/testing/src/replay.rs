@@ -11,7 +11,8 @@ use crate::running_app::RunningTestApp;
 impl RunningTestApp {
     /// Replays a dead letter from a file that was downloaded from the console.
     ///
-    /// The message is sent to its original destination, with its body and properties. A relative `path` starts at the package's directory, where `cargo test` runs.
+    /// The message is sent to its original destination, with its body and properties. A relative
+    /// `path` starts at the package's directory, where `cargo test` runs.
     ///
     /// # Panics
     /// Panics if the file is not such a download, or if the send fails.

@@ -6,14 +6,17 @@ use super::run::{FailedMessage, FailureStatus, Line, Position, RunRecord};
 
 /// The environment variable that selects one case, or all of them.
 pub(super) const CASE_VARIABLE: &str = "CORRIERE_FAULT";
-/// The number of calls that a report shows before the fault. `MAX_LINES` limits the total number of calls.
+/// The number of calls that a report shows before the fault. `MAX_LINES` limits the total number of
+/// calls.
 const LINES_BEFORE_FAULT: usize = 10;
 const MAX_LINES: usize = 30;
 pub(super) const NOT_EXPLORED: &str = "not explored: races between workers or processes, two faults in one run, errors of your own queries and of mocks without `outside_call`";
 
 /// Returns the report for the test `name`, which has failed in a run with a fault.
 ///
-/// `failure` is the test's own error, and `left_behind` is a message that the run has left failing. At least one of the two is present. `expected` lists the effects that the affected call has in a run without the fault.
+/// `failure` is the test's own error, and `left_behind` is a message that the run has left failing.
+/// At least one of the two is present. `expected` lists the effects that the affected call has in a
+/// run without the fault.
 pub(super) fn with_fault(
     name: &str,
     case: &Case,
@@ -45,7 +48,8 @@ pub(super) fn with_fault(
         );
     }
 
-    // If a message was left failing, the report already has advice for it. Add the fault's advice in that case only if the message failed because it overtook another message.
+    // If a message was left failing, the report already has advice for it. Add the fault's advice
+    // in that case only if the message failed because it overtook another message.
     if left_behind.is_none() || case.accepted_as() == FaultKind::Retry {
         text += &format!("\n{}", advice(case, record, expected));
     }
@@ -83,7 +87,8 @@ pub(super) fn without_fault(name: &str, record: &RunRecord, failure: &str) -> St
     )
 }
 
-/// Returns the report for a run that has failed without a fault, although `passed` earlier runs have succeeded.
+/// Returns the report for a run that has failed without a fault, although `passed` earlier runs
+/// have succeeded.
 pub(super) fn not_repeatable(
     name: &str,
     passed: usize,
@@ -100,7 +105,8 @@ pub(super) fn not_repeatable(
     )
 }
 
-/// Returns the notes to show if a test fails while the test broker follows another broker's rules. Each note starts with a line break.
+/// Returns the notes to show if a test fails while the test broker follows another broker's rules.
+/// Each note starts with a line break.
 pub(super) fn notes(record: &RunRecord) -> String {
     if record.brokers.is_empty() {
         return String::new();
@@ -192,7 +198,8 @@ fn describe_fault(case: &Case, position: &Position) -> String {
         StepKind::Return => format!("{who} returns for the {nth} time"),
         StepKind::OutsideCall | StepKind::OutsideAnswer => outside_call,
         StepKind::Await | StepKind::ThreadAwait => {
-            // A future does not reveal where it has suspended, so the report describes the place by the last event before it.
+            // A future does not reveal where it has suspended, so the report describes the place by
+            // the last event before it.
             let cause = if *action == StepKind::Await {
                 ""
             } else {
@@ -208,7 +215,8 @@ fn describe_fault(case: &Case, position: &Position) -> String {
     format!("{fault} {when} {step}")
 }
 
-/// Lists the calls around the fault, or the last calls if the run had no fault. Each line ends with a line break.
+/// Lists the calls around the fault, or the last calls if the run had no fault. Each line ends with
+/// a line break.
 fn trace(lines: &[Line]) -> String {
     let last_page = lines.len().saturating_sub(MAX_LINES);
     let fault = lines.iter().position(|line| line.has_fault);

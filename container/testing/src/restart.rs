@@ -11,11 +11,13 @@ use corriere_container::harness;
 impl RunningTestApp {
     /// Simulates `kill -9` and restarts the application.
     ///
-    /// All written data survives, whether fsynced or not. Running handlers are aborted, and their unsettled messages are redelivered with a higher delivery count. Pending operations on the old connections fail.
+    /// All written data survives, whether fsynced or not. Running handlers are aborted, and their
+    /// unsettled messages are redelivered with a higher delivery count. Pending operations on the
+    /// old connections fail.
     ///
-    /// The clock and the beans registered by the test are preserved. Configured beans, listeners and counters
-    /// are recreated. A blocking handler cannot be aborted: it keeps running but cannot affect the new
-    /// broker.
+    /// The clock and the beans registered by the test are preserved. Configured beans, listeners
+    /// and counters are recreated. A blocking handler cannot be aborted: it keeps running but
+    /// cannot affect the new broker.
     ///
     /// # Panics
     /// Panics if the restart fails.
@@ -24,8 +26,8 @@ impl RunningTestApp {
             .await
     }
 
-    /// Like [`RunningTestApp::crash`], but simulates a power failure. `seed` determines which unsynced writes
-    /// survive.
+    /// Like [`RunningTestApp::crash`], but simulates a power failure. `seed` determines which
+    /// unsynced writes survive.
     ///
     /// # Panics
     /// Panics if the restart fails.
@@ -37,8 +39,9 @@ impl RunningTestApp {
         .await
     }
 
-    /// Stops the application with [`Application::stop`](corriere_container::application::Application::stop) and restarts
-    /// it on the same store. The clock and the beans registered by the test are preserved.
+    /// Stops the application with
+    /// [`Application::stop`](corriere_container::application::Application::stop) and restarts it on
+    /// the same store. The clock and the beans registered by the test are preserved.
     ///
     /// # Panics
     /// Panics if the restart fails.
@@ -60,10 +63,11 @@ impl RunningTestApp {
 
     /// Stops the application gracefully, but keeps its broker and its clock.
     ///
-    /// This simulates an outage of a service that uses a remote broker. The method does nothing if the application is already stopped.
+    /// This simulates an outage of a service that uses a remote broker. The method does nothing if
+    /// the application is already stopped.
     ///
-    /// Until [`RunningTestApp::start`], the test can send, receive and advance the clock. Methods that need the
-    /// application, such as [`RunningTestApp::idle`], panic.
+    /// Until [`RunningTestApp::start`], the test can send, receive and advance the clock. Methods
+    /// that need the application, such as [`RunningTestApp::idle`], panic.
     pub async fn stop(mut self) -> Self {
         if let Some(application) = self.instance.take_application().await {
             application.stop().await;
@@ -71,8 +75,9 @@ impl RunningTestApp {
         self
     }
 
-    /// Starts the application again after [`RunningTestApp::stop`]. The databases and the beans registered by the
-    /// test are preserved. Configured beans, listeners and their `acked` and `failed` counts are recreated.
+    /// Starts the application again after [`RunningTestApp::stop`]. The databases and the beans
+    /// registered by the test are preserved. Configured beans, listeners and their `acked` and
+    /// `failed` counts are recreated.
     ///
     /// # Panics
     /// Panics if the application is running, or if startup fails.
@@ -106,7 +111,8 @@ impl RunningTestApp {
             ..
         } = self;
 
-        // Crash the file system first, so that the old instance's cleanup cannot affect the recovered state.
+        // Crash the file system first, so that the old instance's cleanup cannot affect the
+        // recovered state.
         let surviving_files = files.crash(mode);
         let containers = application
             .as_ref()

@@ -19,7 +19,8 @@ use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPo
 use super::inspection::{self, Positions};
 use super::run::TestRun;
 
-/// The property under which a forwarded message's duplicate id is hidden while the message is in the test broker. The id is hidden if the test broker must not use it for deduplication.
+/// The property under which a forwarded message's duplicate id is hidden while the message is in
+/// the test broker. The id is hidden if the test broker must not use it for deduplication.
 const HIDDEN_DUPLICATE_ID: &str = "corriereHiddenDuplicateId";
 
 #[derive(Clone, Debug)]
@@ -30,10 +31,12 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// Returns the rules of the broker that `factory` connects to, or `None` for Corriere's own broker.
+    /// Returns the rules of the broker that `factory` connects to, or `None` for Corriere's own
+    /// broker.
     pub(super) fn of(factory: &ConnectionFactory) -> Result<Option<Self>, ProviderError> {
         let provider = match factory.broker_urls() {
-            // All brokers of a `failover:` URL are of the same kind, so the first broker stands for all.
+            // All brokers of a `failover:` URL are of the same kind, so the first broker stands for
+            // all.
             [first, ..] if first != factory.url() => factory.for_broker(first).provider()?,
             _ => factory.provider()?,
         };
@@ -71,7 +74,8 @@ impl Rules {
     }
 }
 
-/// A provider that connects to the test broker, and answers everything else as the production provider does.
+/// A provider that connects to the test broker, and answers everything else as the production
+/// provider does.
 #[derive(Clone, Debug)]
 pub(super) struct RuledProvider {
     pub(super) rules: Rules,
@@ -82,7 +86,8 @@ pub(super) struct RuledProvider {
 }
 
 impl RuledProvider {
-    /// Records a refused command for the report. Without this note, the test's author would see a handler's error only as a missing message.
+    /// Records a refused command for the report. Without this note, the test's author would see a
+    /// handler's error only as a missing message.
     fn note<T>(
         &self,
         what: &str,
@@ -142,7 +147,8 @@ impl Provider for RuledProvider {
         )
     }
 
-    /// Returns `None`. The test broker's dead-letter queues are not logs as on Kafka, so their readers need no consumer group.
+    /// Returns `None`. The test broker's dead-letter queues are not logs as on Kafka, so their
+    /// readers need no consumer group.
     fn consumer_group(
         &self,
         _: &Destination,

@@ -85,8 +85,8 @@ impl RunningTestApp {
         .unwrap_or_else(|error| panic!("sending to `{destination}`: {}", error_chain(&error)));
     }
 
-    /// Injects a failure into the application's next send to `destination`. Call this method repeatedly to
-    /// fail several sends.
+    /// Injects a failure into the application's next send to `destination`. Call this method
+    /// repeatedly to fail several sends.
     ///
     /// A listener's reply can also trigger the failure. Messages that the test sends through
     /// [`send`](Self::send) or [`template`](Self::template) never trigger it.
@@ -99,17 +99,21 @@ impl RunningTestApp {
             .fail_next_send(self.resolve(&destination.into()));
     }
 
-    /// Drops all of the application's connections, like a network failure. The broker rolls back their
-    /// transactions and redelivers their unacknowledged messages. Listeners and templates then reconnect.
+    /// Drops all of the application's connections, like a network failure. The broker rolls back
+    /// their transactions and redelivers their unacknowledged messages. Listeners and templates
+    /// then reconnect.
     pub fn drop_connections(&self) {
         self.instance.faults.drop_connections();
     }
 
     /// Calls code that sends outside a listener, such as an HTTP handler, and returns its result.
     ///
-    /// In a `#[corriere::test(faults)]`, `code` gets faults just as a handler does. If `code` fails or crashes because of the fault, or if its answer is lost, this method calls `code` again, as a client would repeat its request.
+    /// In a `#[corriere::test(faults)]`, `code` gets faults just as a handler does. If `code` fails
+    /// or crashes because of the fault, or if its answer is lost, this method calls `code` again,
+    /// as a client would repeat its request.
     ///
-    /// A send that happens neither in a listener nor in `call` gets no fault, because nothing would repeat that send.
+    /// A send that happens neither in a listener nor in `call` gets no fault, because nothing would
+    /// repeat that send.
     ///
     /// ```
     /// // Needs Corriere's `testing` feature.
@@ -216,7 +220,8 @@ impl RunningTestApp {
             )
             .await;
 
-        // A fault in the sender's step must have had its effects, such as a second copy, before the test looks further.
+        // A fault in the sender's step must have had its effects, such as a second copy, before the
+        // test looks further.
         self.run().recovered().await;
         received
             .unwrap_or_else(|error| panic!("receiving from `{destination}`: {error}"))
@@ -247,7 +252,9 @@ impl RunningTestApp {
 
     /// Drains a destination's dead-letter queue, and returns the messages in order.
     ///
-    /// If listeners of the destination have their own `dead_letter_queue`, those queues are drained too, and their messages come last. The listeners' queues are left out while the application is stopped.
+    /// If listeners of the destination have their own `dead_letter_queue`, those queues are drained
+    /// too, and their messages come last. The listeners' queues are left out while the application
+    /// is stopped.
     ///
     /// # Panics
     /// Panics if receiving fails.
@@ -300,7 +307,8 @@ impl RunningTestApp {
         names
     }
 
-    /// Moves the test application's clock forward by the given duration. This also fires the jobs that become due.
+    /// Moves the test application's clock forward by the given duration. This also fires the jobs
+    /// that become due.
     pub fn advance(&self, by: Duration) {
         self.run().on_advance();
         self.instance.setup.clock.advance(by);
@@ -336,7 +344,8 @@ impl RunningTestApp {
             .unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Returns a template that is connected to the test broker and uses the application's destination names.
+    /// Returns a template that is connected to the test broker and uses the application's
+    /// destination names.
     #[must_use]
     pub fn template(&self) -> &JmsTemplate {
         &self.template
@@ -358,8 +367,8 @@ impl RunningTestApp {
         &self.instance.broker
     }
 
-    /// Consumes the harness and returns the application, so that the test can stop it. The test broker keeps
-    /// running until its last handle is dropped.
+    /// Consumes the harness and returns the application, so that the test can stop it. The test
+    /// broker keeps running until its last handle is dropped.
     ///
     /// # Panics
     /// Panics if the application is [stopped](Self::stop).

@@ -10,9 +10,11 @@ use corriere_sql::saga::{SagaSnapshot, SagaState, SagaStore, Sagas};
 use super::running_app::RunningTestApp;
 
 impl RunningTestApp {
-    /// Returns the state of the saga `S` for the instance `key`, or `None` if that instance has not started.
+    /// Returns the state of the saga `S` for the instance `key`, or `None` if that instance has not
+    /// started.
     ///
-    /// This method first waits until the application is [idle](Self::idle). A completed instance keeps its last state.
+    /// This method first waits until the application is [idle](Self::idle). A completed instance
+    /// keeps its last state.
     ///
     /// # Panics
     /// Panics if the test has not started the saga's listeners, or if the state cannot be read.
@@ -41,7 +43,8 @@ impl RunningTestApp {
             .unwrap_or_else(|error| panic!("{}", error_chain(&error)))
     }
 
-    /// Sends a batch of due timeouts and retries, and returns `false` if there was none. The listeners must be idle.
+    /// Sends a batch of due timeouts and retries, and returns `false` if there was none. The
+    /// listeners must be idle.
     pub(super) async fn release_due_saga_messages(&self) -> bool {
         harness::assume_sagas_caught_up(self.application());
         let stores: Vec<_> = self.application().beans().all::<SagaStore>().collect();

@@ -72,7 +72,8 @@ pub(super) struct TestInstance {
     pub(super) outcomes: Arc<OutcomeRecorder>,
     pub(super) faults: Arc<FaultProvider>,
     pub(super) stand_ins: Arc<StandIns>,
-    /// The setup, which owns the databases. This field is last, so that the databases are dropped after the application.
+    /// The setup, which owns the databases. This field is last, so that the databases are dropped
+    /// after the application.
     pub(super) setup: Arc<Setup>,
 }
 
@@ -104,7 +105,8 @@ impl TestInstance {
         ));
     }
 
-    /// Takes the application once it has recovered from any fault. Stopping it earlier would amount to a second fault.
+    /// Takes the application once it has recovered from any fault. Stopping it earlier would amount
+    /// to a second fault.
     pub(super) async fn take_application(&mut self) -> Option<Application> {
         self.setup.run.prevent_crash();
         self.setup.run.recovered().await;
@@ -113,8 +115,8 @@ impl TestInstance {
 }
 
 impl Setup {
-    /// Starts a broker on the simulated file system `files`, and then starts the application. If startup
-    /// fails, the panic message includes `context`, such as " after the crash".
+    /// Starts a broker on the simulated file system `files`, and then starts the application. If
+    /// startup fails, the panic message includes `context`, such as " after the crash".
     pub(super) async fn start(
         self: Arc<Self>,
         files: SimFileSystem,
@@ -240,7 +242,8 @@ impl Setup {
 
 /// Waits until a listener has subscribed, if the test broker stands in for a remote broker.
 ///
-/// The application's startup does not wait for such a listener, because a remote broker may be down for a long time.
+/// The application's startup does not wait for such a listener, because a remote broker may be down
+/// for a long time.
 async fn wait_for_remote_listener(
     container: &ListenerContainer,
     wait_timeout: Duration,

@@ -1,4 +1,5 @@
-//! Redirects the application's connection factories to the test broker. Each factory keeps the rules of the broker that the test broker replaces.
+//! Redirects the application's connection factories to the test broker. Each factory keeps the
+//! rules of the broker that the test broker replaces.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,7 +15,8 @@ use super::registry;
 use super::rules::{RuledProvider, Rules};
 use super::run::TestRun;
 
-/// The names that [`TestApp::provider`](crate::TestApp::provider) accepts, each with a URL of its provider.
+/// The names that [`TestApp::provider`](crate::TestApp::provider) accepts, each with a URL of its
+/// provider.
 const PROVIDERS: [(&str, &str); 5] = [
     (
         "kafka",
@@ -105,7 +107,8 @@ impl StandIns {
 
     /// Returns the factory for the test's own sends and receives, which get no faults.
     ///
-    /// The test plays the role of other services on the application's broker. The factory therefore follows that broker's rules, unless the application uses several kinds of broker.
+    /// The test plays the role of other services on the application's broker. The factory therefore
+    /// follows that broker's rules, unless the application uses several kinds of broker.
     pub(super) fn factory_for_test(&self) -> &ConnectionFactory {
         self.for_test.get_or_init(|| {
             ConnectionFactory::from_url(&self.url_for_test())
@@ -136,7 +139,8 @@ impl StandIns {
         })
     }
 
-    /// Registers `provider` under a URL that looks like a remote broker to the application, and returns the URL.
+    /// Registers `provider` under a URL that looks like a remote broker to the application, and
+    /// returns the URL.
     fn register(&self, provider: Arc<dyn Provider>) -> String {
         let mut providers = self.providers.lock();
         let url = registry::register(
@@ -167,7 +171,8 @@ impl StandIn for StandIns {
         let rules = match (&self.production, own_rules) {
             (Production::Configured, own) => own?,
             (Production::Corriere, _) => None,
-            // If the configured URL names the same broker, prefer its rules, because the URL may have options such as a size limit.
+            // If the configured URL names the same broker, prefer its rules, because the URL may
+            // have options such as a size limit.
             (Production::Named(named), Ok(Some(own))) if own.broker() == named.broker() => {
                 Some(own)
             }
@@ -181,7 +186,8 @@ impl StandIn for StandIns {
             None => self.register(Arc::clone(&self.faults)),
         };
         let factory = configured.for_broker(&url);
-        // In a test with `faults`, make each worker settle a message before it starts the next. The worker then takes the same steps in every run.
+        // In a test with `faults`, make each worker settle a message before it starts the next. The
+        // worker then takes the same steps in every run.
         Ok(if self.run.is_recording {
             factory.waiting_for_acks()
         } else {

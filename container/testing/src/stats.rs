@@ -4,7 +4,8 @@ use std::fmt;
 
 /// A listener's delivery statistics since the test application started.
 ///
-/// In a `#[corriere::test(faults)]`, a delivery that fails because of the injected fault is not counted.
+/// In a `#[corriere::test(faults)]`, a delivery that fails because of the injected fault is not
+/// counted.
 #[derive(Clone, Debug)]
 pub struct ListenerStats {
     pub(super) listener: &'static str,
@@ -15,7 +16,8 @@ pub struct ListenerStats {
     pub(super) failures: Vec<String>,
     /// Whether a fault may have duplicated a message.
     pub(super) may_have_duplicates: bool,
-    /// Whether the fault was injected into this listener. The fault must not make this listener fail a good message.
+    /// Whether the fault was injected into this listener. The fault must not make this listener
+    /// fail a good message.
     pub(super) had_fault: bool,
 }
 
@@ -30,7 +32,8 @@ pub struct CountAssertion<'a> {
 }
 
 impl ListenerStats {
-    /// Starts an assertion on the number of messages that were handled successfully and acknowledged.
+    /// Starts an assertion on the number of messages that were handled successfully and
+    /// acknowledged.
     pub fn acked(&self) -> CountAssertion<'_> {
         CountAssertion {
             may_be_higher: self.may_have_duplicates,
@@ -38,7 +41,8 @@ impl ListenerStats {
         }
     }
 
-    /// Starts an assertion on the number of failed handler invocations, including failures that were retried.
+    /// Starts an assertion on the number of failed handler invocations, including failures that
+    /// were retried.
     pub fn failed(&self) -> CountAssertion<'_> {
         self.assertion("failed", self.failed)
     }
@@ -48,8 +52,9 @@ impl ListenerStats {
         self.assertion("dead-lettered", self.dead_lettered)
     }
 
-    /// Starts an assertion on the number of messages whose redelivery delay has not yet elapsed. Use
-    /// [`RunningTestApp::advance`](super::RunningTestApp::advance) to move the clock past the delay.
+    /// Starts an assertion on the number of messages whose redelivery delay has not yet elapsed.
+    /// Use [`RunningTestApp::advance`](super::RunningTestApp::advance) to move the clock past the
+    /// delay.
     pub fn delayed(&self) -> CountAssertion<'_> {
         self.assertion("delayed", self.delayed)
     }
@@ -73,9 +78,12 @@ impl ListenerStats {
 impl<'a> CountAssertion<'a> {
     /// Asserts that the count equals `expected`.
     ///
-    /// In a `#[corriere::test(faults)]`, the injected fault can duplicate a message, which is not an error in itself. After the fault, this method therefore also accepts a count above `expected`, unless `expected` is 0.
+    /// In a `#[corriere::test(faults)]`, the injected fault can duplicate a message, which is not
+    /// an error in itself. After the fault, this method therefore also accepts a count above
+    /// `expected`, unless `expected` is 0.
     ///
-    /// For the listener that got the fault, only [`acked`](ListenerStats::acked) may be higher. Its other counts must match exactly.
+    /// For the listener that got the fault, only [`acked`](ListenerStats::acked) may be higher. Its
+    /// other counts must match exactly.
     ///
     /// # Panics
     /// Panics with the listener's full statistics if the count differs.

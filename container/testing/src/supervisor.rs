@@ -1,8 +1,11 @@
-//! Carries out the crash of a test with `faults`, and starts the application again while the test goes on.
+//! Carries out the crash of a test with `faults`, and starts the application again while the test
+//! goes on.
 //!
-//! 1. No handler starts or resumes. The messages of handlers that have returned are settled, except in the call with the fault.
+//! 1. No handler starts or resumes. The messages of handlers that have returned are settled, except
+//!    in the call with the fault.
 //! 2. The listeners are aborted. Nothing that they do from now on reaches the broker.
-//! 3. The broker takes back the unsettled messages. They are not delayed, and do not use up an attempt.
+//! 3. The broker takes back the unsettled messages. They are not delayed, and do not use up an
+//!    attempt.
 //! 4. Every other task of the application ends. Its beans are not closed.
 //! 5. A new application starts on the same broker and databases.
 
@@ -23,7 +26,8 @@ use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
 use super::run::{ProcessState, RECOVERY_POLL_INTERVAL, TestRun};
 
-/// How long the crash waits for the other workers to settle their messages. They may need a lock that the crashed call holds.
+/// How long the crash waits for the other workers to settle their messages. They may need a lock
+/// that the crashed call holds.
 const MAX_SETTLEMENT_WAIT: Duration = Duration::from_secs(1);
 
 /// The application of a test, and its replacement once it has crashed.
@@ -37,7 +41,8 @@ pub(super) struct Supervised {
 }
 
 impl Supervised {
-    /// Supervises `first` if the test has `faults`. The supervisor awaits `restart` only after a crash.
+    /// Supervises `first` if the test has `faults`. The supervisor awaits `restart` only after a
+    /// crash.
     pub(super) fn new(
         first: Application,
         run: &Arc<TestRun>,

@@ -26,9 +26,11 @@ const SQLITE_BUSY: &str = "5";
 
 /// The first statement on each connection to MySQL.
 ///
-/// It turns autocommit on, because single statements would never commit on a server where autocommit is off by default.
+/// It turns autocommit on, because single statements would never commit on a server where
+/// autocommit is off by default.
 pub const MYSQL_SETUP: &str = "SET autocommit = 1";
-/// The SQLite connection settings. WAL mode allows reads during a write, and `FULL` fsyncs every commit.
+/// The SQLite connection settings. WAL mode allows reads during a write, and `FULL` fsyncs every
+/// commit.
 const SQLITE_SETUP: &str =
     "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL";
 
@@ -48,8 +50,8 @@ pub struct DataSource {
 }
 
 impl DataSource {
-    /// Parses a `sqlx` URL, such as `postgres://user:password@host/shop` or `sqlite:data/shop.db`. Does not
-    /// connect.
+    /// Parses a `sqlx` URL, such as `postgres://user:password@host/shop` or `sqlite:data/shop.db`.
+    /// Does not connect.
     ///
     /// # Errors
     /// Fails if the URL is invalid, or if the Cargo feature for the database is not enabled.
@@ -93,7 +95,8 @@ impl DataSource {
             .flatten()
             .any(|part| part.contains('@'))
         {
-            // An unescaped character has made the parser read a part of the password as the host or the path. Refuse the URL, because the host and the path appear in error messages.
+            // An unescaped character has made the parser read a part of the password as the host or
+            // the path. Refuse the URL, because the host and the path appear in error messages.
             return Err(SqlError::InvalidUrl(format!(
                 "unexpected `@` after the host; {HINT}"
             )));
@@ -121,7 +124,8 @@ impl DataSource {
 
     /// Like [`Self::from_url`], but for an application's database.
     ///
-    /// On PostgreSQL, Corriere's tables are then placed in their own schema. The URL may also have `postgres.*` options, which the provider validates.
+    /// On PostgreSQL, Corriere's tables are then placed in their own schema. The URL may also have
+    /// `postgres.*` options, which the provider validates.
     pub fn of_application(url: &str) -> Result<Self, SqlError> {
         if Dialect::from_url(url)? != Dialect::Postgres {
             return Self::from_url(url);
@@ -157,7 +161,8 @@ impl DataSource {
         self.options.database_url.as_str()
     }
 
-    /// Warns about the URL options that are not passed to the driver. The warning is logged once for each database.
+    /// Warns about the URL options that are not passed to the driver. The warning is logged once
+    /// for each database.
     pub fn warn_about_options(&self) {
         static WARNED: Mutex<Vec<String>> = Mutex::new(Vec::new());
         let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -174,7 +179,8 @@ impl DataSource {
 
     /// Returns a handle for rotating the credentials.
     ///
-    /// The handle affects the connections and pools that this data source or its clones open from now on. Call this method only once.
+    /// The handle affects the connections and pools that this data source or its clones open from
+    /// now on. Call this method only once.
     #[must_use]
     pub fn begin_rotation(&self) -> Arc<Rotation> {
         let rotation = Arc::new(Rotation::new(self.options.clone()));
@@ -211,7 +217,9 @@ impl DataSource {
         }
 
         _ = connection.close().await;
-        // Use a connection option, because a `SET` would also affect the other clients of a pooler. A pooler may refuse the option. In that case, the connection keeps the stricter level, and conflicts are retried.
+        // Use a connection option, because a `SET` would also affect the other clients of a pooler.
+        // A pooler may refuse the option. In that case, the connection keeps the stricter level,
+        // and conflicts are retried.
         let mut options = self.current_options();
         options
             .database_url
@@ -253,7 +261,8 @@ impl DataSource {
 
             loop {
                 match connection.execute(SQLITE_SETUP).await {
-                    // SQLite ignores the busy timeout when two connections switch a new file to write-ahead logging.
+                    // SQLite ignores the busy timeout when two connections switch a new file to
+                    // write-ahead logging.
                     Err(sqlx::Error::Database(error))
                         if error.code().as_deref() == Some(SQLITE_BUSY) =>
                     {
@@ -268,14 +277,16 @@ impl DataSource {
         result.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))
     }
 
-    /// Opens a connection to a server with the driver `DB`. The connection uses the same credentials as the pools currently do.
+    /// Opens a connection to a server with the driver `DB`. The connection uses the same
+    /// credentials as the pools currently do.
     pub async fn connect_with<DB: Database>(&self) -> sqlx::Result<DB::Connection> {
         DB::Connection::connect(self.current_options().database_url.as_str()).await
     }
 
     /// Makes a SQLite file that the driver has just created accessible only to the file's owner.
     ///
-    /// Call this method before the first statement, because SQLite gives the write-ahead log the same permissions as the database file.
+    /// Call this method before the first statement, because SQLite gives the write-ahead log the
+    /// same permissions as the database file.
     fn protect_new_file(&self) {
         #[cfg(unix)]
         if let Some(path) = self.sqlite_files().first()
@@ -296,8 +307,8 @@ impl DataSource {
             .into()
     }
 
-    /// Returns the paths of an open SQLite database, its write-ahead log and that log's index. Returns no paths for
-    /// a database server.
+    /// Returns the paths of an open SQLite database, its write-ahead log and that log's index.
+    /// Returns no paths for a database server.
     pub fn sqlite_files(&self) -> Vec<PathBuf> {
         if self.dialect != Dialect::Sqlite {
             return Vec::new();
@@ -315,7 +326,8 @@ impl DataSource {
 
     /// Returns a data source whose SQLite pools suspend each caller once.
     ///
-    /// The test kit simulates crashes at the points where a handler suspends. Unlike a database server, SQLite often answers before its caller has to suspend.
+    /// The test kit simulates crashes at the points where a handler suspends. Unlike a database
+    /// server, SQLite often answers before its caller has to suspend.
     #[must_use]
     pub fn suspending(&self) -> Self {
         Self {
@@ -324,7 +336,8 @@ impl DataSource {
         }
     }
 
-    /// Creates a pool that connects on demand. `DB` must be [`sqlx::Any`] or the driver for this database.
+    /// Creates a pool that connects on demand. `DB` must be [`sqlx::Any`] or the driver for this
+    /// database.
     ///
     /// # Errors
     /// Fails if the driver rejects the URL.
@@ -348,7 +361,8 @@ impl DataSource {
             });
         }
 
-        // A pool calls `before_acquire` only when it reuses a connection, not when it opens a new connection.
+        // A pool calls `before_acquire` only when it reuses a connection, not when it opens a new
+        // connection.
         if self.is_suspending {
             options = options.test_before_acquire(false).before_acquire(|_, _| {
                 Box::pin(async {
@@ -369,8 +383,8 @@ impl DataSource {
         Ok(pool)
     }
 
-    /// Returns a function that wraps a driver error in an `SqlError` that names `operation` and this
-    /// database.
+    /// Returns a function that wraps a driver error in an `SqlError` that names `operation` and
+    /// this database.
     pub fn error(&self, operation: &'static str) -> impl Fn(sqlx::Error) -> SqlError {
         move |source| SqlError::Database {
             operation,
@@ -382,7 +396,8 @@ impl DataSource {
 
 /// Suspends the caller once.
 ///
-/// The test kit counts wakeups, so this function wakes the caller before the caller can be polled again. Tokio's `yield_now` does not do that.
+/// The test kit counts wakeups, so this function wakes the caller before the caller can be polled
+/// again. Tokio's `yield_now` does not do that.
 async fn suspend() {
     let mut has_suspended = false;
     poll_fn(|context| {

@@ -10,7 +10,8 @@ use crate::error::SqlError;
 
 /// A supported database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// This enum is exhaustive on purpose. When a database is added, the compiler finds each statement in the outbox and the SQL store that must be written for it.
+// This enum is exhaustive on purpose. When a database is added, the compiler finds each statement
+// in the outbox and the SQL store that must be written for it.
 pub enum Dialect {
     /// PostgreSQL, selected by a `postgres://` URL.
     Postgres,

@@ -41,7 +41,8 @@ pub enum SqlError {
         /// The database URL without credentials and options.
         database: String,
     },
-    /// A later release of Corriere has changed the tables in a way that is incompatible with this release.
+    /// A later release of Corriere has changed the tables in a way that is incompatible with this
+    /// release.
     #[error(
         "the {component} tables in database `{database}` have schema version {found}, which a program \
          of schema version {supported} can no longer use; upgrade Corriere"
@@ -58,7 +59,8 @@ pub enum SqlError {
     },
 }
 
-/// Returns advice to append to an error message if a setting of a PostgreSQL pooler has caused `error`.
+/// Returns advice to append to an error message if a setting of a PostgreSQL pooler has caused
+/// `error`.
 ///
 /// The advice names the setting. For any other error, the result is empty.
 #[must_use]
@@ -90,7 +92,8 @@ pub fn is_read_only(error: &sqlx::Error) -> bool {
     error.code().as_deref() == Some("25006") || error.message().contains("--read-only")
 }
 
-/// Returns whether a statement has failed because the server is shutting down, has crashed or is still starting.
+/// Returns whether a statement has failed because the server is shutting down, has crashed or is
+/// still starting.
 #[must_use]
 pub fn is_shutdown(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else {
@@ -100,10 +103,12 @@ pub fn is_shutdown(error: &sqlx::Error) -> bool {
         || error.message().contains("Server shutdown in progress")
 }
 
-/// Returns whether `error` may be temporary. This is the case if the server is unreachable, has no free connection or is read-only.
+/// Returns whether `error` may be temporary. This is the case if the server is unreachable, has no
+/// free connection or is read-only.
 #[must_use]
 pub fn is_unavailable(error: &sqlx::Error) -> bool {
-    /// The messages with which MySQL, MariaDB and PgBouncer report that they have no free connection.
+    /// The messages with which MySQL, MariaDB and PgBouncer report that they have no free
+    /// connection.
     ///
     /// The messages are compared because the error codes are too general.
     const FULL: [&str; 3] = [
@@ -112,12 +117,14 @@ pub fn is_unavailable(error: &sqlx::Error) -> bool {
         "no more connections allowed",
     ];
     match error {
-        // These error kinds mean that a certificate is missing, unreadable or rejected. Waiting would not help.
+        // These error kinds mean that a certificate is missing, unreadable or rejected. Waiting
+        // would not help.
         sqlx::Error::Io(error) => !matches!(
             error.kind(),
             ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidData
         ),
-        // If a proxy closes the connection while the driver is requesting TLS, the driver reports a protocol error instead of an I/O error.
+        // If a proxy closes the connection while the driver is requesting TLS, the driver reports a
+        // protocol error instead of an I/O error.
         sqlx::Error::Protocol(text) => text.contains("SSLRequest: 0x00"),
         sqlx::Error::Database(refusal) => {
             let is_full = refusal.code().as_deref() == Some("53300")

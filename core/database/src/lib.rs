@@ -1,6 +1,8 @@
-//! Database support that is shared by the data sources, the PostgreSQL provider and the SQL message store.
+//! Database support that is shared by the data sources, the PostgreSQL provider and the SQL message
+//! store.
 //!
-//! The crate contains database URLs, SQL dialects, schema migrations, a small connection pool and the rules for leases.
+//! The crate contains database URLs, SQL dialects, schema migrations, a small connection pool and
+//! the rules for leases.
 //!
 //! The Cargo features `postgres`, `mysql` and `sqlite` each add a driver.
 

@@ -10,17 +10,22 @@ use crate::internal::DialectInternals;
 
 /// The default PostgreSQL schema for Corriere's tables.
 ///
-/// A data source's `schema` setting or the URL option `postgres.schema` can name a different schema.
-// The name is not `corriere`, because that is a likely name for a database user. The default `search_path` puts a schema with the user's name before `public`, so that user's own tables would be created in Corriere's schema.
+/// A data source's `schema` setting or the URL option `postgres.schema` can name a different
+/// schema.
+// The name is not `corriere`, because that is a likely name for a database user. The default
+// `search_path` puts a schema with the user's name before `public`, so that user's own tables would
+// be created in Corriere's schema.
 pub const DEFAULT_SCHEMA: &str = "corriere_queues";
 
 const MAX_SCHEMA_BYTES: usize = 63;
-/// The SQL keywords that are followed by a table name, rather than by an index name or a column's qualifier.
+/// The SQL keywords that are followed by a table name, rather than by an index name or a column's
+/// qualifier.
 const BEFORE_TABLE: [&str; 7] = ["FROM", "INTO", "UPDATE", "JOIN", "TABLE", "EXISTS", "ON"];
 
 /// The kind of database and, on PostgreSQL, the schema that contains Corriere's tables.
 ///
-/// Corriere's statements also run on the application's connections and behind poolers, where Corriere must not change the `search_path`. The statements therefore name the schema explicitly.
+/// Corriere's statements also run on the application's connections and behind poolers, where
+/// Corriere must not change the `search_path`. The statements therefore name the schema explicitly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
     dialect: Dialect,
@@ -28,7 +33,8 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Returns a namespace without a schema, so that each connection looks for the tables in its default location.
+    /// Returns a namespace without a schema, so that each connection looks for the tables in its
+    /// default location.
     #[must_use]
     pub fn of_connection(dialect: Dialect) -> Self {
         Self {
@@ -46,7 +52,8 @@ impl Namespace {
         }
     }
 
-    /// Returns the namespace for the given PostgreSQL schema. Accepts only names that are safe to insert into SQL.
+    /// Returns the namespace for the given PostgreSQL schema. Accepts only names that are safe to
+    /// insert into SQL.
     pub fn postgres(schema: &str) -> Result<Self, SqlError> {
         let is_valid = schema.len() <= MAX_SCHEMA_BYTES
             && schema.starts_with(|first: char| !first.is_ascii_digit())
@@ -83,12 +90,14 @@ impl Namespace {
         }
     }
 
-    /// Like [`Dialect::sql`], but also adds the schema to each table whose name starts with `corriere_`.
+    /// Like [`Dialect::sql`], but also adds the schema to each table whose name starts with
+    /// `corriere_`.
     pub fn sql(&self, statement: &str) -> SqlStr {
         self.dialect.sql(&self.qualify_tables(statement))
     }
 
-    /// Inserts the schema name into PostgreSQL-only SQL, in which `corriere.` and `'corriere'` are placeholders for the schema.
+    /// Inserts the schema name into PostgreSQL-only SQL, in which `corriere.` and `'corriere'` are
+    /// placeholders for the schema.
     #[must_use]
     pub fn name_schema(&self, sql: &str) -> String {
         let Some(schema) = &self.schema else {
@@ -98,7 +107,8 @@ impl Namespace {
             .replace("'corriere'", &format!("'{schema}'"))
     }
 
-    /// Translates statements without parameters. They may use the syntax of both [`Self::sql`] and [`Self::name_schema`].
+    /// Translates statements without parameters. They may use the syntax of both [`Self::sql`] and
+    /// [`Self::name_schema`].
     pub(crate) fn script(&self, sql: &str) -> String {
         self.dialect
             .replace_tokens(self.qualify_tables(&self.name_schema(sql)))

@@ -1,6 +1,8 @@
 //! The pool of the few connections that Corriere opens for itself.
 //!
-//! The `sqlx` pool costs a round trip for each use. It also hands out its connections in turn, so regular polling keeps all of them open. This pool instead reuses the most recently used connection, and closes the other connections when they are idle.
+//! The `sqlx` pool costs a round trip for each use. It also hands out its connections in turn, so
+//! regular polling keeps all of them open. This pool instead reuses the most recently used
+//! connection, and closes the other connections when they are idle.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -28,11 +30,13 @@ const IN_USE: &str = "only the end of its use takes the connection";
 
 /// A pool of connections of the type `C`.
 ///
-/// A connection that is not [released](PooledConnection::release) is closed, so every use is cancel safe.
+/// A connection that is not [released](PooledConnection::release) is closed, so every use is cancel
+/// safe.
 pub struct ConnectionPool<C> {
     /// The runtime that drives the connections, regardless of which runtime a caller is on.
     runtime: Handle,
-    /// The idle time after which a connection is pinged before use, because a firewall or the server may have closed it.
+    /// The idle time after which a connection is pinged before use, because a firewall or the
+    /// server may have closed it.
     max_untested_idle: Duration,
     size: usize,
     activity: Arc<ServerActivity>,
@@ -46,7 +50,8 @@ struct State<C> {
     idle: Vec<Idle<C>>,
     /// The number of connections that are in use, or being opened or tested.
     busy: usize,
-    /// The number of connections that were dropped while in use, and whose statements may still be running.
+    /// The number of connections that were dropped while in use, and whose statements may still be
+    /// running.
     abandoned: usize,
     /// Whether the task that closes idle connections is running.
     is_trimming: bool,
@@ -110,7 +115,8 @@ impl<C: Connection + 'static> ConnectionPool<C> {
         self.state.lock().busy == 0
     }
 
-    /// Drops the unused connections. After an outage they are broken, or connected to a server that is no longer the primary.
+    /// Drops the unused connections. After an outage they are broken, or connected to a server that
+    /// is no longer the primary.
     pub fn drop_idle(&self) {
         self.state.lock().idle.clear();
     }
@@ -121,7 +127,8 @@ impl<C: Connection + 'static> ConnectionPool<C> {
         close(idle).await;
     }
 
-    /// Closes `connection` once its statement has ended. Until then, the connection still counts towards the size of the pool.
+    /// Closes `connection` once its statement has ended. Until then, the connection still counts
+    /// towards the size of the pool.
     fn abandon(&self, mut connection: C, opened_at: Instant) {
         if !self.activity.has_server() {
             return;
@@ -159,7 +166,9 @@ pub struct Reservation<'a, C> {
 impl<'a, C: Connection + 'static> Reservation<'a, C> {
     /// Returns an idle connection, or opens a new connection with `connect`.
     ///
-    /// If no connection is idle but a connection is in use, this method first waits up to `patience` for that connection. Background tasks that happen to run at the same time therefore do not open a second connection.
+    /// If no connection is idle but a connection is in use, this method first waits up to
+    /// `patience` for that connection. Background tasks that happen to run at the same time
+    /// therefore do not open a second connection.
     ///
     /// # Errors
     /// Returns the error of `connect`.
@@ -217,7 +226,9 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
 
     /// Takes the most recently used idle connection.
     ///
-    /// If no connection is idle but another connection is busy, this method waits up to `patience` for that connection. If abandoned connections leave no room for a new connection, the wait has no time limit.
+    /// If no connection is idle but another connection is busy, this method waits up to `patience`
+    /// for that connection. If abandoned connections leave no room for a new connection, the wait
+    /// has no time limit.
     async fn take_idle(&mut self, patience: Duration) -> Option<Idle<C>> {
         let deadline = Instant::now() + patience;
         loop {
@@ -259,7 +270,8 @@ impl<C> Drop for Reservation<'_, C> {
 
 /// A connection that is in use.
 ///
-/// If it is dropped, the connection is closed once its statement has finished. Closing also ends the connection's transaction.
+/// If it is dropped, the connection is closed once its statement has finished. Closing also ends
+/// the connection's transaction.
 pub struct PooledConnection<'a, C: Connection + 'static> {
     /// The connection, until it is released or dropped.
     connection: Option<C>,
@@ -275,13 +287,15 @@ impl<C: Connection + 'static> PooledConnection<'_, C> {
         self.opened_at
     }
 
-    /// Returns the time of the unanswered ping, if this connection was just opened to replace a connection that did not answer a ping.
+    /// Returns the time of the unanswered ping, if this connection was just opened to replace a
+    /// connection that did not answer a ping.
     #[must_use]
     pub fn replaces_silent(&self) -> Option<Instant> {
         self.silent_since
     }
 
-    /// Returns the connection to the pool. The connection must have no statement or transaction in progress.
+    /// Returns the connection to the pool. The connection must have no statement or transaction in
+    /// progress.
     pub fn release(mut self) {
         let connection = self.connection.take().expect(IN_USE);
         let pool = self.reservation.pool;

@@ -8,7 +8,8 @@ use sqlx::{ConnectOptions, Database, Pool};
 
 type Update = Box<dyn Fn(&AnyConnectOptions) -> sqlx::Result<()> + Send>;
 
-/// The current connect options of a data source, and the pools to update when the options change. A `Rotation` keeps these pools alive.
+/// The current connect options of a data source, and the pools to update when the options change. A
+/// `Rotation` keeps these pools alive.
 pub struct Rotation(Mutex<State>);
 
 struct State {

@@ -1,8 +1,15 @@
 //! Versioned schema migrations.
 //!
-//! The table `corriere_schema` has two rows for each component. One row holds the component's schema version. The other row holds the oldest compatible version. For example, if the rows hold 5 and 4, a program that was built for version 4 can still use the tables. A program accepts any newer schema that is still compatible with the program's own version. A release can therefore run alongside its predecessor, and can be rolled back.
+//! The table `corriere_schema` has two rows for each component. One row holds the component's
+//! schema version. The other row holds the oldest compatible version. For example, if the rows hold
+//! 5 and 4, a program that was built for version 4 can still use the tables. A program accepts any
+//! newer schema that is still compatible with the program's own version. A release can therefore
+//! run alongside its predecessor, and can be rolled back.
 //!
-//! A schema-only copy of a database has Corriere's tables but none of their rows, so it would lose these versions. In an application's schema on PostgreSQL, `corriere_schema` is therefore a view that returns the versions as constants. Every dump includes the definition of that view. In all other cases, the migrations run again on the copy and skip the objects that already exist.
+//! A schema-only copy of a database has Corriere's tables but none of their rows, so it would lose
+//! these versions. In an application's schema on PostgreSQL, `corriere_schema` is therefore a view
+//! that returns the versions as constants. Every dump includes the definition of that view. In all
+//! other cases, the migrations run again on the copy and skip the objects that already exist.
 
 use sqlx::{AnyConnection, AssertSqlSafe, Connection, Executor, SqlSafeStr, SqlStr};
 
@@ -15,7 +22,8 @@ const CREATE_VERSIONS: &str = "CREATE TABLE IF NOT EXISTS corriere_schema (compo
 const POSTGRES_LOCK: &str = "pg_advisory_xact_lock(hashtext('corriere_schema'))";
 /// Creates the PostgreSQL schema and the view of its versions.
 ///
-/// The statement avoids `CREATE SCHEMA IF NOT EXISTS`, which needs the privilege to create a schema even if the schema exists.
+/// The statement avoids `CREATE SCHEMA IF NOT EXISTS`, which needs the privilege to create a schema
+/// even if the schema exists.
 const CREATE_POSTGRES_SCHEMA: &str =
     "IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'corriere') THEN
     EXECUTE format('CREATE SCHEMA %I', 'corriere');
@@ -25,7 +33,9 @@ IF to_regclass('corriere.corriere_schema') IS NULL THEN
 END IF;";
 /// The start of the loop that retries a migration.
 ///
-/// While a migration waits for a table lock, the running instances wait behind the migration. The migration therefore gives up its locks after a short time, lets the instances catch up, and tries again. The caller's own `lock_timeout` is restored at the end.
+/// While a migration waits for a table lock, the running instances wait behind the migration. The
+/// migration therefore gives up its locks after a short time, lets the instances catch up, and
+/// tries again. The caller's own `lock_timeout` is restored at the end.
 const BEGIN_ATTEMPTS: &str = "FOR attempt IN 1 .. 30 LOOP BEGIN
 PERFORM set_config('lock_timeout', '500ms', true);";
 const END_ATTEMPTS: &str = "PERFORM set_config('lock_timeout', v_lock_timeout, true);
@@ -52,29 +62,39 @@ pub struct Schema<'a> {
     pub component: &'static str,
     /// The statements of each version, in the syntax of [`Namespace::sql`].
     ///
-    /// MySQL cannot roll back an interrupted migration, and both MySQL and SQLite repeat the migrations in a copy of the database. On these two databases, the statements must therefore be idempotent. For `CREATE INDEX` and `ADD COLUMN`, `upgrade` ignores the duplicate-name error.
+    /// MySQL cannot roll back an interrupted migration, and both MySQL and SQLite repeat the
+    /// migrations in a copy of the database. On these two databases, the statements must therefore
+    /// be idempotent. For `CREATE INDEX` and `ADD COLUMN`, `upgrade` ignores the duplicate-name
+    /// error.
     ///
-    /// Never change a released version. Append a new version instead, even if only the encoding of a column changes.
+    /// Never change a released version. Append a new version instead, even if only the encoding of
+    /// a column changes.
     ///
-    /// The first versions in the list can be empty, which marks them as no longer supported. A database whose tables have such a version is refused. In a new database, the first non-empty version creates the tables from scratch.
+    /// The first versions in the list can be empty, which marks them as no longer supported. A
+    /// database whose tables have such a version is refused. In a new database, the first non-empty
+    /// version creates the tables from scratch.
     pub versions: &'a [&'a [&'a str]],
     /// The current functions and views on PostgreSQL, which each upgrade installs again.
     ///
-    /// To change a routine, edit it in place and append a version, which may be empty. The new version ensures that an older program never replaces the routines.
+    /// To change a routine, edit it in place and append a version, which may be empty. The new
+    /// version ensures that an older program never replaces the routines.
     pub routines: &'a [&'a str],
-    /// The oldest compatible version. A program that was built for this version can still use the latest schema. Raise the number only when a migration removes something.
+    /// The oldest compatible version. A program that was built for this version can still use the
+    /// latest schema. Raise the number only when a migration removes something.
     pub oldest_compatible: usize,
 }
 
 /// The result row of [`Schema::select_installed`].
 ///
-/// It contains the schema version in the database, and the oldest version that is compatible with that schema.
+/// It contains the schema version in the database, and the oldest version that is compatible with
+/// that schema.
 pub type Installed = (Option<i64>, Option<i64>);
 
 impl Schema<'_> {
     /// Creates or upgrades the tables.
     ///
-    /// Several processes can call this method concurrently. If the schema is current or newer, no DDL privileges are required.
+    /// Several processes can call this method concurrently. If the schema is current or newer, no
+    /// DDL privileges are required.
     pub async fn migrate(&self, source: &DataSource) -> Result<(), SqlError> {
         let mut connection = source.connect().await?;
         let result = self.migrate_on(&mut connection, source).await;
@@ -170,9 +190,11 @@ impl Schema<'_> {
         namespace.script(&parts.join("\n"))
     }
 
-    /// Returns the transaction in which a starting program runs its [script](Self::postgres_script).
+    /// Returns the transaction in which a starting program runs its
+    /// [script](Self::postgres_script).
     pub fn postgres_upgrade(&self, namespace: &Namespace) -> SqlStr {
-        // Turn off the application's timeouts, which are meant for its requests. The script itself limits each wait that could delay a request.
+        // Turn off the application's timeouts, which are meant for its requests. The script itself
+        // limits each wait that could delay a request.
         let transaction = format!(
             "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL client_min_messages = warning; \
              SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; {} COMMIT",
@@ -234,7 +256,8 @@ impl Schema<'_> {
             .await
     }
 
-    /// Applies the pending migrations under a database-wide lock. Another program may have taken the lock first and already applied them.
+    /// Applies the pending migrations under a database-wide lock. Another program may have taken
+    /// the lock first and already applied them.
     async fn upgrade(
         &self,
         connection: &mut AnyConnection,
@@ -289,7 +312,8 @@ impl Schema<'_> {
     }
 }
 
-/// Returns whether `message` is MySQL's or SQLite's error for an index or column that already exists.
+/// Returns whether `message` is MySQL's or SQLite's error for an index or column that already
+/// exists.
 ///
 /// The two databases have no common `IF NOT EXISTS` syntax for indexes and columns.
 fn is_duplicate_name(message: &str) -> bool {

@@ -1,4 +1,5 @@
-//! Adapts the options of a database URL to the driver. The driver itself would ignore unknown options and log their values.
+//! Adapts the options of a database URL to the driver. The driver itself would ignore unknown
+//! options and log their values.
 
 use crate::dialect::Dialect;
 use crate::error::SqlError;
@@ -7,7 +8,8 @@ const POSTGRES_OPTIONS: &str = "sslmode, ssl-mode, sslrootcert, ssl-root-cert, s
     ssl-key, statement-cache-capacity, host, hostaddr, port, dbname, user, password, application_name, options";
 const MYSQL_OPTIONS: &str = "sslmode, ssl-mode, sslca, ssl-ca, sslcert, ssl-cert, sslkey, ssl-key, \
     tls-sni-servername, statement-cache-capacity, charset, collation, socket, timezone, time-zone";
-/// The tuning options of other PostgreSQL clients. They come from `libpq` and from the URLs of hosted services.
+/// The tuning options of other PostgreSQL clients. They come from `libpq` and from the URLs of
+/// hosted services.
 const POSTGRES_TUNING: &str = "connect_timeout, keepalives, keepalives_idle, keepalives_interval, keepalives_count, \
     tcp_user_timeout, fallback_application_name, client_encoding, load_balance_hosts, sslcompression, sslsni, \
     sslnegotiation, uselibpqcompat, pgbouncer, connection_limit, pool_timeout, supa";
@@ -25,7 +27,8 @@ enum OptionAction {
     Ignore,
     /// The option protects against an impostor server.
     ///
-    /// It is replaced by verifying the server's certificate and name, which serves the same purpose.
+    /// It is replaced by verifying the server's certificate and name, which serves the same
+    /// purpose.
     VerifyServer,
     /// The option is refused, and the text says what to use instead.
     Refuse(&'static str),
@@ -52,7 +55,9 @@ pub(crate) fn adapt(dialect: Dialect, given: &[(String, String)]) -> Result<Adap
                 )));
             }
             OptionAction::Unknown => {
-                // If the password contains an unescaped `&`, the rest of the password looks like an option name. The error therefore identifies any option after `password` by its position.
+                // If the password contains an unescaped `&`, the rest of the password looks like an
+                // option name. The error therefore identifies any option after `password` by its
+                // position.
                 let may_be_secret = given[..index].iter().any(|(name, _)| name == "password");
                 let option = if may_be_secret {
                     format!("number {}", index + 1)
@@ -101,7 +106,8 @@ fn action_for(dialect: Dialect, name: &str, value: &str) -> OptionAction {
         ("channel_binding", "require") | ("sslrootcert", "system") | ("ssl", "true") => {
             OptionAction::VerifyServer
         }
-        // These values ask for the behaviour that the connection has anyway, so the options can be ignored.
+        // These values ask for the behaviour that the connection has anyway, so the options can be
+        // ignored.
         ("channel_binding" | "gssencmode", "prefer" | "disable")
         | ("target_session_attrs", "any" | "read-write" | "primary")
         | ("ssl_min_protocol_version", "TLSv1" | "TLSv1.1" | "TLSv1.2")

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::TypedValue;
 
-/// The JSON representation of a message. Converting a `Message` to this type and back preserves its headers,
-/// properties and body.
+/// The JSON representation of a message. Converting a `Message` to this type and back preserves its
+/// headers, properties and body.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -20,7 +20,8 @@ pub struct MessageData {
     /// The message id (`JMSMessageID`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The unique id of the send. Set only if `id` was preserved from an AMQP client or another broker.
+    /// The unique id of the send. Set only if `id` was preserved from an AMQP client or another
+    /// broker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub send_id: Option<String>,
     /// The destination to which the message was sent (`JMSDestination`).
@@ -48,7 +49,8 @@ pub struct MessageData {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "type")]
     pub message_type: Option<String>,
-    /// The delivery count (`JMSXDeliveryCount`). Set only on messages that were delivered to a consumer.
+    /// The delivery count (`JMSXDeliveryCount`). Set only on messages that were delivered to a
+    /// consumer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivery_count: Option<u32>,
     /// The message properties.
@@ -188,7 +190,8 @@ impl TryFrom<MessageData> for Message {
     }
 }
 
-/// Parses a message id. The `ID:` prefix is optional, because a Java client can configure another prefix.
+/// Parses a message id. The `ID:` prefix is optional, because a Java client can configure another
+/// prefix.
 fn parse_id(text: &str, field: &'static str) -> Result<MessageId, InvalidMessage> {
     let parts = text
         .rsplit_once(':')

@@ -7,12 +7,14 @@ use serde_json::{Value, json};
 
 /// The value of a property, map entry or stream item.
 ///
-/// Null, `boolean`, `int` and `String` values are written as plain JSON values. Any other value is written as
-/// an object whose only key is the type name: `{"byte": 1}`, `{"short": 1}`, `{"char": 65}`, `{"long": "1"}`,
-/// `{"float": "1.5"}`, `{"double": "NaN"}` or `{"bytes": "AAE="}`. `long`, `float` and `double` values are
-/// encoded as strings, because many JSON parsers would lose precision otherwise.
+/// Null, `boolean`, `int` and `String` values are written as plain JSON values. Any other value is
+/// written as an object whose only key is the type name: `{"byte": 1}`, `{"short": 1}`,
+/// `{"char": 65}`, `{"long": "1"}`, `{"float": "1.5"}`, `{"double": "NaN"}` or `{"bytes": "AAE="}`.
+/// `long`, `float` and `double` values are encoded as strings, because many JSON parsers would lose
+/// precision otherwise.
 ///
-/// In a request, a plain JSON number that does not fit an `int` is parsed as a `long` or a `double`.
+/// In a request, a plain JSON number that does not fit an `int` is parsed as a `long` or a
+/// `double`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(try_from = "Value", into = "Value")]

@@ -4,16 +4,18 @@ use std::task::{Context, Poll};
 
 /// A memory limit that several [`Writer`](crate::Writer)s share.
 pub trait OutputBudget: Send + Sync {
-    /// Creates the meter of one writer. The writer calls this method before its first large message.
+    /// Creates the meter of one writer. The writer calls this method before its first large
+    /// message.
     fn meter(&self) -> Box<dyn OutputMeter>;
 }
 
 /// The memory that one writer holds in an [`OutputBudget`]. Dropping the meter frees it.
 ///
-/// The writer *reserves* bytes before a message is encoded, and may have to wait for them. It then reports the encoded
-/// output as *buffered* and frees the reservation.
+/// The writer *reserves* bytes before a message is encoded, and may have to wait for them. It then
+/// reports the encoded output as *buffered* and frees the reservation.
 pub trait OutputMeter: Send + Sync {
-    /// Completes when `bytes` are reserved in total. Until then, the meter has a place in the queue of waiters.
+    /// Completes when `bytes` are reserved in total. Until then, the meter has a place in the queue
+    /// of waiters.
     fn poll_reserve(&mut self, cx: &Context<'_>, bytes: usize) -> Poll<()>;
 
     /// Leaves the queue of waiters.

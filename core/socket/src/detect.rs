@@ -1,12 +1,14 @@
-//! Detects a peer that speaks an unexpected protocol, so that the handshake error can name that protocol.
+//! Detects a peer that speaks an unexpected protocol, so that the handshake error can name that
+//! protocol.
 
-/// The first four bytes of HTTP requests and responses. Longer method names are truncated, because only four
-/// bytes may have been received when detection runs.
+/// The first four bytes of HTTP requests and responses. Longer method names are truncated, because
+/// only four bytes may have been received when detection runs.
 const HTTP_PREFIXES: &[&[u8]] = &[
     b"GET ", b"POST", b"PUT ", b"HEAD", b"OPTI", b"DELE", b"PATC", b"TRAC", b"HTTP",
 ];
 
-/// Guesses the peer's protocol from its first bytes. Returns `None` if the protocol is not recognised.
+/// Guesses the peer's protocol from its first bytes. Returns `None` if the protocol is not
+/// recognised.
 #[must_use]
 pub fn detect_protocol(bytes: &[u8]) -> Option<&'static str> {
     // `CONNECT` is followed by a space in HTTP and by a newline in STOMP.
@@ -23,7 +25,8 @@ pub fn detect_protocol(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         // A TLS alert or handshake record.
         [0x15 | 0x16, 0x03, ..] => Some("TLS (`ssl://`)"),
-        // An MQTT CONNECT packet: a 1 to 4 byte length, then the protocol name (`MQIsdp` before 3.1.1).
+        // An MQTT CONNECT packet: a 1 to 4 byte length, then the protocol name (`MQIsdp` before
+        // 3.1.1).
         [0x10, rest @ ..] if has_mqtt_name(rest) => Some("MQTT"),
         _ => None,
     }

@@ -18,8 +18,8 @@ pub enum Error {
     /// Reading from the socket failed.
     #[error(transparent)]
     Read(io::Error),
-    /// Writing to the socket failed. The writer discards all later output, but the protocol may go on to read
-    /// what the peer has already sent.
+    /// Writing to the socket failed. The writer discards all later output, but the protocol may go
+    /// on to read what the peer has already sent.
     #[error(transparent)]
     Write(io::Error),
     /// The peer was silent for its [`IdleTimeout`](super::IdleTimeout).

@@ -1,7 +1,8 @@
 //! The socket I/O that both ends of a connection need.
 //!
-//! A [`Reader`] owns the read buffer and the inactivity timeout. A [`Writer`] batches writes and schedules
-//! heartbeats. A client needs nothing else. A broker also limits the memory of its writers with an [`OutputBudget`].
+//! A [`Reader`] owns the read buffer and the inactivity timeout. A [`Writer`] batches writes and
+//! schedules heartbeats. A client needs nothing else. A broker also limits the memory of its
+//! writers with an [`OutputBudget`].
 
 mod budget;
 mod detect;

@@ -37,8 +37,8 @@ pub enum IdleTimeout {
 pub struct Reader {
     stream: ReadHalf,
     buffer: BytesMut,
-    /// The buffer space for the next read, which adapts to the size of the previous read. Zero while no buffer
-    /// is allocated.
+    /// The buffer space for the next read, which adapts to the size of the previous read. Zero
+    /// while no buffer is allocated.
     read_bytes: usize,
     idle_timeout: Option<IdleTimeout>,
     last_read: Instant,
@@ -87,15 +87,15 @@ impl Reader {
         &mut self.buffer
     }
 
-    /// Records that the caller has taken a complete frame from the buffer, which restarts the timeouts that
-    /// apply per frame.
+    /// Records that the caller has taken a complete frame from the buffer, which restarts the
+    /// timeouts that apply per frame.
     pub fn end_frame(&mut self) {
         self.last_frame = self.last_read;
         self.has_ended_frame = true;
     }
 
-    /// Appends more input to the buffer, without any memory accounting. Use it in a client or during a handshake,
-    /// and the broker's connection driver otherwise.
+    /// Appends more input to the buffer, without any memory accounting. Use it in a client or
+    /// during a handshake, and the broker's connection driver otherwise.
     ///
     /// This method is cancel safe. Cancelling it does not restart the idle timeout.
     ///
@@ -109,8 +109,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Discards input until the stream ends. Closing a socket with unread input resets it, and the peer could
-    /// then miss the last frames. This method is cancel safe.
+    /// Discards input until the stream ends. Closing a socket with unread input resets it, and the
+    /// peer could then miss the last frames. This method is cancel safe.
     pub async fn discard(&mut self) {
         self.free_buffer();
         let _ = tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await;
@@ -150,7 +150,8 @@ impl Reader {
                 Error::Truncated
             }));
         }
-        // The size is capped because a large message body is a slice that keeps the whole allocation alive.
+        // The size is capped because a large message body is a slice that keeps the whole
+        // allocation alive.
         self.read_bytes = count
             .saturating_mul(2)
             .clamp(MIN_READ_BYTES, SMALL_FRAME_BYTES);

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A timer that is cheap to postpone: it touches the runtime's timer wheel only when it fires early.
+/// A timer that is cheap to postpone: it touches the runtime's timer wheel only when it fires
+/// early.
 #[derive(Debug, Default)]
 pub(super) struct Timer(Option<Pin<Box<Sleep>>>);
 
@@ -35,7 +36,8 @@ impl Timer {
     }
 }
 
-/// Returns an alarm for `delay` after `since`, or `None` if a peer has asked for a delay that overflows.
+/// Returns an alarm for `delay` after `since`, or `None` if a peer has asked for a delay that
+/// overflows.
 pub(super) fn alarm<T>(since: Instant, delay: Duration, label: T) -> Option<(Instant, T)> {
     Some((since.checked_add(delay)?, label))
 }

@@ -15,9 +15,11 @@ use super::error::Error;
 use super::limits::{BUFFER_RETENTION, UNMETERED_BYTES, metered};
 use super::timer::{Timer, alarm};
 
-/// The capacity that a buffer keeps between batches. A tighter limit would reallocate for every full batch.
+/// The capacity that a buffer keeps between batches. A tighter limit would reallocate for every
+/// full batch.
 const MAX_RETAINED_BYTES: usize = 256 * 1024;
-/// The smallest batch that shows that the peer accepts messages. Heartbeats and flow control frames are smaller.
+/// The smallest batch that shows that the peer accepts messages. Heartbeats and flow control frames
+/// are smaller.
 const MIN_PROGRESS_BYTES: usize = 256;
 
 /// The write half of a byte stream. Written bytes may stay buffered until the caller flushes them.
@@ -25,8 +27,9 @@ pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
 /// The write half of a connection.
 ///
-/// The protocol appends frames to its own `Vec<u8>`, called `output`, and passes it to each call. When the
-/// previous batch has been written, the writer takes all of `output` as the next batch by swapping buffers.
+/// The protocol appends frames to its own `Vec<u8>`, called `output`, and passes it to each call.
+/// When the previous batch has been written, the writer takes all of `output` as the next batch by
+/// swapping buffers.
 pub struct Writer {
     stream: WriteHalf,
     batch: Vec<u8>,
@@ -60,7 +63,8 @@ struct Memory {
 pub enum WriteEvent {
     /// A batch has been written, or [`Writer::try_reserve`] is worth calling again.
     Writable,
-    /// Nothing has been written for the heartbeat interval. The protocol must append a heartbeat to its output.
+    /// Nothing has been written for the heartbeat interval. The protocol must append a heartbeat to
+    /// its output.
     HeartbeatDue,
 }
 
@@ -93,8 +97,8 @@ impl Writer {
         self.heartbeat_interval = interval;
     }
 
-    /// Charges large messages to `budget` from now on. The writer fails if the peer reads nothing for `stall_timeout`
-    /// while other connections wait for that memory.
+    /// Charges large messages to `budget` from now on. The writer fails if the peer reads nothing
+    /// for `stall_timeout` while other connections wait for that memory.
     pub fn charge_to(&mut self, budget: impl OutputBudget + 'static, stall_timeout: Duration) {
         self.budget = Some((Box::new(budget), stall_timeout));
         self.memory = None;
@@ -112,10 +116,11 @@ impl Writer {
         self.write_count
     }
 
-    /// Asks for the memory to encode a message of `bytes` bytes. Small messages always get it. After `false`,
-    /// the protocol must hold the message back and ask again after the next event.
+    /// Asks for the memory to encode a message of `bytes` bytes. Small messages always get it.
+    /// After `false`, the protocol must hold the message back and ask again after the next event.
     ///
-    /// Without this, a user could multiply a large message by the number of consumers that never read it.
+    /// Without this, a user could multiply a large message by the number of consumers that never
+    /// read it.
     pub fn try_reserve(&mut self, bytes: usize) -> bool {
         if bytes <= UNMETERED_BYTES {
             return true;
@@ -152,8 +157,9 @@ impl Writer {
         self.memory.as_ref().is_some_and(|memory| memory.wanted > 0)
     }
 
-    /// Reports the size of the encoded messages that the protocol keeps outside its output, such as those that
-    /// wait for a flow control window. `bytes` is called only while large messages are being written.
+    /// Reports the size of the encoded messages that the protocol keeps outside its output, such as
+    /// those that wait for a flow control window. `bytes` is called only while large messages are
+    /// being written.
     pub fn set_held_bytes(&mut self, bytes: impl FnOnce() -> usize) {
         if let Some(memory) = &mut self.memory
             && memory.claimed + memory.held > 0
@@ -195,7 +201,8 @@ impl Writer {
         Err(Error::Write(io::ErrorKind::BrokenPipe.into()))
     }
 
-    /// Writes all of `output` and shuts down the write half of the socket. This method is cancel safe.
+    /// Writes all of `output` and shuts down the write half of the socket. This method is cancel
+    /// safe.
     ///
     /// # Errors
     /// See [`Writer::flush`].
@@ -204,8 +211,9 @@ impl Writer {
         self.stream.shutdown().await.map_err(Error::Write)
     }
 
-    /// Keeps writing `output` while a closing connection waits for its blocked sends, and discards it after an
-    /// error. A writer that is not polled would keep memory from the consumers that could unblock those sends.
+    /// Keeps writing `output` while a closing connection waits for its blocked sends, and discards
+    /// it after an error. A writer that is not polled would keep memory from the consumers that
+    /// could unblock those sends.
     ///
     /// This method never completes, and is cancel safe.
     pub async fn drain(&mut self, output: &mut Vec<u8>) -> Infallible {
@@ -244,8 +252,9 @@ impl Writer {
         self.poll_alarms(cx, output)
     }
 
-    /// Takes `output` as the next batch, unless a batch is still being written. The other methods do this too. Call it
-    /// if [`Writer::is_idle`] must account for the output before one of them has been polled.
+    /// Takes `output` as the next batch, unless a batch is still being written. The other methods
+    /// do this too. Call it if [`Writer::is_idle`] must account for the output before one of them
+    /// has been polled.
     pub fn start_batch(&mut self, output: &mut Vec<u8>) {
         if self.has_failed {
             output.clear();
@@ -320,7 +329,8 @@ impl Writer {
                 Alarm::FreeBuffers => (self.batch, *output) = (Vec::new(), Vec::new()),
                 Alarm::Stall => {
                     if let Some(memory) = &mut self.memory {
-                        // A consumer may read as slowly as it likes while nobody else needs the memory.
+                        // A consumer may read as slowly as it likes while nobody else needs the
+                        // memory.
                         if memory.meter.is_contended() {
                             return Poll::Ready(Err(Error::MessageNotRead(memory.stall_timeout)));
                         }
@@ -333,8 +343,9 @@ impl Writer {
 }
 
 impl Memory {
-    /// Replaces the reservations by the real size of the output. Completes when the memory for which the protocol
-    /// is waiting has been reserved, and keeps that reservation until the next poll.
+    /// Replaces the reservations by the real size of the output. Completes when the memory for
+    /// which the protocol is waiting has been reserved, and keeps that reservation until the next
+    /// poll.
     fn poll_wanted(&mut self, cx: &Context<'_>, output_bytes: usize) -> Poll<()> {
         let bytes = metered(output_bytes + self.held);
         if self.meter.buffered() == 0 && bytes > 0 {

@@ -1,8 +1,11 @@
 //! The prefetch buffer of each consumer, and the delivery sink that fills the buffers.
 //!
-//! A provider hands messages to a consumer before the application asks for them. This is called *prefetching*. The provider passes the messages to the connection's [`Sink`], which appends each message to its consumer's [`Buffer`]. A receive call then takes the message from the buffer.
+//! A provider hands messages to a consumer before the application asks for them. This is called
+//! *prefetching*. The provider passes the messages to the connection's [`Sink`], which appends each
+//! message to its consumer's [`Buffer`]. A receive call then takes the message from the buffer.
 //!
-//! Code that needs both a session's lock and a buffer's lock must take the session's lock first. The sink never takes a session's lock. No lock is held across an await.
+//! Code that needs both a session's lock and a buffer's lock must take the session's lock first.
+//! The sink never takes a session's lock. No lock is held across an await.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -19,8 +22,8 @@ use crate::provider::{ConsumerProblem, DeliverySink, Dispatch, Event, ProviderEr
 
 /// Routes a connection's deliveries and events to its consumers.
 ///
-/// The sink must not hold references to sessions. The provider owns the sink, so such references would keep
-/// dropped sessions alive.
+/// The sink must not hold references to sessions. The provider owns the sink, so such references
+/// would keep dropped sessions alive.
 #[derive(Debug, Default)]
 pub(super) struct Sink {
     started: AtomicBool,
@@ -29,7 +32,8 @@ pub(super) struct Sink {
     buffers: RwLock<LookupMap<SubscriptionId, Arc<Buffer>>>,
     /// The buffers of closed consumers.
     ///
-    /// The buffer of a closed consumer lives until the consumer's messages are settled (acknowledged or released). Until then, the broker can still revoke these messages.
+    /// The buffer of a closed consumer lives until the consumer's messages are settled
+    /// (acknowledged or released). Until then, the broker can still revoke these messages.
     closed: Mutex<Vec<(SubscriptionId, Weak<Buffer>)>>,
     /// The highest delivery number that was received before the latest [`Event::Interrupted`].
     last_stale_number: AtomicU64,
@@ -121,7 +125,8 @@ impl DeliverySink for Sink {
     fn deliver(&self, batch: Vec<Dispatch>) {
         let buffers = self.buffers.read();
 
-        // Most batches fill only one buffer. Tracking the first buffer separately saves an allocation in that case.
+        // Most batches fill only one buffer. Tracking the first buffer separately saves an
+        // allocation in that case.
         let mut first_filled = None;
         let mut other_filled = Vec::new();
 
@@ -150,7 +155,8 @@ impl DeliverySink for Sink {
             }
         }
 
-        // Wake the consumers only after the whole batch is buffered. A woken consumer often preempts this thread, so waking it earlier would cost a context switch per message.
+        // Wake the consumers only after the whole batch is buffered. A woken consumer often
+        // preempts this thread, so waking it earlier would cost a context switch per message.
         for buffer in first_filled.into_iter().chain(other_filled) {
             buffer.changed.notify_one();
         }
@@ -271,15 +277,17 @@ impl DeliverySink for Sink {
 /// A consumer's prefetched messages that have not been delivered to the application yet.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
-    /// The prefetch size (0 for a pull consumer) in the low 32 bits, plus the [`PREFETCH_OVERRIDDEN`] flag.
+    /// The prefetch size (0 for a pull consumer) in the low 32 bits, plus the
+    /// [`PREFETCH_OVERRIDDEN`] flag.
     prefetch: AtomicU64,
     state: Mutex<BufferState>,
-    /// A copy of the length of the queue in `state` that can be read without locking. A listener checks the
-    /// length several times per message.
+    /// A copy of the length of the queue in `state` that can be read without locking. A listener
+    /// checks the length several times per message.
     len: AtomicUsize,
     /// Whether the broker has ever revoked (taken back) a message of this consumer.
     ///
-    /// While the flag is unset, a receive call does not need the lock to check for revoked messages.
+    /// While the flag is unset, a receive call does not need the lock to check for revoked
+    /// messages.
     has_revoked: AtomicBool,
     changed: Notify,
 }
@@ -292,15 +300,19 @@ const PREFETCH_OVERRIDDEN: u64 = 1 << 32;
 #[derive(Debug, Default)]
 struct BufferState {
     queue: VecDeque<Dispatch>,
-    /// The number of times that the provider has taken back the prefetched messages. See [`Dispatch::epoch`].
+    /// The number of times that the provider has taken back the prefetched messages. See
+    /// [`Dispatch::epoch`].
     epoch: u32,
     /// Whether the provider has sent the last message to this queue browser.
     is_complete: bool,
-    /// Whether messages that wait for a retry have filled the listener's prefetch window. See [`Event::RetryWindowChanged`].
+    /// Whether messages that wait for a retry have filled the listener's prefetch window. See
+    /// [`Event::RetryWindowChanged`].
     is_full_of_retries: bool,
-    /// Whether the provider is holding messages back, so that a message that may have caused a crash can run alone. See [`Event::IsolationChanged`].
+    /// Whether the provider is holding messages back, so that a message that may have caused a
+    /// crash can run alone. See [`Event::IsolationChanged`].
     is_isolating: bool,
-    /// The problem that the provider reports for this consumer, if any. See [`Event::HealthChanged`].
+    /// The problem that the provider reports for this consumer, if any. See
+    /// [`Event::HealthChanged`].
     problem: Option<ConsumerProblem>,
     /// The delivery numbers of the revoked messages. See [`Event::Revoked`].
     revoked: BTreeSet<u64>,
@@ -337,7 +349,8 @@ impl Buffer {
 
     /// Sets the prefetch size requested by the application.
     ///
-    /// Wakes all pending `receive` calls, because a smaller prefetch window may require them to flush batched acks.
+    /// Wakes all pending `receive` calls, because a smaller prefetch window may require them to
+    /// flush batched acks.
     pub(super) fn override_prefetch(&self, prefetch: u32) {
         self.prefetch
             .store(u64::from(prefetch) | PREFETCH_OVERRIDDEN, Ordering::Release);
@@ -360,14 +373,16 @@ impl Buffer {
 
     /// Appends deliveries.
     ///
-    /// Returns `true` if the buffer became non-empty, in which case the caller must wake one waiting receiver. That receiver wakes the next receiver in [`Buffer::pop`].
+    /// Returns `true` if the buffer became non-empty, in which case the caller must wake one
+    /// waiting receiver. That receiver wakes the next receiver in [`Buffer::pop`].
     #[must_use]
     fn push(&self, run: impl Iterator<Item = Dispatch>) -> bool {
         let mut state = self.state.lock();
         let was_empty = state.queue.is_empty();
 
         for dispatch in run {
-            // A dispatch from an earlier epoch is stale: the provider has already requeued its message.
+            // A dispatch from an earlier epoch is stale: the provider has already requeued its
+            // message.
             if dispatch.epoch == state.epoch && state.close_reason.is_none() {
                 state.queue.push_back(dispatch);
             }
@@ -379,7 +394,8 @@ impl Buffer {
 
     /// Removes the next delivery.
     ///
-    /// Returns `Ok(None)` if the buffer is empty or suspended, or if `accepts` refuses the next delivery. Returns `Err` if the buffer is closed.
+    /// Returns `Ok(None)` if the buffer is empty or suspended, or if `accepts` refuses the next
+    /// delivery. Returns `Err` if the buffer is closed.
     #[inline]
     pub(super) fn pop(
         &self,
@@ -408,8 +424,8 @@ impl Buffer {
         Ok(dispatch)
     }
 
-    /// Records that the provider has sent the queue browser its last message. The browser can still read the
-    /// buffered messages.
+    /// Records that the provider has sent the queue browser its last message. The browser can still
+    /// read the buffered messages.
     fn complete(&self) {
         self.state.lock().is_complete = true;
         self.wake_all();
@@ -447,7 +463,8 @@ impl Buffer {
     }
 
     pub(super) fn problem(&self) -> Option<ConsumerProblem> {
-        // The problem is still reported after the consumer has closed or failed, because the worker may still be handling a message from this consumer.
+        // The problem is still reported after the consumer has closed or failed, because the worker
+        // may still be handling a message from this consumer.
         self.state.lock().problem.clone()
     }
 
@@ -480,7 +497,8 @@ impl Buffer {
 
     /// Clears the buffer when the provider requeues the prefetched messages.
     ///
-    /// Also increments the buffer's epoch, so that messages still in transit are recognized as stale and dropped on arrival.
+    /// Also increments the buffer's epoch, so that messages still in transit are recognized as
+    /// stale and dropped on arrival.
     pub(super) fn recall(&self) {
         let mut state = self.state.lock();
         state.queue.clear();
@@ -488,7 +506,8 @@ impl Buffer {
         state.epoch = state.epoch.wrapping_add(1);
     }
 
-    /// Removes the deliveries in `numbers` that are still buffered, and returns their numbers. See [`DeliverySink::withdraw`].
+    /// Removes the deliveries in `numbers` that are still buffered, and returns their numbers. See
+    /// [`DeliverySink::withdraw`].
     fn withdraw(&self, numbers: &[u64]) -> Vec<u64> {
         let mut withdrawn = Vec::new();
         let mut state = self.state.lock();

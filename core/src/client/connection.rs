@@ -26,7 +26,9 @@ use crate::time::Clock;
 
 /// A connection to a broker. Consumers receive nothing until [`Connection::start`] is called.
 ///
-/// Cloning is cheap, and all clones share one connection. The connection closes once all clones, sessions, producers and consumers have been dropped. When it closes, the broker requeues any messages that have not been [settled](crate::Delivery).
+/// Cloning is cheap, and all clones share one connection. The connection closes once all clones,
+/// sessions, producers and consumers have been dropped. When it closes, the broker requeues any
+/// messages that have not been [settled](crate::Delivery).
 ///
 /// ```
 /// use corriere::core::{AcknowledgeMode, ConnectionFactory, JmsError, Session};
@@ -57,7 +59,8 @@ pub(super) struct ConnectionInner {
     warned_unstarted: AtomicBool,
 }
 
-/// A session as its connection sees it. Only operations that span all sessions of a connection use this trait.
+/// A session as its connection sees it. Only operations that span all sessions of a connection use
+/// this trait.
 pub(super) trait ConnectionSession: Send + Sync {
     /// Sends the batched acks without waiting for their confirmation.
     fn flush_acks(&self);
@@ -74,8 +77,8 @@ pub(super) trait ConnectionSession: Send + Sync {
     /// Returns `true` if the session is working on `transaction`.
     fn is_associated_with(&self, transaction: &TransactionId) -> bool;
 
-    /// Settles the messages that the session received in a completed XA branch. `rollback_cause` is `None` if the
-    /// branch was committed.
+    /// Settles the messages that the session received in a completed XA branch. `rollback_cause` is
+    /// `None` if the branch was committed.
     fn finish_branch(&self, xid: &Xid, rollback_cause: Option<&Cause>);
 }
 
@@ -141,7 +144,8 @@ impl Connection {
         self.inner.provider.capabilities()
     }
 
-    /// Returns the broker's default dead-letter queue, if the client has learned about it from the connection handshake.
+    /// Returns the broker's default dead-letter queue, if the client has learned about it from the
+    /// connection handshake.
     ///
     /// This is the case on Artemis, where the default is not known before connecting.
     #[must_use]
@@ -173,7 +177,8 @@ impl Connection {
 
     /// Pauses message delivery and flushes batched acknowledgements.
     ///
-    /// Prefetched messages stay buffered. This does not wait for running listeners, so a listener may call it.
+    /// Prefetched messages stay buffered. This does not wait for running listeners, so a listener
+    /// may call it.
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if the connection is closed.
@@ -186,12 +191,12 @@ impl Connection {
         Ok(())
     }
 
-    /// Sets the callback for [slow consumers](SlowConsumer) on this connection, replacing any previous
-    /// callback.
+    /// Sets the callback for [slow consumers](SlowConsumer) on this connection, replacing any
+    /// previous callback.
     ///
-    /// `hook` is called once each time a consumer stalls. Calls run sequentially on a dedicated task, and
-    /// panics are caught. Up to 64 events are queued while `hook` is busy. Further events are logged but not
-    /// passed to `hook`.
+    /// `hook` is called once each time a consumer stalls. Calls run sequentially on a dedicated
+    /// task, and panics are caught. Up to 64 events are queued while `hook` is busy. Further events
+    /// are logged but not passed to `hook`.
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if called outside a tokio runtime.
@@ -208,13 +213,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Waits for running listeners and asynchronous sends, then closes the connection and its sessions.
+    /// Waits for running listeners and asynchronous sends, then closes the connection and its
+    /// sessions.
     ///
     /// Does nothing if the connection is already closed.
     ///
     /// If one of the connection's listeners calls this method, the call returns immediately and the
-    /// connection closes after the listener returns. If the future is dropped before it completes, the
-    /// connection is not fully closed until its last handle is dropped.
+    /// connection closes after the listener returns. If the future is dropped before it completes,
+    /// the connection is not fully closed until its last handle is dropped.
     ///
     /// # Errors
     /// Fails if the broker does not confirm the close.
@@ -234,10 +240,12 @@ impl Connection {
 /// The methods of [`Connection`] that only Corriere's own crates call.
 #[ext(ConnectionInternals)]
 pub impl Connection {
-    /// Deletes a queue or topic with its messages. Once the future has been polled, dropping it does not cancel the deletion.
+    /// Deletes a queue or topic with its messages. Once the future has been polled, dropping it
+    /// does not cancel the deletion.
     ///
     /// # Errors
-    /// Fails if the destination is in use, the user may not delete it, or the provider does not support deletion.
+    /// Fails if the destination is in use, the user may not delete it, or the provider does not
+    /// support deletion.
     async fn delete_destination(&self, destination: &crate::Destination) -> Result<(), JmsError> {
         self.inner.check_open("delete_destination")?;
         self.inner
@@ -271,7 +279,8 @@ pub impl Connection {
         }
     }
 
-    /// Lists or changes the failed messages that this connection keeps until their retry. See [`ProviderConnection::waiting_retries`].
+    /// Lists or changes the failed messages that this connection keeps until their retry. See
+    /// [`ProviderConnection::waiting_retries`].
     async fn waiting_retries(&self, request: RetryRequest) -> Vec<WaitingRetry> {
         self.inner.provider.waiting_retries(request).await
     }
@@ -410,7 +419,8 @@ impl ConnectionInner {
         &self.sink
     }
 
-    /// Logs a warning that a consumer is waiting for messages on a connection that has not been started.
+    /// Logs a warning that a consumer is waiting for messages on a connection that has not been
+    /// started.
     ///
     /// The warning is logged at most once per connection.
     pub(super) fn warn_unstarted(&self, waited: Duration) {
@@ -440,14 +450,16 @@ impl Drop for ConnectionInner {
 impl ConnectionFactory {
     /// Opens a connection to the broker.
     ///
-    /// The new connection is stopped: it delivers no messages until you call [`Connection::start`]. Dropping the future does not leak a connection.
+    /// The new connection is stopped: it delivers no messages until you call [`Connection::start`].
+    /// Dropping the future does not leak a connection.
     ///
-    /// With a `failover:` URL, this method waits until one of the brokers is available. The URL options
-    /// `timeout` and `startupMaxReconnectAttempts` limit the wait.
+    /// With a `failover:` URL, this method waits until one of the brokers is available. The URL
+    /// options `timeout` and `startupMaxReconnectAttempts` limit the wait.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the client id is empty, exceeds 1,024 bytes or contains a control
-    /// character, or [`JmsError::Provider`] if the broker is unreachable or rejects the connection.
+    /// Returns [`JmsError::IllegalState`] if the client id is empty, exceeds 1,024 bytes or
+    /// contains a control character, or [`JmsError::Provider`] if the broker is unreachable or
+    /// rejects the connection.
     pub async fn create_connection(&self) -> Result<Connection, JmsError> {
         if let Some(id) = self.client_id()
             && let Some(violation) = validate_name(id)

@@ -25,9 +25,13 @@ use crate::redelivery::RedeliveryOverrides;
 use crate::schedule::Schedule;
 use crate::time::Clock;
 
-/// Creates connections to the broker at a URL. Cloning is cheap, and clones are treated as the same factory.
+/// Creates connections to the broker at a URL. Cloning is cheap, and clones are treated as the same
+/// factory.
 ///
-/// An application creates a factory for each `[connection_factories.NAME]` table in its configuration. Listeners and templates open their own connections, so you only need to use a factory directly if you work with sessions and consumers. A new connection delivers no messages until it is started.
+/// An application creates a factory for each `[connection_factories.NAME]` table in its
+/// configuration. Listeners and templates open their own connections, so you only need to use a
+/// factory directly if you work with sessions and consumers. A new connection delivers no messages
+/// until it is started.
 ///
 /// ```no_run
 /// use corriere::core::{Connection, ConnectionFactory, JmsError};
@@ -43,22 +47,25 @@ use crate::time::Clock;
 /// ```
 #[derive(Clone, Debug)]
 pub struct ConnectionFactory {
-    /// The parsed URL, shared by all clones. `is_same` compares this pointer to recognize clones of one
-    /// factory.
+    /// The parsed URL, shared by all clones. `is_same` compares this pointer to recognize clones of
+    /// one factory.
     url: Arc<FactoryUrl>,
     pub(super) clock: Option<Clock>,
-    /// The runtime that drives the connections. By default, each connection uses the runtime of the task that opens it.
+    /// The runtime that drives the connections. By default, each connection uses the runtime of the
+    /// task that opens it.
     runtime: Option<Handle>,
     /// The client id for new connections. Defaults to the URL's `jms.clientID` option.
     client_id: Option<Arc<str>>,
     exception_listener: ExceptionListener,
-    /// The stores for delayed messages, shared by all clones. The references are weak, because a store itself uses this factory to publish.
+    /// The stores for delayed messages, shared by all clones. The references are weak, because a
+    /// store itself uses this factory to publish.
     delay_stores: Arc<Mutex<Vec<Weak<dyn DelayStore>>>>,
     /// The provider's profile. It is cached because looking up a provider parses the URL.
     profile: Arc<OnceLock<Profile>>,
     /// The capabilities of the latest connection.
     ///
-    /// A `tcp:` URL can lead to different kinds of broker, so the capabilities are known only after connecting.
+    /// A `tcp:` URL can lead to different kinds of broker, so the capabilities are known only after
+    /// connecting.
     capabilities: Arc<Mutex<Option<Capabilities>>>,
     /// The connections to the broker that this factory and its clones have opened.
     connections: Arc<Mutex<Vec<Weak<dyn TrackedConnection>>>>,
@@ -73,8 +80,8 @@ pub(super) trait TrackedConnection: Send + Sync {
 /// Ack batching settings for `jms.optimizeAcknowledge`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct OptimizeAcknowledge {
-    /// Maximum time between flushes of the ack batch. This limit is checked only when an ack is added to the
-    /// batch, not on a timer.
+    /// Maximum time between flushes of the ack batch. This limit is checked only when an ack is
+    /// added to the batch, not on a timer.
     pub(super) timeout: Option<Duration>,
     /// Period of the timer that flushes the batch even when no messages arrive.
     pub(super) interval: Option<Duration>,
@@ -92,7 +99,8 @@ const DEFAULT_ACK_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 const DEFAULT_UNSTARTED_WARNING_DELAY: Duration = Duration::from_millis(500);
 
 impl ConnectionFactory {
-    /// Creates a factory from a URL such as `vm://local?jms.redeliveryPolicy.maximumRedeliveries=6`.
+    /// Creates a factory from a URL such as
+    /// `vm://local?jms.redeliveryPolicy.maximumRedeliveries=6`.
     ///
     /// This does not connect, so the broker need not be running yet.
     ///
@@ -124,7 +132,8 @@ impl ConnectionFactory {
 
     /// Sets the client id, overriding the URL's `jms.clientID`.
     ///
-    /// Only one connection can use a given client id at a time. Durable subscriptions are scoped to the client id.
+    /// Only one connection can use a given client id at a time. Durable subscriptions are scoped to
+    /// the client id.
     #[must_use]
     pub fn with_client_id(self, client_id: &str) -> Self {
         Self {
@@ -133,10 +142,12 @@ impl ConnectionFactory {
         }
     }
 
-    /// Returns a factory that connects as `user`, overriding the URL's `jms.userName` and `jms.password`.
+    /// Returns a factory that connects as `user`, overriding the URL's `jms.userName` and
+    /// `jms.password`.
     ///
-    /// [`is_same`](Self::is_same) treats the new factory as different from the original. This prevents a
-    /// template from reusing the session of a listener that is connected as another user.
+    /// [`is_same`](Self::is_same) treats the new factory as different from the original. This
+    /// prevents a template from reusing the session of a listener that is connected as another
+    /// user.
     ///
     /// ```
     /// use corriere::core::ConnectionFactory;
@@ -163,10 +174,12 @@ impl ConnectionFactory {
 
     /// Returns a factory that calls `source` to get the password for every connection attempt.
     ///
-    /// Use this method for access tokens, which expire. `source` is also called when a `failover:` connection or a listener reconnects.
+    /// Use this method for access tokens, which expire. `source` is also called when a `failover:`
+    /// connection or a listener reconnects.
     ///
-    /// If `source` fails or takes more than 30 s, the attempt fails with [`ProviderError::LoginUnavailable`].
-    /// [`is_same`](Self::is_same) treats the new factory as different from the original.
+    /// If `source` fails or takes more than 30 s, the attempt fails with
+    /// [`ProviderError::LoginUnavailable`]. [`is_same`](Self::is_same) treats the new factory as
+    /// different from the original.
     ///
     /// ```
     /// // Needs Corriere's `activemq-tls` feature.
@@ -199,16 +212,20 @@ impl ConnectionFactory {
 
     /// Sets the callback for failures that cannot be returned to a caller.
     ///
-    /// Such a failure occurs when the broker rejects an asynchronous send or a pipelined acknowledgement, because no caller waits for these operations. The failures are always logged too.
+    /// Such a failure occurs when the broker rejects an asynchronous send or a pipelined
+    /// acknowledgement, because no caller waits for these operations. The failures are always
+    /// logged too.
     ///
-    /// The callback replaces any previous callback, and applies to all connections of this factory and its clones. It runs on a background task of the connection and must not block.
+    /// The callback replaces any previous callback, and applies to all connections of this factory
+    /// and its clones. It runs on a background task of the connection and must not block.
     pub fn set_exception_listener(&self, listener: impl Fn(&JmsError) + Send + Sync + 'static) {
         self.exception_listener.set(Arc::new(listener));
     }
 
     /// Returns a store for delayed messages, preferably an open store.
     ///
-    /// If all stores have stopped, a stopped store is returned. The send then reports an outage, instead of advising the user to configure a store.
+    /// If all stores have stopped, a stopped store is returned. The send then reports an outage,
+    /// instead of advising the user to configure a store.
     pub(super) fn delay_store(&self) -> Option<Arc<dyn DelayStore>> {
         self.delay_stores
             .lock()
@@ -249,7 +266,8 @@ impl ConnectionFactory {
 
     /// Returns the default prefetch for consumers of `destination`.
     ///
-    /// The prefetch is the number of messages that the broker sends to a consumer ahead of the application. For durable subscriptions, see [`ConnectionFactory::durable_prefetch`].
+    /// The prefetch is the number of messages that the broker sends to a consumer ahead of the
+    /// application. For durable subscriptions, see [`ConnectionFactory::durable_prefetch`].
     #[must_use]
     pub fn prefetch(&self, destination: &Destination) -> u32 {
         let default = if destination.is_topic() {
@@ -261,8 +279,8 @@ impl ConnectionFactory {
             .unwrap_or(default)
     }
 
-    /// Returns the prefetch size that the URL configures for the consumer type (queue, topic or durable
-    /// topic), if any.
+    /// Returns the prefetch size that the URL configures for the consumer type (queue, topic or
+    /// durable topic), if any.
     pub(super) fn configured_prefetch(
         &self,
         destination: &Destination,
@@ -278,7 +296,8 @@ impl ConnectionFactory {
 
     pub(super) fn on_connected(&self, capabilities: Capabilities) {
         let is_first = self.capabilities.lock().replace(capabilities).is_none();
-        // Warn here rather than in the URL parser. A URL is parsed several times, and parsing starts before the application has set up logging.
+        // Warn here rather than in the URL parser. A URL is parsed several times, and parsing
+        // starts before the application has set up logging.
         if is_first && !self.url.ignored.is_empty() {
             let options = self.url.ignored.join(", ");
             tracing::warn!(
@@ -338,7 +357,8 @@ where
 {
     /// Makes new connections run on `runtime`, regardless of which runtime opens them.
     ///
-    /// This matters because a web server's worker may have its own runtime, which shuts down before the application does.
+    /// This matters because a web server's worker may have its own runtime, which shuts down before
+    /// the application does.
     fn with_runtime(self, runtime: Handle) -> Self {
         Self {
             runtime: Some(runtime),
@@ -346,7 +366,8 @@ where
         }
     }
 
-    /// Returns the runtime for the tasks that live as long as a connection. Must be called in a runtime.
+    /// Returns the runtime for the tasks that live as long as a connection. Must be called in a
+    /// runtime.
     fn runtime(&self) -> Handle {
         self.runtime.clone().unwrap_or_else(Handle::current)
     }
@@ -358,7 +379,8 @@ where
 
     /// Returns a factory whose connections have no client id.
     ///
-    /// Use it to open additional connections, because only one connection at a time can use a given client id.
+    /// Use it to open additional connections, because only one connection at a time can use a given
+    /// client id.
     fn without_client_id(self) -> Self {
         Self {
             client_id: None,
@@ -366,7 +388,8 @@ where
         }
     }
 
-    /// Lets `store` hold the delayed messages of this factory and its clones, if their broker has no scheduler.
+    /// Lets `store` hold the delayed messages of this factory and its clones, if their broker has
+    /// no scheduler.
     fn add_delay_store(&self, store: Weak<dyn DelayStore>) {
         let mut stores = self.delay_stores.lock();
         stores.retain(|store| store.strong_count() > 0);
@@ -389,7 +412,9 @@ where
 
     /// Returns a separate factory for each known broker.
     ///
-    /// The known brokers are the [`broker_urls`](Self::broker_urls) and any further brokers that those brokers have announced. The returned factories inherit this factory's options, but do not retry or fail over.
+    /// The known brokers are the [`broker_urls`](Self::broker_urls) and any further brokers that
+    /// those brokers have announced. The returned factories inherit this factory's options, but do
+    /// not retry or fail over.
     fn broker_factories(&self) -> Vec<Self> {
         let Some(failover) = &self.url.failover else {
             return vec![self.clone()];
@@ -434,7 +459,8 @@ where
 
     /// Returns a factory that fails over only to the brokers in its URL.
     ///
-    /// Brokers can announce further brokers to their clients. The returned factory uses these announcements only if the URL has `updateURIsSupported=true`.
+    /// Brokers can announce further brokers to their clients. The returned factory uses these
+    /// announcements only if the URL has `updateURIsSupported=true`.
     fn ignoring_broker_lists(self) -> Self {
         let Some(failover) = &self.url.failover else {
             return self;
@@ -464,7 +490,8 @@ where
             .unwrap_or(DEFAULT_BROWSER_PREFETCH)
     }
 
-    /// Returns the provider for the factory's URL, for code that uses the [provider SPI](crate::provider).
+    /// Returns the provider for the factory's URL, for code that uses the
+    /// [provider SPI](crate::provider).
     ///
     /// # Errors
     /// See [`provider_for`].
@@ -476,7 +503,8 @@ where
         provider_for(scheme, &address)
     }
 
-    /// Returns the URL's scheme, and the address that its provider opens. The address may contain secrets.
+    /// Returns the URL's scheme, and the address that its provider opens. The address may contain
+    /// secrets.
     fn provider_address(&self) -> (&str, Cow<'_, str>) {
         let FactoryUrl {
             scheme,
@@ -495,7 +523,8 @@ where
     /// # Errors
     /// Fails if the broker would always reject the message.
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
-        // An embedded broker has no provider while it is not running. That is an outage, during which an outbox must still accept messages.
+        // An embedded broker has no provider while it is not running. That is an outage, during
+        // which an outbox must still accept messages.
         if let Ok(provider) = self.provider() {
             provider.check_send(message)?;
         }
@@ -545,7 +574,8 @@ where
 
     /// Returns the constant facts about the broker.
     ///
-    /// If an embedded broker has not started yet, or if the URL is invalid, this method returns the profile of Corriere's own broker.
+    /// If an embedded broker has not started yet, or if the URL is invalid, this method returns the
+    /// profile of Corriere's own broker.
     fn profile(&self) -> &Profile {
         if let Some(profile) = self.profile.get() {
             return profile;
@@ -603,9 +633,9 @@ where
 
 /// Returns the `jms.prefetchPolicy.boundedExtension` option. Default: `true`.
 ///
-/// In `Client` and `Individual` mode, the broker may dispatch one extra message for each message that the
-/// application has received but not acknowledged. This option caps the number of extra messages at half
-/// the prefetch size, rounded up.
+/// In `Client` and `Individual` mode, the broker may dispatch one extra message for each message
+/// that the application has received but not acknowledged. This option caps the number of extra
+/// messages at half the prefetch size, rounded up.
 #[must_use]
 pub fn has_bounded_extension(factory: &ConnectionFactory) -> bool {
     factory.url.options.bounded_extension.unwrap_or(true)

@@ -1,6 +1,8 @@
 //! Accepts a connection URL that was copied unchanged from a Java service.
 //!
-//! Options that only tune ActiveMQ's Java client are dropped, and a single warning lists them. An option that affects security or a guarantee is accepted only if its value matches what this client does anyway.
+//! Options that only tune ActiveMQ's Java client are dropped, and a single warning lists them. An
+//! option that affects security or a guarantee is accepted only if its value matches what this
+//! client does anyway.
 
 use crate::broker_url::{failover_list, is_openwire, split_options};
 use crate::error::UrlError;
@@ -9,7 +11,8 @@ use crate::url_option::UrlOptionError;
 /// The prefixes with which Java passes an option on to a socket, or to each broker of a list.
 const TRANSPORT_PREFIXES: [&str; 4] = ["nested.", "discovered.", "transport.", "socket."];
 
-/// The options that have no effect in this client, grouped by prefix. The names are spelled as in ActiveMQ.
+/// The options that have no effect in this client, grouped by prefix. The names are spelled as in
+/// ActiveMQ.
 const TUNING: &[(&str, &str)] = &[
     (
         "",
@@ -26,7 +29,9 @@ const TUNING: &[(&str, &str)] = &[
          tightEncodingEnabled version",
     ),
     (
-        // `useAsyncSend` can be ignored, because this client always waits for a persistent send. The options for trusted packages can be ignored, because this client never deserializes Java objects.
+        // `useAsyncSend` can be ignored, because this client always waits for a persistent send.
+        // The options for trusted packages can be ignored, because this client never deserializes
+        // Java objects.
         "jms.",
         "alwaysSessionAsync auditDepth auditMaximumProducerNumber checkForDuplicates clientIDPrefix connectionIDPrefix \
          connectResponseTimeout consumerFailoverRedeliveryWaitPeriod copyMessageOnSend disableTimeStampsByDefault \
@@ -113,7 +118,8 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    /// Removes the Java-only options from `url`. Options are removed only from OpenWire URLs. `url` must not have credentials before a host.
+    /// Removes the Java-only options from `url`. Options are removed only from OpenWire URLs. `url`
+    /// must not have credentials before a host.
     pub(super) fn of(url: &str) -> Result<Self, UrlError> {
         let (address, query) = split_options(url);
         if address.starts_with("(tcp://") {
@@ -163,7 +169,8 @@ impl Translation {
                 .fold(name, |name, prefix| name.trim_start_matches(prefix));
 
             if let Some((option, expected)) = artemis_option(name) {
-                // Artemis also separates options with semicolons. Quote the value only up to the first semicolon, because the next option could be a password.
+                // Artemis also separates options with semicolons. Quote the value only up to the
+                // first semicolon, because the next option could be a password.
                 let value = value.split(';').next().unwrap_or_default().to_owned();
                 return Err(UrlOptionError::Value {
                     url: self.url.clone(),
@@ -174,7 +181,8 @@ impl Translation {
             }
 
             if value.contains('=') || value.contains("://") {
-                // Because of a wrong separator, this value contains another option or a broker URL. Dropping the option would silently drop that text too.
+                // Because of a wrong separator, this value contains another option or a broker URL.
+                // Dropping the option would silently drop that text too.
                 kept.push(option);
             } else if let Some(guarded) = GUARDED.iter().find(|guarded| guarded.name == bare) {
                 if !value.split(',').any(|item| Some(item) == guarded.honoured) {

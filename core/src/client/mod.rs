@@ -1,8 +1,9 @@
 //! The JMS-style client API (Jakarta Messaging 3.1, chapters 6 to 8).
 //!
-//! A [`ConnectionFactory`] creates [`Connection`]s, a connection creates [`Session`]s, and a session creates
-//! [`Producer`]s and [`Consumer`]s. Producers, consumers and deliveries keep their session alive, and
-//! sessions keep their connection alive. There are no strong references in the other direction.
+//! A [`ConnectionFactory`] creates [`Connection`]s, a connection creates [`Session`]s, and a
+//! session creates [`Producer`]s and [`Consumer`]s. Producers, consumers and deliveries keep their
+//! session alive, and sessions keep their connection alive. There are no strong references in the
+//! other direction.
 
 mod buffer;
 pub(crate) mod connection;
@@ -36,8 +37,8 @@ pub use temporary::TemporaryDestination;
 use crate::error::JmsError;
 use crate::provider::{ProviderError, Receipt};
 
-/// Waits for the broker's response to a close command. Also succeeds if the parent session or connection was
-/// already closed.
+/// Waits for the broker's response to a close command. Also succeeds if the parent session or
+/// connection was already closed.
 async fn confirm_close(receipt: Receipt) -> Result<(), JmsError> {
     match receipt.await {
         Ok(_) | Err(ProviderError::NotFound { .. }) => Ok(()),

@@ -9,7 +9,8 @@ use tokio::sync::mpsc::{Sender, channel};
 use crate::destination::Destination;
 use crate::panic::catch_panic_sync;
 
-/// A stalled consumer. Messages are waiting for the consumer, but its prefetch window is full of messages that it has not acknowledged.
+/// A stalled consumer. Messages are waiting for the consumer, but its prefetch window is full of
+/// messages that it has not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SlowConsumer {
@@ -19,8 +20,8 @@ pub struct SlowConsumer {
     pub unacknowledged: u64,
 }
 
-/// Maximum number of events queued for the slow-consumer hook. While the queue is full, new events are logged
-/// but not passed to the hook.
+/// Maximum number of events queued for the slow-consumer hook. While the queue is full, new events
+/// are logged but not passed to the hook.
 const MAX_QUEUED_EVENTS: usize = 64;
 
 /// Forwards slow consumer events to the application's hook.
@@ -28,7 +29,8 @@ const MAX_QUEUED_EVENTS: usize = 64;
 pub(super) struct SlowConsumerNotifier(Mutex<Option<Sender<SlowConsumer>>>);
 
 impl SlowConsumerNotifier {
-    /// Runs `hook` on a dedicated task, because the notifying thread may hold locks that the hook needs.
+    /// Runs `hook` on a dedicated task, because the notifying thread may hold locks that the hook
+    /// needs.
     ///
     /// The task ends when `self` is dropped or the hook is replaced.
     pub(super) fn set(

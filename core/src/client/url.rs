@@ -31,7 +31,8 @@ pub(super) struct FactoryUrl {
     pub(super) options: Options,
     /// The names of the options that only tune ActiveMQ's Java client.
     pub(super) ignored: Vec<String>,
-    /// The options that the provider parses. They may contain secrets, which this type keeps out of `Debug`.
+    /// The options that the provider parses. They may contain secrets, which this type keeps out of
+    /// `Debug`.
     pub(super) provider_options: Option<Password>,
 }
 

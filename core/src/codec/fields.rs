@@ -48,7 +48,8 @@ pub fn put_option<T>(
 
 /// Encodes a list of optional attributes.
 ///
-/// Each `Some` value is written with a one-byte tag, which is its index in `values` plus 1. A zero tag terminates the list.
+/// Each `Some` value is written with a one-byte tag, which is its index in `values` plus 1. A zero
+/// tag terminates the list.
 pub fn put_attributes(out: &mut Vec<u8>, values: &[Option<&[u8]>]) -> Result<(), TooLong> {
     for (tag, value) in (1..).zip(values) {
         if let Some(value) = value {
@@ -135,13 +136,14 @@ impl<'a> FieldReader<'a> {
         self.text().map(Arc::from)
     }
 
-    /// Reads a byte array as a zero-copy slice of `buffer`. This reader must have been created from `buffer`.
+    /// Reads a byte array as a zero-copy slice of `buffer`. This reader must have been created from
+    /// `buffer`.
     pub fn shared_bytes(&mut self, buffer: &Bytes) -> Result<Bytes, DecodeError> {
         self.bytes().map(|bytes| buffer.slice_ref(bytes))
     }
 
-    /// Reads a list of tagged attributes. For forward compatibility, attributes with an unknown tag (greater
-    /// than `N`) are skipped.
+    /// Reads a list of tagged attributes. For forward compatibility, attributes with an unknown tag
+    /// (greater than `N`) are skipped.
     pub fn attributes<const N: usize>(&mut self) -> Result<[Option<Self>; N], DecodeError> {
         let mut values = [const { None }; N];
         while let Some(index) = self.u8()?.checked_sub(1) {

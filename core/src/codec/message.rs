@@ -1,7 +1,8 @@
 //! Encoding and decoding of messages.
 //!
-//! A stored message consists of a summary and a payload. The summary holds the headers that the broker needs
-//! while the message is paged out. The payload holds the other headers, the properties and the body.
+//! A stored message consists of a summary and a payload. The summary holds the headers that the
+//! broker needs while the message is paged out. The payload holds the other headers, the properties
+//! and the body.
 
 use bytes::Bytes;
 
@@ -37,7 +38,9 @@ impl Summary {
     pub fn read(fields: &mut FieldReader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             priority: match fields.u8()? {
-                // The format does not distinguish an unset priority from a priority that was explicitly set to the default level. Assume that it was unset, which is more common.
+                // The format does not distinguish an unset priority from a priority that was
+                // explicitly set to the default level. Assume that it was unset, which is more
+                // common.
                 level if level == Priority::default().level() => Priority::default(),
                 level => Priority::new(level).map_err(|_| "priority is greater than 9")?,
             },
@@ -52,7 +55,8 @@ impl Summary {
     }
 }
 
-/// Appends a message to `out` in the journal's binary format, which later versions of Corriere can read.
+/// Appends a message to `out` in the journal's binary format, which later versions of Corriere can
+/// read.
 ///
 /// The delivery count is not encoded. Returns `None` if a field is longer than 4 GiB.
 #[must_use]
@@ -64,7 +68,8 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) -> Option<()> {
     put_payload(out, message).ok()
 }
 
-/// Decodes a message that was encoded by [`encode_message`]. Returns `None` if the bytes are invalid.
+/// Decodes a message that was encoded by [`encode_message`]. Returns `None` if the bytes are
+/// invalid.
 #[must_use]
 pub fn decode_message(bytes: &Bytes) -> Option<Message> {
     let end = 4 + FieldReader::new(bytes).u32().ok()? as usize;
@@ -72,7 +77,8 @@ pub fn decode_message(bytes: &Bytes) -> Option<Message> {
     read_message(summary, &bytes.slice(end..)).ok()
 }
 
-/// Encodes a message's payload. The [`Summary`] headers and the delivery count are stored separately.
+/// Encodes a message's payload. The [`Summary`] headers and the delivery count are stored
+/// separately.
 pub fn put_payload(out: &mut Vec<u8>, message: &Message) -> Result<(), TooLong> {
     let headers = message.headers();
     put_u64(out, headers.timestamp.0);
@@ -93,8 +99,8 @@ pub fn put_payload(out: &mut Vec<u8>, message: &Message) -> Result<(), TooLong> 
     put_body(out, message.body())
 }
 
-/// Decodes a message from its summary and payload. Byte arrays in the decoded message are zero-copy slices of
-/// `payload`.
+/// Decodes a message from its summary and payload. Byte arrays in the decoded message are zero-copy
+/// slices of `payload`.
 pub fn read_message(summary: Summary, payload: &Bytes) -> Result<Message, DecodeError> {
     let fields = &mut FieldReader::new(payload);
     let headers = Headers {

@@ -1,4 +1,5 @@
-//! The binary encoding of messages, shared by the journal, the spill file, the SQL store and the outbox.
+//! The binary encoding of messages, shared by the journal, the spill file, the SQL store and the
+//! outbox.
 
 pub mod fields;
 pub mod message;

@@ -107,7 +107,8 @@ impl Options {
 
 /// Stores a parsed value in `option`.
 ///
-/// Fails if parsing failed (`value` is `None`) or the option is already set. The error describes the expected input.
+/// Fails if parsing failed (`value` is `None`) or the option is already set. The error describes
+/// the expected input.
 fn set<T>(
     option: &mut Option<T>,
     value: Option<T>,

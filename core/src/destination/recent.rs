@@ -1,11 +1,13 @@
-//! A per-thread cache of recently parsed destinations, so that sending by name does not parse the name each time.
+//! A per-thread cache of recently parsed destinations, so that sending by name does not parse the
+//! name each time.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
 use super::{Destination, DestinationKind};
 
-/// The size of the cache. It is small enough that a cache miss costs much less than parsing the name.
+/// The size of the cache. It is small enough that a cache miss costs much less than parsing the
+/// name.
 const MAX_DESTINATIONS: usize = 8;
 
 thread_local! {

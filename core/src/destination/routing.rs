@@ -33,8 +33,8 @@ impl Destination {
 
     /// Parses a comma-separated list of names. A name without a scheme has the kind `default`.
     ///
-    /// The result takes the kind of its first member, so that its name never starts with a scheme and can be
-    /// parsed again.
+    /// The result takes the kind of its first member, so that its name never starts with a scheme
+    /// and can be parsed again.
     pub(super) fn parse_composite(
         default: DestinationKind,
         text: &str,
@@ -80,7 +80,8 @@ impl Destination {
         })
     }
 
-    /// Returns `true` if this is a single queue or topic, rather than a wildcard or composite destination.
+    /// Returns `true` if this is a single queue or topic, rather than a wildcard or composite
+    /// destination.
     #[must_use]
     pub fn is_physical(&self) -> bool {
         self.form == Form::Physical
@@ -92,8 +93,8 @@ impl Destination {
         self.form == Form::Composite
     }
 
-    /// Returns `true` if the name has a `*` or `>` segment. A composite destination is a wildcard if any of
-    /// its members is.
+    /// Returns `true` if the name has a `*` or `>` segment. A composite destination is a wildcard
+    /// if any of its members is.
     #[must_use]
     pub fn is_wildcard(&self) -> bool {
         !self.is_physical() && self.members().any(|member| member.form == Form::Wildcard)
@@ -113,8 +114,8 @@ impl Destination {
         members.chain((!self.is_composite()).then(|| self.clone()))
     }
 
-    /// Returns `true` if the physical destination `other` is this destination, is one of its members, or
-    /// matches its wildcards.
+    /// Returns `true` if the physical destination `other` is this destination, is one of its
+    /// members, or matches its wildcards.
     ///
     /// ```
     /// use corriere::core::Destination;
@@ -139,7 +140,8 @@ pub impl Destination
 where
     Self: Sized,
 {
-    /// Returns the default dead-letter queue for this destination. A consumer or the broker's configuration can name a different queue.
+    /// Returns the default dead-letter queue for this destination. A consumer or the broker's
+    /// configuration can name a different queue.
     ///
     /// # Errors
     /// Fails if the name would be too long.
@@ -151,7 +153,8 @@ where
         ))
     }
 
-    /// Splits a topic named `EXCHANGE/KEY`, which is Spring AMQP's notation for an address on RabbitMQ.
+    /// Splits a topic named `EXCHANGE/KEY`, which is Spring AMQP's notation for an address on
+    /// RabbitMQ.
     fn exchange_and_key(&self) -> Option<(&str, &str)> {
         if self.kind == DestinationKind::Topic {
             self.name.split_once('/')
@@ -174,7 +177,8 @@ where
         Self::topic(&format!("{exchange}/{key}"))
     }
 
-    /// Returns `true` if at least one queue or topic name matches both this destination and `other`.
+    /// Returns `true` if at least one queue or topic name matches both this destination and
+    /// `other`.
     fn overlaps(&self, other: &Self) -> bool {
         if self.is_composite() || other.is_composite() {
             return self
@@ -184,11 +188,12 @@ where
         self.kind == other.kind && overlap(&self.name, &other.name)
     }
 
-    /// Returns the virtual topic whose messages the broker copies to this queue: `VirtualTopic.orders` for
-    /// `Consumer.billing.VirtualTopic.orders`.
+    /// Returns the virtual topic whose messages the broker copies to this queue:
+    /// `VirtualTopic.orders` for `Consumer.billing.VirtualTopic.orders`.
     ///
-    /// If the queue name contains wildcards, the returned topic covers the virtual topics of all matching
-    /// queues. Returns `None` if this destination is composite or is not a consumer queue of a virtual topic.
+    /// If the queue name contains wildcards, the returned topic covers the virtual topics of all
+    /// matching queues. Returns `None` if this destination is composite or is not a consumer queue
+    /// of a virtual topic.
     fn virtual_topic(&self) -> Option<Self> {
         if self.kind != DestinationKind::Queue
             || self.is_composite()

@@ -1,5 +1,5 @@
-//! Records the commands that may have to be replayed after a reconnect: commands that opened a resource, and
-//! commands that the broker has not responded to yet.
+//! Records the commands that may have to be replayed after a reconnect: commands that opened a
+//! resource, and commands that the broker has not responded to yet.
 
 use std::collections::BTreeMap;
 
@@ -25,14 +25,16 @@ pub(super) struct Entry {
     fixed_outcome: Option<Outcome>,
     /// When the command started waiting for a reconnect.
     pub(super) waiting_since: Option<Instant>,
-    /// The number of times that the connection has failed since a broker last responded to the command.
+    /// The number of times that the connection has failed since a broker last responded to the
+    /// command.
     pub(super) interruptions: u32,
 }
 
 impl CommandLog {
     /// Appends a command.
     ///
-    /// Returns the command's key in `entries` and the caller's receipt. If `fixed_outcome` is set, the receipt reports that outcome instead of the broker's response.
+    /// Returns the command's key in `entries` and the caller's receipt. If `fixed_outcome` is set,
+    /// the receipt reports that outcome instead of the broker's response.
     pub(super) fn push(
         &mut self,
         command: Command,
@@ -52,7 +54,8 @@ impl CommandLog {
         (self.last_key, receipt)
     }
 
-    /// Completes and removes each entry for which `decide` returns an outcome. Returns the removed commands.
+    /// Completes and removes each entry for which `decide` returns an outcome. Returns the removed
+    /// commands.
     pub(super) fn resolve(
         &mut self,
         mut decide: impl FnMut(&mut Entry) -> Option<Outcome>,
@@ -82,12 +85,14 @@ impl Entry {
 /// Determines what happens to a command when the connection to the broker fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The command opens a resource. It is replayed after every reconnect until the resource is closed.
+    /// The command opens a resource. It is replayed after every reconnect until the resource is
+    /// closed.
     Open,
-    /// The command closes a resource. It is not replayed after a reconnect, because losing the connection has
-    /// already closed the resource.
+    /// The command closes a resource. It is not replayed after a reconnect, because losing the
+    /// connection has already closed the resource.
     Close,
-    /// The command, such as an ack, is valid only on the connection that failed. It is not replayed.
+    /// The command, such as an ack, is valid only on the connection that failed. It is not
+    /// replayed.
     LinkState,
     /// The command is replayed after each reconnect until a broker responds to it.
     Request,

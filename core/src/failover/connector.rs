@@ -10,7 +10,8 @@ use super::link::{Inbox, Link};
 use super::url::FailoverUrl;
 use crate::provider::{ConnectOptions, ProviderError};
 
-/// How often a client that is connected to a backup broker checks whether a priority broker is available.
+/// How often a client that is connected to a backup broker checks whether a priority broker is
+/// available.
 const PRIORITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -20,7 +21,8 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    /// Validates the address of every broker, so that an invalid backup is noticed before it is needed.
+    /// Validates the address of every broker, so that an invalid backup is noticed before it is
+    /// needed.
     pub(super) fn new(
         url: FailoverUrl,
         mut options: ConnectOptions,
@@ -38,7 +40,8 @@ impl Connector {
         Ok(Self { url, options })
     }
 
-    /// Records the list of brokers that the broker `sender` has announced. These are called *learned* brokers.
+    /// Records the list of brokers that the broker `sender` has announced. These are called
+    /// *learned* brokers.
     pub(super) fn learn(&self, sender: &str, urls: &str) {
         self.url.learn(sender, urls, &self.options);
     }
@@ -57,7 +60,8 @@ impl Connector {
 
     /// Opens a new connection after the connection to the broker `failed` was lost.
     ///
-    /// `failures` determines the backoff before the first attempt (see `State::failures_without_progress`).
+    /// `failures` determines the backoff before the first attempt (see
+    /// `State::failures_without_progress`).
     pub(super) async fn reconnect(
         &self,
         failed: &str,
@@ -97,7 +101,9 @@ impl Connector {
         failed: Option<&str>,
     ) -> Result<(Link, Inbox), ProviderError> {
         let mut attempts = 0_u32;
-        // A rejected login normally ends the retries, because a fixed password stays wrong. A reconnect with a password source keeps trying, because the source may soon replace a token that has just expired.
+        // A rejected login normally ends the retries, because a fixed password stays wrong. A
+        // reconnect with a password source keeps trying, because the source may soon replace a
+        // token that has just expired.
         let may_be_renewed = failed.is_some() && self.options.password_source.is_some();
 
         loop {
@@ -105,14 +111,17 @@ impl Connector {
             for broker in self.candidates(failed) {
                 match Link::open(&self.url, &broker, self.options.clone()).await {
                     Ok(opened) => return Ok(opened),
-                    // Only an error from a broker in the URL can end the retries. An error from a learned broker never ends them.
+                    // Only an error from a broker in the URL can end the retries. An error from a
+                    // learned broker never ends them.
                     Err(error) if !self.url.brokers.contains(&broker) => {
                         errors.push(error.to_string())
                     }
                     Err(error @ ProviderError::Security { .. }) if !may_be_renewed => {
                         return Err(error);
                     }
-                    // This error is final only for the initial connection. During a reconnect, it usually means that the broker still has this client's own failed connection open.
+                    // This error is final only for the initial connection. During a reconnect, it
+                    // usually means that the broker still has this client's own failed connection
+                    // open.
                     Err(error @ ProviderError::ClientIdInUse { .. }) if failed.is_none() => {
                         return Err(error);
                     }
@@ -140,7 +149,8 @@ impl Connector {
 
     /// Returns the brokers in the order in which to try them.
     ///
-    /// The failed broker comes last, because an attempt to reach a host that is down blocks until it times out. Configured brokers precede learned ones.
+    /// The failed broker comes last, because an attempt to reach a host that is down blocks until
+    /// it times out. Configured brokers precede learned ones.
     fn candidates(&self, failed: Option<&str>) -> Vec<String> {
         let random = RandomState::new();
         let mut brokers = self.url.usable_brokers(&self.options);

@@ -18,14 +18,15 @@ pub(super) type Outcome = Result<Confirmation, ProviderError>;
 pub(super) struct Link {
     pub(super) connection: Arc<dyn ProviderConnection>,
     inputs: UnboundedSender<Input>,
-    /// The runtime on which receipts are awaited. Stored because commands may be submitted from other
-    /// threads.
+    /// The runtime on which receipts are awaited. Stored because commands may be submitted from
+    /// other threads.
     runtime: Handle,
 }
 
 /// The receiving half of a connection to one broker.
 ///
-/// Command results and deliveries share one channel, so that a receipt never completes before the deliveries that the broker sent ahead of it.
+/// Command results and deliveries share one channel, so that a receipt never completes before the
+/// deliveries that the broker sent ahead of it.
 #[derive(Debug)]
 pub(super) struct Inbox {
     pub(super) broker: String,
@@ -75,8 +76,8 @@ impl Link {
     }
 }
 
-/// Forwards the deliveries and events of one broker connection to its `Inbox`. Discards them once that
-/// connection has been replaced.
+/// Forwards the deliveries and events of one broker connection to its `Inbox`. Discards them once
+/// that connection has been replaced.
 #[derive(Debug)]
 struct Sink(UnboundedSender<Input>);
 

@@ -1,8 +1,10 @@
-//! The provider for `failover:` URLs. It wraps the providers of the listed brokers, whatever their scheme.
+//! The provider for `failover:` URLs. It wraps the providers of the listed brokers, whatever their
+//! scheme.
 //!
-//! A failover connection is connected to one broker at a time. That underlying connection is called a *link*.
-//! When the link fails, a background task opens a new link with the same connection id and replays the
-//! commands that are still relevant. [`state`] describes how each kind of command is treated.
+//! A failover connection is connected to one broker at a time. That underlying connection is called
+//! a *link*. When the link fails, a background task opens a new link with the same connection id
+//! and replays the commands that are still relevant. [`state`] describes how each kind of command
+//! is treated.
 //!
 //! A `discovery:` URL is a failover URL whose only broker is the discovery provider.
 
@@ -39,8 +41,8 @@ use crate::selector::Selector;
 pub(crate) struct FailoverProvider(pub(crate) FailoverUrl);
 
 impl FailoverProvider {
-    /// Returns a provider for each broker in the failover URL. Invalid broker URLs are skipped here and
-    /// reported by `connect`.
+    /// Returns a provider for each broker in the failover URL. Invalid broker URLs are skipped here
+    /// and reported by `connect`.
     fn providers(&self) -> impl Iterator<Item = Arc<dyn Provider>> {
         self.0
             .brokers
@@ -51,7 +53,8 @@ impl FailoverProvider {
 
 #[async_trait]
 impl Provider for FailoverProvider {
-    /// Returns the first broker's profile without its capabilities. All brokers are of the same kind, but their capabilities may differ.
+    /// Returns the first broker's profile without its capabilities. All brokers are of the same
+    /// kind, but their capabilities may differ.
     fn profile(&self) -> Profile {
         let first = self
             .providers()
@@ -122,7 +125,8 @@ impl Provider for FailoverProvider {
         let connector = Connector::new(self.0.clone(), options)?;
         let (link, inbox) = connector.connect().await?;
 
-        // An XA branch can outlive its link, so only its transaction manager can decide how to continue.
+        // An XA branch can outlive its link, so only its transaction manager can decide how to
+        // continue.
         let capabilities = link
             .connection
             .capabilities()
@@ -147,7 +151,8 @@ impl Provider for FailoverProvider {
 
 #[derive(Debug)]
 struct FailoverConnection {
-    /// The capabilities of the first broker that the client connected to, except that XA is disabled.
+    /// The capabilities of the first broker that the client connected to, except that XA is
+    /// disabled.
     ///
     /// The other brokers are assumed to have the same capabilities.
     capabilities: Capabilities,

@@ -32,7 +32,8 @@ use crate::provider::{
 const MAX_INTERRUPTIONS: u32 = 12;
 /// During an outage, new sends are rejected once the command log holds this many commands.
 ///
-/// A cancelled send stays in the log, so without a limit, callers that time out and retry could exhaust memory.
+/// A cancelled send stays in the log, so without a limit, callers that time out and retry could
+/// exhaust memory.
 const MAX_WAITING_COMMANDS: usize = 65_536;
 
 const DONE: Outcome = Ok(Confirmation::Done);
@@ -49,7 +50,8 @@ pub(super) struct State {
     subscriptions: Subscriptions,
     /// The open transactions that can still commit.
     ///
-    /// A transaction is removed from the set if one of its sends or acks may have been lost, for example because the connection failed.
+    /// A transaction is removed from the set if one of its sends or acks may have been lost, for
+    /// example because the connection failed.
     intact_transactions: HashSet<TransactionId>,
     address: String,
     timeout: Option<Duration>,
@@ -110,7 +112,8 @@ impl State {
                     cause: None,
                 };
             }
-            // The current broker may not know a transaction that a connection failure has interrupted. Report such a rollback as successful, whatever the broker answers.
+            // The current broker may not know a transaction that a connection failure has
+            // interrupted. Report such a rollback as successful, whatever the broker answers.
             Command::Rollback { transaction, .. } => {
                 fixed_outcome = (!self.end_transaction(transaction)).then_some(DONE);
             }
@@ -140,7 +143,9 @@ impl State {
 
     /// Submits a command to the current broker.
     ///
-    /// During an outage, a replayable command waits in the `CommandLog`, and any other command completes immediately. If `fixed_outcome` is set, the caller receives it instead of the broker's response.
+    /// During an outage, a replayable command waits in the `CommandLog`, and any other command
+    /// completes immediately. If `fixed_outcome` is set, the caller receives it instead of the
+    /// broker's response.
     fn forward(
         &mut self,
         command: Command,
@@ -166,7 +171,8 @@ impl State {
         }
 
         let mut receipt = link.connection.submit(command.clone());
-        // Asynchronous sends and the work of a transaction usually complete at once, and need no log entry.
+        // Asynchronous sends and the work of a transaction usually complete at once, and need no
+        // log entry.
         if matches!(command, Command::Send(_)) || transaction(&command).is_some() {
             match Pin::new(&mut receipt).poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Ok(confirmation)) => return Receipt::ready(Ok(confirmation)),
@@ -180,8 +186,8 @@ impl State {
         logged
     }
 
-    /// Stops tracking a transaction. Returns `true` if it can commit, because none of its sends or acks were
-    /// lost.
+    /// Stops tracking a transaction. Returns `true` if it can commit, because none of its sends or
+    /// acks were lost.
     fn end_transaction(&mut self, id: &TransactionId) -> bool {
         if self.link.is_none() {
             self.resolve(|entry| (transaction(&entry.command) == Some(id)).then_some(DONE));
@@ -202,7 +208,8 @@ impl State {
 
     /// Cleans up after an abandoned `command`.
     ///
-    /// Removes any subscription that the command opened. If the command belongs to a transaction, that transaction can no longer commit.
+    /// Removes any subscription that the command opened. If the command belongs to a transaction,
+    /// that transaction can no longer commit.
     fn forget(&mut self, command: &Command) {
         if let Some(subscription) = opened_subscription(command) {
             self.subscriptions.remove(subscription);
@@ -234,7 +241,8 @@ impl State {
         self.intact_transactions.is_empty() && !self.log.entries.values().any(Entry::is_pending)
     }
 
-    /// Returns how many times in a row the connection has failed again before the broker responded to a replayed command.
+    /// Returns how many times in a row the connection has failed again before the broker responded
+    /// to a replayed command.
     ///
     /// If the count differs between commands, returns the highest.
     pub(super) fn failures_without_progress(&self) -> u32 {
@@ -270,7 +278,8 @@ impl State {
 
     /// Handles the broker's response to the command that is stored in the log under `key`.
     ///
-    /// Returns an event for the application if the command failed to reopen a resource, such as a consumer, after a reconnect.
+    /// Returns an event for the application if the command failed to reopen a resource, such as a
+    /// consumer, after a reconnect.
     pub(super) fn on_outcome(&mut self, key: u64, outcome: Outcome) -> Option<Event> {
         let mut entry = self.log.entries.remove(&key)?;
         let was_restored = !entry.is_pending();
@@ -300,7 +309,8 @@ impl State {
 
     /// Drops the current broker connection and completes the commands that cannot be replayed.
     ///
-    /// Returns the events to report to the application. `is_planned` means that the connection still works and the client is switching to a priority broker.
+    /// Returns the events to report to the application. `is_planned` means that the connection
+    /// still works and the client is switching to a priority broker.
     pub(super) fn interrupt(&mut self, is_planned: bool) -> Vec<Event> {
         if let Some(link) = self.link.take().filter(|_| is_planned) {
             drop(link.connection.submit(Command::Close));
@@ -352,9 +362,11 @@ impl State {
         self.resolve(|entry| {
             let limit = match &entry.command {
                 Command::Send(send) => timeout.into_iter().chain(send.timeout).min()?,
-                // `Begin` never times out. The transaction's sends time out instead, and report the timeout to the application.
+                // `Begin` never times out. The transaction's sends time out instead, and report the
+                // timeout to the application.
                 Command::Begin { .. } => return None,
-                // A session ignores the result of opening its internal producer, and uses the producer for all later sends. The command must therefore stay in the log.
+                // A session ignores the result of opening its internal producer, and uses the
+                // producer for all later sends. The command must therefore stay in the log.
                 Command::OpenProducer {
                     destination: None, ..
                 } => {
@@ -392,7 +404,9 @@ impl State {
                 Command::OpenSubscription(subscribe) => {
                     grant = self.subscriptions.restore(subscribe)
                 }
-                // Reopen the producer without its destination. The destination may not exist at the moment, because it may be a temporary destination of a client that has not reconnected yet.
+                // Reopen the producer without its destination. The destination may not exist at the
+                // moment, because it may be a temporary destination of a client that has not
+                // reconnected yet.
                 Command::OpenProducer { destination, .. } if !entry.is_pending() => {
                     *destination = None
                 }

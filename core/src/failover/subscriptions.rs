@@ -1,9 +1,9 @@
 //! Translates delivery numbers, epochs and credit between the application and the current link (the
 //! connection to the current broker).
 //!
-//! Each link numbers its deliveries from 1. The application sees these numbers plus an offset, which is the
-//! highest number that it saw before the last reconnect. A number up to the offset therefore identifies a
-//! *stale* delivery, which can no longer be acknowledged.
+//! Each link numbers its deliveries from 1. The application sees these numbers plus an offset,
+//! which is the highest number that it saw before the last reconnect. A number up to the offset
+//! therefore identifies a *stale* delivery, which can no longer be acknowledged.
 
 use std::collections::HashMap;
 
@@ -29,23 +29,26 @@ struct Subscription {
     epoch: u32,
     /// The value of `epoch` at the last reconnect.
     ///
-    /// The broker's epochs restart at 0 after a reconnect, so this offset is added to the epoch of each dispatch.
+    /// The broker's epochs restart at 0 after a reconnect, so this offset is added to the epoch of
+    /// each dispatch.
     epoch_offset: u32,
 }
 
-/// The result of mapping an acknowledgement's delivery numbers to those of the current broker connection.
+/// The result of mapping an acknowledgement's delivery numbers to those of the current broker
+/// connection.
 pub(super) struct AckTranslation {
     /// Whether the acknowledgement must be sent to the current broker.
     pub(super) is_relevant: bool,
-    /// Whether the acknowledgement covers messages received before the reconnect, which the broker will
-    /// redeliver.
+    /// Whether the acknowledgement covers messages received before the reconnect, which the broker
+    /// will redeliver.
     pub(super) is_incomplete: bool,
 }
 
 impl Subscriptions {
     /// Updates the subscription state for `command`.
     ///
-    /// If the command carries a delivery number, translates it to the numbering of the current broker connection.
+    /// If the command carries a delivery number, translates it to the numbering of the current
+    /// broker connection.
     pub(super) fn on_command(&mut self, command: &mut Command) {
         match command {
             Command::OpenSubscription(subscribe) => {
@@ -119,7 +122,8 @@ impl Subscriptions {
         ack.first = ack.first.saturating_sub(self.offset);
         ack.last = ack.last.saturating_sub(self.offset);
 
-        // A consumer discards its prefetched messages whenever it releases a delivery, even if the delivery is stale. The broker must then dispatch the discarded messages again.
+        // A consumer discards its prefetched messages whenever it releases a delivery, even if the
+        // delivery is stale. The broker must then dispatch the discarded messages again.
         if let Some(open) = open.filter(|_| is_release) {
             open.epoch = open.epoch.wrapping_add(1);
             return AckTranslation {
@@ -154,9 +158,11 @@ impl Subscriptions {
         self.open.remove(&subscription);
     }
 
-    /// Marks all deliveries as stale, and names the subscriptions that must discard their prefetched messages.
+    /// Marks all deliveries as stale, and names the subscriptions that must discard their
+    /// prefetched messages.
     ///
-    /// Pull consumers are excluded: a `receive` call has already spent its credit on the buffered message, so it would not get a replacement.
+    /// Pull consumers are excluded: a `receive` call has already spent its credit on the buffered
+    /// message, so it would not get a replacement.
     pub(super) fn interrupt(&mut self) -> Event {
         self.offset = self.highest_number;
         let requeued = self
@@ -169,7 +175,8 @@ impl Subscriptions {
         }
     }
 
-    /// Updates a `Subscribe` command with the subscription's current credit setting, so that the command can be replayed after a reconnect.
+    /// Updates a `Subscribe` command with the subscription's current credit setting, so that the
+    /// command can be replayed after a reconnect.
     ///
     /// Also returns a `GrantCredit` command if the subscription has unused credit.
     pub(super) fn restore(&mut self, subscribe: &mut Subscribe) -> Option<Command> {

@@ -1,6 +1,7 @@
 //! The background task of a failover connection.
 //!
-//! It relays the broker's deliveries, events and responses, and reconnects after a failure. Only this task calls the application's sink, and never while `State` is locked.
+//! It relays the broker's deliveries, events and responses, and reconnects after a failure. Only
+//! this task calls the application's sink, and never while `State` is locked.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,8 +17,8 @@ use crate::provider::{DeliverySink, Event, ProviderError};
 
 /// How often the timeouts of waiting commands are checked during an outage.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The maximum time to wait for pending requests and open transactions to finish before switching to a
-/// preferred (priority) broker that has become reachable.
+/// The maximum time to wait for pending requests and open transactions to finish before switching
+/// to a preferred (priority) broker that has become reachable.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Supervisor {
@@ -62,7 +63,8 @@ impl Supervisor {
 
     /// Relays the broker's deliveries, events and responses until the link fails.
     ///
-    /// If `until_idle` is set, also returns once there are no pending requests or open transactions. Cancel safe.
+    /// If `until_idle` is set, also returns once there are no pending requests or open
+    /// transactions. Cancel safe.
     async fn relay(&self, inbox: &mut Inbox, until_idle: bool) {
         while !(until_idle && self.state.lock().is_idle()) {
             match inbox.inputs.recv().await {
@@ -89,7 +91,8 @@ impl Supervisor {
 
     /// Opens a new connection after the connection to the broker `failed` was lost.
     ///
-    /// Returns `None` if the application closes the connection first, or if all reconnect attempts fail.
+    /// Returns `None` if the application closes the connection first, or if all reconnect attempts
+    /// fail.
     async fn reconnect(&self, failed: &str) -> Option<(Link, Inbox)> {
         let failures = self.state.lock().failures_without_progress();
         let mut reconnect = pin!(self.connector.reconnect(failed, failures));

@@ -1,4 +1,5 @@
-//! Parses the broker list and options of a `failover:` URL. Option names and defaults follow ActiveMQ.
+//! Parses the broker list and options of a `failover:` URL. Option names and defaults follow
+//! ActiveMQ.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +28,11 @@ pub(crate) struct FailoverUrl {
     maximum_delay: Duration,
     uses_backoff: bool,
     backoff_multiplier: f64,
-    /// The maximum number of reconnect attempts, or `None` for no limit. Each attempt tries every broker.
+    /// The maximum number of reconnect attempts, or `None` for no limit. Each attempt tries every
+    /// broker.
     pub(super) maximum_attempts: Option<u32>,
-    /// The maximum number of attempts for the initial connection. If `None`, `maximum_attempts` applies.
+    /// The maximum number of attempts for the initial connection. If `None`, `maximum_attempts`
+    /// applies.
     pub(super) startup_attempts: Option<u32>,
     /// The number of failed connection attempts between logged warnings, or 0 for no warnings.
     pub(super) warning_attempts: u32,
@@ -41,9 +44,11 @@ pub(crate) struct FailoverUrl {
     pub(super) timeout: Option<Duration>,
     /// The option `updateURIsSupported`.
     ///
-    /// If the option is unset, credentials are sent to a learned broker only after TLS has verified that broker.
+    /// If the option is unset, credentials are sent to a learned broker only after TLS has verified
+    /// that broker.
     pub(super) accepts_updates: Option<bool>,
-    /// The *learned* brokers, which are not configured but appear in the latest list that a broker has sent.
+    /// The *learned* brokers, which are not configured but appear in the latest list that a broker
+    /// has sent.
     ///
     /// All connections of a factory share this list.
     learned: Arc<Mutex<Vec<String>>>,
@@ -239,7 +244,8 @@ impl FailoverUrl {
 
     /// Replaces the learned brokers with the brokers in `list`.
     ///
-    /// `sender` is the URL of the broker that sent the list. `options` belongs to the connection that received the list.
+    /// `sender` is the URL of the broker that sent the list. `options` belongs to the connection
+    /// that received the list.
     pub(super) fn learn(&self, sender: &str, list: &str, options: &ConnectOptions) {
         // ActiveMQ sends an empty list unless `updateClusterClients` is set.
         if self.accepts_updates == Some(false) || list.is_empty() {
@@ -285,7 +291,8 @@ impl FailoverUrl {
         }
     }
 
-    /// Returns a copy that uses only the configured brokers, unless `updateURIsSupported` is `true`.
+    /// Returns a copy that uses only the configured brokers, unless `updateURIsSupported` is
+    /// `true`.
     pub(crate) fn ignoring_lists_by_default(&self) -> Self {
         let accepts_updates = Some(self.accepts_updates.unwrap_or(false));
         Self {
@@ -299,7 +306,8 @@ impl FailoverUrl {
         self.accepts_updates == Some(true) || options.trusts_unlisted(learned)
     }
 
-    /// Returns the configured brokers, and the learned brokers that can be trusted with the credentials in `options`.
+    /// Returns the configured brokers, and the learned brokers that can be trusted with the
+    /// credentials in `options`.
     pub(crate) fn usable_brokers(&self, options: &ConnectOptions) -> Vec<String> {
         let mut brokers = self.brokers.clone();
         brokers.extend(
@@ -312,7 +320,8 @@ impl FailoverUrl {
         brokers
     }
 
-    /// Returns the delay before the next connection attempt, given the number of consecutive failures so far.
+    /// Returns the delay before the next connection attempt, given the number of consecutive
+    /// failures so far.
     pub(super) fn delay(&self, failures: u32) -> Duration {
         let factor = if self.uses_backoff {
             self.backoff_multiplier.powf(failures.into())

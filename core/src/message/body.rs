@@ -12,7 +12,8 @@ pub enum Body {
     /// No body.
     #[default]
     Empty,
-    /// The body of a `TextMessage`. `None` represents Java's `null`, which is distinct from an empty string.
+    /// The body of a `TextMessage`. `None` represents Java's `null`, which is distinct from an
+    /// empty string.
     Text(Option<Arc<str>>),
     /// The body of a JMS `BytesMessage`: raw bytes.
     Bytes(BytesBody),
@@ -37,7 +38,8 @@ impl Body {
         Self::Bytes(BytesBody::new(bytes))
     }
 
-    /// Returns the name of the body type for use in error messages, such as `text`, `bytes` or `no body`.
+    /// Returns the name of the body type for use in error messages, such as `text`, `bytes` or
+    /// `no body`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
@@ -86,9 +88,9 @@ impl Body {
 
 /// The body of an `ObjectMessage`: a serialised object stored as opaque bytes.
 ///
-/// [`Message::from_object`](super::Message::from_object) records the format in the `content_type` property and the
-/// object's type in the `_type` property. An `ObjectMessage` from a Java client has neither property, and its
-/// bytes are passed through unchanged.
+/// [`Message::from_object`](super::Message::from_object) records the format in the `content_type`
+/// property and the object's type in the `_type` property. An `ObjectMessage` from a Java client
+/// has neither property, and its bytes are passed through unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObjectBody(Bytes);
 

@@ -24,8 +24,9 @@ use crate::text::sanitize;
 /// | `String` | `String`, `bool` (true only for `true`, ignoring case), any numeric type it parses as |
 /// | `byte[]` | [`Bytes`], `Vec<u8>` |
 ///
-/// Other conversions fail, so numbers are never narrowed. `Arc<str>` behaves like `String`, [`Value`] accepts
-/// any value, and `Option<T>` maps null to `None`. Numbers are formatted as in Java (`1.0`, `1.0E10`).
+/// Other conversions fail, so numbers are never narrowed. `Arc<str>` behaves like `String`,
+/// [`Value`] accepts any value, and `Option<T>` maps null to `None`. Numbers are formatted as in
+/// Java (`1.0`, `1.0E10`).
 #[diagnostic::on_unimplemented(
     message = "a message's value cannot be read as `{Self}`",
     note = "values are read as bool, i8, i16, i32, i64, f32, f64, char, String, Arc<str>, Bytes, Vec<u8>, Value or an Option of these"
@@ -34,14 +35,15 @@ pub trait FromValue: Sized {
     /// Converts `value` to this type.
     ///
     /// # Errors
-    /// Returns [`MessageError::Format`] if the conversion is not allowed, or [`MessageError::Number`] if a
-    /// string does not parse as the requested numeric type.
+    /// Returns [`MessageError::Format`] if the conversion is not allowed, or
+    /// [`MessageError::Number`] if a string does not parse as the requested numeric type.
     fn from_value(value: &Value) -> Result<Self, MessageError>;
 }
 
 /// Converts a property or map entry to `T`.
 ///
-/// Returns `None` if the value is absent, or if it is null and `T` cannot represent null. `kind` and `name` identify the value in error messages.
+/// Returns `None` if the value is absent, or if it is null and `T` cannot represent null. `kind`
+/// and `name` identify the value in error messages.
 pub(super) fn read_named<T: FromValue>(
     value: Option<&Value>,
     kind: &str,
@@ -108,8 +110,8 @@ impl FromValue for char {
     fn from_value(value: &Value) -> Result<Self, MessageError> {
         let character = match value {
             Value::Char(unit) => Self::from_u32((*unit).into()),
-            // `Value::from(char)` stores characters above U+FFFF as strings, since a Java `char` is too
-            // small.
+            // `Value::from(char)` stores characters above U+FFFF as strings, since a Java `char` is
+            // too small.
             Value::String(text) => {
                 let mut characters = text.chars();
                 characters
@@ -167,8 +169,8 @@ fn parse_integer<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
 }
 
-/// Parses like Java's `Double.valueOf`: ignores surrounding whitespace, overflows to infinity, and accepts
-/// only Java's spellings `NaN` and `Infinity`.
+/// Parses like Java's `Double.valueOf`: ignores surrounding whitespace, overflows to infinity, and
+/// accepts only Java's spellings `NaN` and `Infinity`.
 fn parse_float<T: FromStr>(text: &str) -> Option<T> {
     let text = text.trim();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
@@ -180,8 +182,8 @@ fn parse_float<T: FromStr>(text: &str) -> Option<T> {
     }
 }
 
-/// Formats like Java's `Double.toString` and `Float.toString`: the shortest form that round-trips, with at
-/// least one fractional digit, using scientific notation outside `1e-3..1e7`.
+/// Formats like Java's `Double.toString` and `Float.toString`: the shortest form that round-trips,
+/// with at least one fractional digit, using scientific notation outside `1e-3..1e7`.
 fn format_float<T: LowerExp + std::fmt::Debug>(original: T, value: f64) -> String {
     let magnitude = value.abs();
     if value.is_nan() {
@@ -208,8 +210,8 @@ mod tests {
 
     use super::*;
 
-    /// Tries to convert `value` to each JMS type. Returns one character per type: `x` for success and `.` for
-    /// failure.
+    /// Tries to convert `value` to each JMS type. Returns one character per type: `x` for success
+    /// and `.` for failure.
     fn conversion_row(value: &Value) -> String {
         fn mark<T: FromValue>(value: &Value) -> char {
             if T::from_value(value).is_ok() {

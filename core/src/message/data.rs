@@ -1,5 +1,5 @@
-//! The body of a JMS `BytesMessage`, with a reader and a writer that are compatible with Java's `DataInput`
-//! and `DataOutput`.
+//! The body of a JMS `BytesMessage`, with a reader and a writer that are compatible with Java's
+//! `DataInput` and `DataOutput`.
 
 use bytes::Bytes;
 
@@ -84,7 +84,8 @@ impl BytesWriter {
     /// Writes a string as modified UTF-8 with a 16-bit length prefix (`writeUTF`).
     ///
     /// # Errors
-    /// Returns [`MessageError::TextTooLong`] and writes nothing if the encoding exceeds 65,535 bytes.
+    /// Returns [`MessageError::TextTooLong`] and writes nothing if the encoding exceeds 65,535
+    /// bytes.
     pub fn write_utf(&mut self, text: &str) -> Result<&mut Self, MessageError> {
         let length = modified_utf8::encoded_len(text);
         let prefix = u16::try_from(length).map_err(|_| MessageError::TextTooLong { length })?;
@@ -106,7 +107,8 @@ impl From<BytesWriter> for Bytes {
     }
 }
 
-/// Reads a bytes body in the big-endian format of Java's `DataInput`. A failed read consumes no input.
+/// Reads a bytes body in the big-endian format of Java's `DataInput`. A failed read consumes no
+/// input.
 #[derive(Clone, Debug)]
 pub struct BytesReader {
     bytes: Bytes,
@@ -123,8 +125,8 @@ impl BytesReader {
         }
     }
 
-    /// Reads up to `buffer.len()` bytes, like JMS `readBytes`. Returns the number of bytes read, or `None` at
-    /// the end of the body.
+    /// Reads up to `buffer.len()` bytes, like JMS `readBytes`. Returns the number of bytes read, or
+    /// `None` at the end of the body.
     pub fn read_bytes(&mut self, buffer: &mut [u8]) -> Option<usize> {
         let rest = self.rest();
         if rest.is_empty() {
@@ -147,7 +149,8 @@ impl BytesReader {
     /// Reads a modified UTF-8 string with a 16-bit length prefix (`readUTF`).
     ///
     /// # Errors
-    /// Returns [`MessageError::EndOfStream`] if it is truncated, or [`MessageError::Encoding`] if malformed.
+    /// Returns [`MessageError::EndOfStream`] if it is truncated, or [`MessageError::Encoding`] if
+    /// malformed.
     pub fn read_utf(&mut self) -> Result<String, MessageError> {
         let rest = self.rest();
         let (prefix, rest) = rest.split_first_chunk().ok_or(MessageError::EndOfStream)?;

@@ -17,7 +17,8 @@ pub(super) struct Entries(Option<Arc<Inner>>);
 struct Inner {
     /// The entries of a small map, sorted by name.
     ///
-    /// Most messages have few properties, and a vector needs a fraction of the memory of a B-tree node.
+    /// Most messages have few properties, and a vector needs a fraction of the memory of a B-tree
+    /// node.
     few: Vec<(Arc<str>, Value)>,
     /// The entries of a map that has outgrown `few`. At least one of `few` and `many` is empty.
     many: BTreeMap<Arc<str>, Value>,
@@ -111,8 +112,8 @@ impl fmt::Debug for Entries {
 }
 
 fn entry_size(name: &str, value: &Value) -> usize {
-    /// Memory overhead per entry name: the `Arc` pointer and its reference counts. B-tree overhead is
-    /// ignored.
+    /// Memory overhead per entry name: the `Arc` pointer and its reference counts. B-tree overhead
+    /// is ignored.
     const NAME_OVERHEAD_BYTES: usize = 32;
     NAME_OVERHEAD_BYTES + name.len() + value.size()
 }

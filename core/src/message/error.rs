@@ -21,8 +21,8 @@ pub enum MessageError {
     #[error("{location} is of type {found} and cannot be read as {expected}")]
     #[non_exhaustive]
     Format {
-        /// Describes which part of the message could not be read: a property, a map entry, a stream item or
-        /// the body.
+        /// Describes which part of the message could not be read: a property, a map entry, a stream
+        /// item or the body.
         location: String,
         /// The actual type.
         found: &'static str,
@@ -51,7 +51,8 @@ pub enum MessageError {
         /// The allowed types.
         expected: &'static str,
     },
-    /// A property that the broker interprets, such as a schedule, is invalid (`MessageFormatException`).
+    /// A property that the broker interprets, such as a schedule, is invalid
+    /// (`MessageFormatException`).
     #[error("invalid property `{name}`: {reason}")]
     #[non_exhaustive]
     PropertyValue {
@@ -60,18 +61,21 @@ pub enum MessageError {
         /// The rule that the property violates.
         reason: String,
     },
-    /// The broker rejected a message because its headers and properties are too large (`MessageFormatException`).
+    /// The broker rejected a message because its headers and properties are too large
+    /// (`MessageFormatException`).
     #[error(
         "headers and properties take {size} bytes, and the limit is {limit}; put large values in the body"
     )]
     #[non_exhaustive]
     HeadersTooLarge {
-        /// The size in bytes. Each property counts about 60 bytes in addition to its name and value.
+        /// The size in bytes. Each property counts about 60 bytes in addition to its name and
+        /// value.
         size: usize,
         /// The limit in bytes.
         limit: usize,
     },
-    /// The next stream item was requested while a `byte[]` item was only partially read (`MessageFormatException`).
+    /// The next stream item was requested while a `byte[]` item was only partially read
+    /// (`MessageFormatException`).
     ///
     /// Finish reading the `byte[]` with `read_bytes` first.
     #[error("{location} is a partially read byte[]; finish reading it with `read_bytes`")]
@@ -150,8 +154,8 @@ impl MessageError {
         }
     }
 
-    /// Records which property, map entry or stream item failed to convert. Has no effect on other kinds of
-    /// error.
+    /// Records which property, map entry or stream item failed to convert. Has no effect on other
+    /// kinds of error.
     pub(super) fn at(mut self, describe: impl FnOnce() -> String) -> Self {
         if let Self::Format { location, .. } | Self::Number { location, .. } = &mut self {
             *location = describe();

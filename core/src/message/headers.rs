@@ -98,7 +98,8 @@ impl std::hash::Hash for Priority {
 
 /// The JMS headers.
 ///
-/// Applications set `correlation_id`, `reply_to` and `message_type`. The other headers are set automatically when the message is sent or delivered.
+/// Applications set `correlation_id`, `reply_to` and `message_type`. The other headers are set
+/// automatically when the message is sent or delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Headers {
@@ -110,11 +111,13 @@ pub struct Headers {
     pub priority: Priority,
     /// The unique id of the send that brought the message to its broker.
     ///
-    /// Brokers use it for duplicate detection and acknowledgements. Applications read [`Headers::jms_message_id`] instead.
+    /// Brokers use it for duplicate detection and acknowledgements. Applications read
+    /// [`Headers::jms_message_id`] instead.
     pub message_id: Option<MessageId>,
     /// The `JMSMessageID`, if it differs from `message_id`.
     ///
-    /// The two ids differ if the message came from an AMQP client or over a bridge. The preserved id is not necessarily unique, so never use it for deduplication.
+    /// The two ids differ if the message came from an AMQP client or over a bridge. The preserved
+    /// id is not necessarily unique, so never use it for deduplication.
     ///
     /// Sending the message through a session clears this field. The provider SPI passes it on.
     pub preserved_id: Option<Arc<str>>,
@@ -133,7 +136,8 @@ pub struct Headers {
 }
 
 impl Headers {
-    /// Returns `JMSMessageID`: the id that the sender knows the message by, or `None` for an unsent message.
+    /// Returns `JMSMessageID`: the id that the sender knows the message by, or `None` for an unsent
+    /// message.
     ///
     /// ```
     /// use corriere::core::Message;

@@ -1,6 +1,7 @@
 //! Represents the key of a Kafka record, which can be any bytes, as a message group.
 //!
-//! All code that orders, inherits or stores a message group therefore handles a binary key in the same way, on every broker.
+//! All code that orders, inherits or stores a message group therefore handles a binary key in the
+//! same way, on every broker.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -9,7 +10,10 @@ const BINARY_PREFIX: &str = "corriere-bytes:";
 
 /// Returns the message group for a record with the given key.
 ///
-/// If the key is valid UTF-8, the group is the key itself. Otherwise, the group is `corriere-bytes:` followed by the key's bytes in hexadecimal. A key that itself starts with `corriere-bytes:` is also encoded in this way, so that two different keys never get the same group.
+/// If the key is valid UTF-8, the group is the key itself. Otherwise, the group is
+/// `corriere-bytes:` followed by the key's bytes in hexadecimal. A key that itself starts with
+/// `corriere-bytes:` is also encoded in this way, so that two different keys never get the same
+/// group.
 #[must_use]
 pub fn group_of_key(key: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = str::from_utf8(key)

@@ -33,7 +33,8 @@ impl MapBody {
     /// Sets an entry, replacing any previous value. The value may be null.
     ///
     /// # Errors
-    /// Returns [`MessageError::Name`] if `name` is empty, or longer than the 65,535 bytes that OpenWire allows.
+    /// Returns [`MessageError::Name`] if `name` is empty, or longer than the 65,535 bytes that
+    /// OpenWire allows.
     pub fn set(&mut self, name: &str, value: impl Into<Value>) -> Result<&mut Self, MessageError> {
         if name.is_empty() {
             return Err(MessageError::name(name, "it is empty"));
@@ -52,7 +53,8 @@ impl MapBody {
 
     /// Reads an entry as `T`.
     ///
-    /// Returns `None` if the entry is missing or null. To distinguish a null entry from a missing entry, read it as [`Value`] or `Option<_>`.
+    /// Returns `None` if the entry is missing or null. To distinguish a null entry from a missing
+    /// entry, read it as [`Value`] or `Option<_>`.
     ///
     /// # Errors
     /// See [`FromValue::from_value`].

@@ -1,4 +1,5 @@
-//! The JMS message model: headers, typed properties and five body types (Jakarta Messaging 3.1, chapter 3).
+//! The JMS message model: headers, typed properties and five body types (Jakarta Messaging 3.1,
+//! chapter 3).
 
 mod body;
 mod convert;
@@ -44,18 +45,20 @@ pub(crate) const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
 ///
 /// A queue delivers all messages of a group to the same consumer, in order.
 pub const GROUP_ID: &str = "JMSXGroupID";
-/// Name of the `int` property that holds a message's sequence number within its group. A negative value
-/// closes the group.
+/// Name of the `int` property that holds a message's sequence number within its group. A negative
+/// value closes the group.
 pub const GROUP_SEQUENCE: &str = "JMSXGroupSeq";
 /// Name of the boolean property that tells a consumer it has been assigned a message group.
 ///
 /// The broker sets it on the first message that the consumer receives from that group.
 pub const GROUP_FIRST: &str = "JMSXGroupFirstForConsumer";
-/// Name of the boolean property that a publisher sets to make a message its topic's retained message.
+/// Name of the boolean property that a publisher sets to make a message its topic's retained
+/// message.
 ///
 /// If the body is empty, the broker deletes the topic's retained message instead.
 pub const RETAIN: &str = "ActiveMQ.Retain";
-/// Name of the boolean property that marks a retained message when the broker replays it to a retroactive consumer.
+/// Name of the boolean property that marks a retained message when the broker replays it to a
+/// retroactive consumer.
 ///
 /// It replaces the publisher's [`RETAIN`] property.
 pub const RETAINED: &str = "ActiveMQ.Retained";
@@ -67,11 +70,14 @@ pub const DELIVERY_TIME: &str = "_AMQ_SCHED_DELIVERY";
 ///
 /// The broker drops a message if its destination has recently received the same id.
 pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
-/// Name of the string property that makes a message replace an earlier message that has the same value in this property.
+/// Name of the string property that makes a message replace an earlier message that has the same
+/// value in this property.
 ///
-/// The earlier message is replaced if it is still waiting in the queue, whether or not it is delayed.
+/// The earlier message is replaced if it is still waiting in the queue, whether or not it is
+/// delayed.
 pub const REPLACE_KEY: &str = "corriereReplaceKey";
-/// Name of the property that the broker uses for duplicate detection, instead of [`DUPLICATE_ID`], if a message is [bridged](Message::is_bridged).
+/// Name of the property that the broker uses for duplicate detection, instead of [`DUPLICATE_ID`],
+/// if a message is [bridged](Message::is_bridged).
 ///
 /// The broker ignores the property if an application resends the message.
 pub const BRIDGE_DUPLICATE_ID: &str = "bridgeDuplicateId";
@@ -79,19 +85,24 @@ pub const BRIDGE_DUPLICATE_ID: &str = "bridgeDuplicateId";
 ///
 /// The property is used to restore the id after the message has passed through ActiveMQ.
 pub const BRIDGE_MESSAGE_ID: &str = "bridgeMessageId";
-/// Name of the property in which a bridge records the [original id](Message::original_id) of a message.
+/// Name of the property in which a bridge records the [original id](Message::original_id) of a
+/// message.
 pub const BRIDGE_ORIGINAL_ID: &str = "bridgeOriginalMessageId";
-/// Name of the property that stops the broker from copying a [bridged](Message::is_bridged) message to a virtual topic's consumer queues.
+/// Name of the property that stops the broker from copying a [bridged](Message::is_bridged) message
+/// to a virtual topic's consumer queues.
 ///
 /// A bridge sets the property if the bridge forwards the consumer queues separately.
 pub const BRIDGE_SUBSCRIBERS_ONLY: &str = "bridgeSubscribersOnly";
 /// Name of the string property that holds the destination that the producer originally named.
 ///
-/// The broker sets the property if a virtual topic or a forwarding rule has copied the message to another destination. OpenWire and STOMP carry the value in a header.
+/// The broker sets the property if a virtual topic or a forwarding rule has copied the message to
+/// another destination. OpenWire and STOMP carry the value in a header.
 pub const FORWARDED_FROM: &str = "JMS_CorriereForwardedFrom";
-/// Name of the string property that holds the RabbitMQ exchange that a message came through, as in Spring AMQP.
+/// Name of the string property that holds the RabbitMQ exchange that a message came through, as in
+/// Spring AMQP.
 pub const RECEIVED_EXCHANGE: &str = "amqp_receivedExchange";
-/// Name of the string property that holds the routing key of a message with a [`RECEIVED_EXCHANGE`].
+/// Name of the string property that holds the routing key of a message with a
+/// [`RECEIVED_EXCHANGE`].
 pub const RECEIVED_ROUTING_KEY: &str = "amqp_receivedRoutingKey";
 
 /// A substring that marks the connection ids and message ids generated by a bridge between brokers.
@@ -99,13 +110,16 @@ pub const BRIDGE_MARKER: &str = "~bridge~";
 
 /// A message, which consists of a body, headers and properties.
 ///
-/// *Headers* are standard fields, such as the message id and the priority. *Properties* are named values that you define yourself.
+/// *Headers* are standard fields, such as the message id and the priority. *Properties* are named
+/// values that you define yourself.
 ///
-/// Listeners and templates convert between messages and your own types, so most services never use `Message` directly. Cloning is cheap because the body and properties are copy-on-write.
+/// Listeners and templates convert between messages and your own types, so most services never use
+/// `Message` directly. Cloning is cheap because the body and properties are copy-on-write.
 ///
-/// The body and properties of a received message are read-only until cleared with [`Message::clear_body`] and
-/// [`Message::clear_properties`] (Jakarta Messaging 3.1, section 3.10). Sending copies the message, so the
-/// sender can modify and reuse it. Equality ignores the read-only state.
+/// The body and properties of a received message are read-only until cleared with
+/// [`Message::clear_body`] and [`Message::clear_properties`] (Jakarta Messaging 3.1, section 3.10).
+/// Sending copies the message, so the sender can modify and reuse it. Equality ignores the
+/// read-only state.
 ///
 /// ```
 /// use corriere::core::Message;
@@ -124,13 +138,15 @@ pub struct Message {
     headers: Headers,
     properties: Properties,
     body: Body,
-    /// The message's original encoding. It is behind a thin pointer to save space, because most messages have no original encoding.
+    /// The message's original encoding. It is behind a thin pointer to save space, because most
+    /// messages have no original encoding.
     original: Option<Arc<Original>>,
     body_is_read_only: bool,
     properties_are_read_only: bool,
     /// Whether the next send only returns the message to the queue that it was read from.
     is_returning: bool,
-    /// Whether the message must wait for its retry in the broker instead of a database. See [`keep_in_broker`].
+    /// Whether the message must wait for its retry in the broker instead of a database. See
+    /// [`keep_in_broker`].
     must_stay_in_broker: bool,
 }
 
@@ -138,7 +154,8 @@ pub struct Message {
 #[derive(Clone, Debug)]
 enum Original {
     Amqp(Bytes),
-    /// The properties of AMQP 0-9-1. Unlike the sections of AMQP 1.0, they remain valid when the message is edited.
+    /// The properties of AMQP 0-9-1. Unlike the sections of AMQP 1.0, they remain valid when the
+    /// message is edited.
     AmqpProperties(Bytes),
     Native(NativeRecord),
     /// A native record that is kept when the message is sent again.
@@ -216,8 +233,8 @@ impl Message {
         &self.headers
     }
 
-    /// Returns a mutable reference to the headers. Provider-assigned headers are overwritten when the message
-    /// is sent.
+    /// Returns a mutable reference to the headers. Provider-assigned headers are overwritten when
+    /// the message is sent.
     pub fn headers_mut(&mut self) -> &mut Headers {
         &mut self.headers
     }
@@ -231,7 +248,8 @@ impl Message {
     /// Sets a property, replacing any previous value.
     ///
     /// # Errors
-    /// Fails if the properties are read-only, the name is invalid or the value's type is not allowed.
+    /// Fails if the properties are read-only, the name is invalid or the value's type is not
+    /// allowed.
     pub fn set_property(
         &mut self,
         name: &str,
@@ -246,10 +264,12 @@ impl Message {
 
     /// Reads a property as `T`, using the [`FromValue`] conversions.
     ///
-    /// Returns `None` if the property is missing or null. To distinguish a null property from a missing property, read it as [`Value`] or `Option<_>`.
+    /// Returns `None` if the property is missing or null. To distinguish a null property from a
+    /// missing property, read it as [`Value`] or `Option<_>`.
     ///
-    /// Reading `JMSXDeliveryCount` normally returns the current delivery count. For a dead-lettered message,
-    /// it returns the number of deliveries that failed before the message was dead-lettered.
+    /// Reading `JMSXDeliveryCount` normally returns the current delivery count. For a dead-lettered
+    /// message, it returns the number of deliveries that failed before the message was
+    /// dead-lettered.
     ///
     /// # Errors
     /// See [`FromValue::from_value`].
@@ -275,7 +295,8 @@ impl Message {
         }
     }
 
-    /// Returns the message's group as bytes. On Kafka, these bytes are the record key. See [`group_of_key`].
+    /// Returns the message's group as bytes. On Kafka, these bytes are the record key. See
+    /// [`group_of_key`].
     #[must_use]
     pub fn key(&self) -> Option<Cow<'_, [u8]>> {
         self.group_id().map(key::key_of_group)
@@ -283,9 +304,12 @@ impl Message {
 
     /// Returns the id of the original send, or `None` if the message has no id.
     ///
-    /// Use this id for deduplication. It does not change when a bridge forwards the message or when a `failover:` client resends the message. It is unique even if an AMQP client gives several messages the same `JMSMessageID`.
+    /// Use this id for deduplication. It does not change when a bridge forwards the message or when
+    /// a `failover:` client resends the message. It is unique even if an AMQP client gives several
+    /// messages the same `JMSMessageID`.
     ///
-    /// If the message has a `JMSXUserID`, the id has the form `USER/ID`. This keeps one user from imitating the ids of another user.
+    /// If the message has a `JMSXUserID`, the id has the form `USER/ID`. This keeps one user from
+    /// imitating the ids of another user.
     #[must_use]
     pub fn original_id(&self) -> Option<String> {
         let text = |name| self.properties().get(name).and_then(Value::as_str);
@@ -313,12 +337,14 @@ impl Message {
         }
     }
 
-    /// Sets the [native record](Self::native_record). Intended for providers. Sending the message clears it.
+    /// Sets the [native record](Self::native_record). Intended for providers. Sending the message
+    /// clears it.
     pub fn set_native_record(&mut self, record: NativeRecord) {
         self.original = Some(Arc::new(Original::Native(record)));
     }
 
-    /// Makes the next send keep the message's `JMSMessageID`, its timestamp and its original encoding.
+    /// Makes the next send keep the message's `JMSMessageID`, its timestamp and its original
+    /// encoding.
     pub(crate) fn mark_returning(&mut self) {
         self.is_returning = true;
     }
@@ -431,8 +457,8 @@ impl Message {
         self.body_is_read_only = false;
     }
 
-    /// Removes all properties and clears their read-only flag, so that new properties can be set. The headers
-    /// and body are unchanged.
+    /// Removes all properties and clears their read-only flag, so that new properties can be set.
+    /// The headers and body are unchanged.
     pub fn clear_properties(&mut self) {
         self.properties = Properties::default();
         self.properties_are_read_only = false;
@@ -457,7 +483,8 @@ impl Message {
             && self.properties_are_read_only
     }
 
-    /// Returns the destination from which this message was dead-lettered, as recorded in `dlqOriginalDestination`.
+    /// Returns the destination from which this message was dead-lettered, as recorded in
+    /// `dlqOriginalDestination`.
     #[must_use]
     pub fn original_destination(&self) -> Option<crate::Destination> {
         let Value::String(name) = self.properties.get("dlqOriginalDestination")? else {
@@ -499,7 +526,9 @@ where
 
     /// Sets a property with fewer restrictions than JMS imposes.
     ///
-    /// The name does not have to be a JMS identifier, so `X-Request-ID` is allowed, and the value may be bytes. Kafka, NATS and RabbitMQ send the property as a header. A selector cannot refer to a name that is not an identifier.
+    /// The name does not have to be a JMS identifier, so `X-Request-ID` is allowed, and the value
+    /// may be bytes. Kafka, NATS and RabbitMQ send the property as a header. A selector cannot
+    /// refer to a name that is not an identifier.
     ///
     /// # Errors
     /// Fails if the properties are read-only, or if the name is empty or reserved for JMS.
@@ -520,7 +549,8 @@ where
     /// Returns the [`REPLACE_KEY`] of a message that is being sent, if it has one.
     ///
     /// # Errors
-    /// Fails unless the key is a string of 1 to 512 bytes, and the destination is one queue that is not temporary.
+    /// Fails unless the key is a string of 1 to 512 bytes, and the destination is one queue that is
+    /// not temporary.
     #[inline]
     fn replace_key(&self) -> Result<Option<&str>, MessageError> {
         const MAX_KEY_BYTES: usize = 512;
@@ -556,9 +586,11 @@ where
                 .is_some_and(|id| id.producer.contains(BRIDGE_MARKER))
     }
 
-    /// Makes a send of this message keep the raw headers of its [native record](Self::native_record).
+    /// Makes a send of this message keep the raw headers of its
+    /// [native record](Self::native_record).
     ///
-    /// Use this method to forward a record unaltered, for example if it has several headers with the same name. A raw header is not kept if the corresponding property has changed.
+    /// Use this method to forward a record unaltered, for example if it has several headers with
+    /// the same name. A raw header is not kept if the corresponding property has changed.
     fn keep_native_record(&mut self) {
         if let Some(record) = self.native_record() {
             self.original = Some(Arc::new(Original::KeptNative(record.clone())));
@@ -582,7 +614,8 @@ where
         self.properties_are_read_only = true;
     }
 
-    /// Reverses [`Message::received`] for a message that a provider has marked as received before delivering it. Copies the message if it is shared.
+    /// Reverses [`Message::received`] for a message that a provider has marked as received before
+    /// delivering it. Copies the message if it is shared.
     fn unreceived(self: Arc<Self>) -> Arc<Self> {
         let mut shared = self;
         if shared.headers.delivery_count > 0 {
@@ -596,7 +629,8 @@ where
 
     /// Returns the destination that ActiveMQ reports as the original destination.
     ///
-    /// For a dead letter, this is the destination in which the message failed. For a forwarded copy, it is the destination that the producer named.
+    /// For a dead letter, this is the destination in which the message failed. For a forwarded
+    /// copy, it is the destination that the producer named.
     fn previous_destination(&self) -> Option<crate::Destination> {
         if let Some(source) = self.original_destination() {
             return Some(source);
@@ -605,7 +639,9 @@ where
             return None;
         };
         let named = crate::Destination::parse(name, crate::DestinationKind::Queue).ok()?;
-        // The original message shares its properties with its copies, so it has this property too. A message that is in the named destination is the original, and has no previous destination.
+        // The original message shares its properties with its copies, so it has this property too.
+        // A message that is in the named destination is the original, and has no previous
+        // destination.
         if self.headers.destination.as_ref() == Some(&named) {
             None
         } else {
@@ -613,7 +649,8 @@ where
         }
     }
 
-    /// Returns the size in bytes of the headers and properties that a selector can read, in constant time.
+    /// Returns the size in bytes of the headers and properties that a selector can read, in
+    /// constant time.
     ///
     /// Each property counts about 60 bytes in addition to its name and value.
     fn header_size(&self) -> usize {
@@ -629,8 +666,8 @@ where
     }
 }
 
-/// Returns the original encoding of a message from an AMQP 1.0 client, which AMQP consumers must receive
-/// unchanged. Intended for providers and stores.
+/// Returns the original encoding of a message from an AMQP 1.0 client, which AMQP consumers must
+/// receive unchanged. Intended for providers and stores.
 #[must_use]
 pub fn amqp_sections(message: &Message) -> Option<&Bytes> {
     if let Original::Amqp(sections) = message.original.as_deref()? {
@@ -640,7 +677,8 @@ pub fn amqp_sections(message: &Message) -> Option<&Bytes> {
     }
 }
 
-/// Sets the [original AMQP encoding](amqp_sections). Sending the message through a session clears it.
+/// Sets the [original AMQP encoding](amqp_sections). Sending the message through a session clears
+/// it.
 pub fn set_amqp_sections(message: &mut Message, sections: Option<Bytes>) {
     message.original = sections.map(|sections| Arc::new(Original::Amqp(sections)));
 }
@@ -660,7 +698,8 @@ pub fn set_amqp_properties(message: &mut Message, properties: Bytes) {
     message.original = Some(Arc::new(Original::AmqpProperties(properties)));
 }
 
-/// Marks a received message so that it never becomes a stored retry, which waits in a database instead of the broker.
+/// Marks a received message so that it never becomes a stored retry, which waits in a database
+/// instead of the broker.
 ///
 /// Use this function if the message carries information that only its broker can preserve.
 pub fn keep_in_broker(message: &mut Message) {

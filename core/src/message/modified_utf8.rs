@@ -1,17 +1,17 @@
 //! Java's modified UTF-8, used by `writeUTF` and for all strings in OpenWire.
 //!
-//! It differs from UTF-8 in two ways: U+0000 takes two bytes, and a character above U+FFFF is encoded as two
-//! UTF-16 surrogates of three bytes each.
+//! It differs from UTF-8 in two ways: U+0000 takes two bytes, and a character above U+FFFF is
+//! encoded as two UTF-16 surrogates of three bytes each.
 
 use std::borrow::Cow;
 
 use super::MessageError;
 
-/// Returns `true` if the UTF-8 string in `bytes` has an identical encoding in Java's modified UTF-8 and
-/// therefore needs no conversion.
+/// Returns `true` if the UTF-8 string in `bytes` has an identical encoding in Java's modified UTF-8
+/// and therefore needs no conversion.
 fn is_unchanged(bytes: &[u8]) -> bool {
-    // Every byte must be in `1..0xf0`, and the subtraction turns zero into the largest value. Unlike `all`, a fold
-    // has no early exit, which lets the compiler vectorise the loop.
+    // Every byte must be in `1..0xf0`, and the subtraction turns zero into the largest value.
+    // Unlike `all`, a fold has no early exit, which lets the compiler vectorise the loop.
     bytes
         .iter()
         .fold(0_u8, |largest, byte| largest.max(byte.wrapping_sub(1)))
@@ -55,10 +55,12 @@ pub fn encode(text: &str, target: &mut Vec<u8>) {
 
 /// Decodes modified UTF-8.
 ///
-/// The result borrows from `bytes` if no conversion is needed. As in Java, a plain zero byte is accepted as U+0000.
+/// The result borrows from `bytes` if no conversion is needed. As in Java, a plain zero byte is
+/// accepted as U+0000.
 ///
 /// # Errors
-/// Returns [`MessageError::Encoding`] with the offset of the first invalid sequence or unpaired surrogate.
+/// Returns [`MessageError::Encoding`] with the offset of the first invalid sequence or unpaired
+/// surrogate.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, MessageError> {
     if let Ok(text) = simdutf8::basic::from_utf8(bytes)
         && (bytes.is_ascii() || is_unchanged(bytes))

@@ -13,9 +13,11 @@ const NULL_LENGTH: u32 = u32::MAX;
 /// Room for the headers that a template writes, so that most records need one allocation.
 const USUAL_HEADER_BYTES: usize = 384;
 
-/// The position, key and raw headers of a Kafka record or a NATS message. To read them, add a `NativeRecord` argument to your handler.
+/// The position, key and raw headers of a Kafka record or a NATS message. To read them, add a
+/// `NativeRecord` argument to your handler.
 ///
-/// On any other broker, the record has no partition and no position, and its headers are the message's properties.
+/// On any other broker, the record has no partition and no position, and its headers are the
+/// message's properties.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -39,12 +41,14 @@ pub struct NativeRecord {
     position: Option<u64>,
     timestamp: Option<Timestamp>,
     key_length: Option<usize>,
-    /// The key, followed by the name and the value of each header. Each name and each value has a length prefix.
+    /// The key, followed by the name and the value of each header. Each name and each value has a
+    /// length prefix.
     bytes: Vec<u8>,
 }
 
 impl NativeRecord {
-    /// Creates a record without headers. `position` is its offset or its sequence number. Intended for providers.
+    /// Creates a record without headers. `position` is its offset or its sequence number. Intended
+    /// for providers.
     #[must_use]
     pub fn new(
         topic: Arc<str>,
@@ -69,7 +73,8 @@ impl NativeRecord {
         }
     }
 
-    /// Appends a header, even if the record already has a header with this name. Intended for providers.
+    /// Appends a header, even if the record already has a header with this name. Intended for
+    /// providers.
     pub fn push_header(&mut self, name: &str, value: Option<&[u8]>) {
         if self.bytes.is_empty() {
             self.bytes.reserve(USUAL_HEADER_BYTES);
@@ -81,7 +86,8 @@ impl NativeRecord {
         }
     }
 
-    /// Returns the Kafka topic or the NATS subject. On other brokers, returns the name of the message's destination.
+    /// Returns the Kafka topic or the NATS subject. On other brokers, returns the name of the
+    /// message's destination.
     #[must_use]
     pub fn topic(&self) -> &str {
         &self.topic
@@ -93,13 +99,15 @@ impl NativeRecord {
         &self.topic
     }
 
-    /// Returns the RabbitMQ exchange to which the message was sent. Returns `None` if the message was sent to a queue or a plain topic.
+    /// Returns the RabbitMQ exchange to which the message was sent. Returns `None` if the message
+    /// was sent to a queue or a plain topic.
     #[must_use]
     pub fn exchange(&self) -> Option<&str> {
         str::from_utf8(self.header(RECEIVED_EXCHANGE)?).ok()
     }
 
-    /// Returns the RabbitMQ routing key. If the message has no [exchange](Self::exchange), the routing key is the same as [`Self::topic`].
+    /// Returns the RabbitMQ routing key. If the message has no [exchange](Self::exchange), the
+    /// routing key is the same as [`Self::topic`].
     #[must_use]
     pub fn routing_key(&self) -> &str {
         self.header(RECEIVED_ROUTING_KEY)
@@ -150,7 +158,8 @@ impl NativeRecord {
         })
     }
 
-    /// Returns the value of the last header named `name`. Returns `None` if there is no such header, or if its value is null.
+    /// Returns the value of the last header named `name`. Returns `None` if there is no such
+    /// header, or if its value is null.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
         self.headers().filter(|(other, _)| *other == name).last()?.1
@@ -161,7 +170,8 @@ impl NativeRecord {
     }
 }
 
-/// Removes and returns the first field of `bytes`. Returns `None` if the field is null, or if no field is left.
+/// Removes and returns the first field of `bytes`. Returns `None` if the field is null, or if no
+/// field is left.
 fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (length, rest) = bytes.split_first_chunk()?;
     *bytes = rest;

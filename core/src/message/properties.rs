@@ -10,10 +10,10 @@ use super::{MessageError, Value, property_name};
 
 /// The properties of a message, sorted by name. Cloning is cheap.
 ///
-/// A property name must be a valid selector identifier. It may contain Unicode letters, digits, `_` and `$`,
-/// but must not start with a digit or be a selector keyword. Names starting with `JMS` are reserved, except
-/// `JMSXGroupID`, `JMSXGroupSeq`, `JMSXUserID` and `JMSXAppID`. Names received from the wire are not
-/// validated.
+/// A property name must be a valid selector identifier. It may contain Unicode letters, digits, `_`
+/// and `$`, but must not start with a digit or be a selector keyword. Names starting with `JMS` are
+/// reserved, except `JMSXGroupID`, `JMSXGroupSeq`, `JMSXUserID` and `JMSXAppID`. Names received
+/// from the wire are not validated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Properties(Entries);
 
@@ -33,7 +33,8 @@ impl Properties {
 
     /// Reads a property as `T`.
     ///
-    /// Returns `None` if the property is missing or null. To distinguish a null property from a missing property, read it as [`Value`] or `Option<_>`.
+    /// Returns `None` if the property is missing or null. To distinguish a null property from a
+    /// missing property, read it as [`Value`] or `Option<_>`.
     ///
     /// # Errors
     /// See [`FromValue::from_value`].
@@ -44,7 +45,8 @@ impl Properties {
     /// Sets a property, replacing any previous value. The value may be null.
     ///
     /// # Errors
-    /// Returns [`MessageError::Name`] or [`MessageError::PropertyType`] if the name or type is not allowed.
+    /// Returns [`MessageError::Name`] or [`MessageError::PropertyType`] if the name or type is not
+    /// allowed.
     pub fn set(&mut self, name: &str, value: Value) -> Result<(), MessageError> {
         property_name::check_name(name)?;
         property_name::check_value(name, &value)?;

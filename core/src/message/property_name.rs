@@ -24,8 +24,8 @@ const PROVIDER_ONLY: [&str; 5] = [
     "JMSXState",
 ];
 
-/// Maximum length of a property name in bytes. The limit comes from the 16-bit length prefix in the wire
-/// format.
+/// Maximum length of a property name in bytes. The limit comes from the 16-bit length prefix in the
+/// wire format.
 pub(super) const MAXIMUM_BYTES: usize = 65_535;
 
 /// Validates a property name supplied by the application.
@@ -51,7 +51,8 @@ pub(super) fn check_value(name: &str, value: &Value) -> Result<(), MessageError>
     }
 }
 
-/// Validates a property that is sent as a header, on a broker whose header names do not have to be identifiers.
+/// Validates a property that is sent as a header, on a broker whose header names do not have to be
+/// identifiers.
 pub(super) fn check_header(name: &str, value: &Value) -> Result<(), MessageError> {
     if name.is_empty() || name.starts_with("JMS") {
         check_name(name)?;

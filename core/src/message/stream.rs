@@ -73,8 +73,8 @@ impl StreamBody {
     }
 }
 
-/// Reads a [`StreamBody`] item by item. A failed read does not advance the reader, so the item can be read
-/// again as another type.
+/// Reads a [`StreamBody`] item by item. A failed read does not advance the reader, so the item can
+/// be read again as another type.
 #[derive(Clone, Debug)]
 pub struct StreamReader {
     items: Arc<Vec<Value>>,
@@ -106,12 +106,12 @@ impl StreamReader {
     /// Equivalent to JMS `StreamMessage.readBytes`.
     ///
     /// To read the whole item, call this method until it returns `None` or a count smaller than
-    /// `buffer.len()`. If the item is null, the first call returns `None`. If `buffer` is empty, no bytes are
-    /// consumed.
+    /// `buffer.len()`. If the item is null, the first call returns `None`. If `buffer` is empty, no
+    /// bytes are consumed.
     ///
     /// # Errors
-    /// Returns [`MessageError::EndOfStream`] if no items remain, or [`MessageError::Format`] if the item is
-    /// not a `byte[]`.
+    /// Returns [`MessageError::EndOfStream`] if no items remain, or [`MessageError::Format`] if the
+    /// item is not a `byte[]`.
     pub fn read_bytes(&mut self, buffer: &mut [u8]) -> Result<Option<usize>, MessageError> {
         let bytes = match self.item()? {
             Value::Bytes(bytes) => bytes,

@@ -20,8 +20,8 @@ fn one_of_each_kind() -> [Message; 6] {
     ]
 }
 
-/// Each expected string has one character per body accessor (text, bytes, map, stream, object). An `x` means
-/// that the accessor succeeds.
+/// Each expected string has one character per body accessor (text, bytes, map, stream, object). An
+/// `x` means that the accessor succeeds.
 #[test]
 fn body_accessor_fails_if_the_message_has_a_different_body_type() {
     for (message, expected) in one_of_each_kind().iter().zip([

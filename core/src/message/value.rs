@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 /// The value of a property, map entry or stream item.
 ///
-/// Create values with `From` and convert them with [`FromValue`](super::FromValue). Equality compares the
-/// type and the bit pattern, so `NaN` equals itself and `-0.0` differs from `0.0`.
+/// Create values with `From` and convert them with [`FromValue`](super::FromValue). Equality
+/// compares the type and the bit pattern, so `NaN` equals itself and `-0.0` differs from `0.0`.
 ///
 /// ```
 /// use corriere::core::Value;
@@ -29,7 +29,8 @@ pub enum Value {
     Byte(i8),
     /// A Java `short`.
     Short(i16),
-    /// A Java `char`, which is one UTF-16 code unit. Allowed in map and stream bodies, but not in properties.
+    /// A Java `char`, which is one UTF-16 code unit. Allowed in map and stream bodies, but not in
+    /// properties.
     Char(u16),
     /// A Java `int`.
     Int(i32),
@@ -112,7 +113,8 @@ impl PartialEq for Value {
 impl Eq for Value {}
 
 impl fmt::Display for Value {
-    /// Writes the value without its type: a string without quotes, bytes in hexadecimal, and null as `null`.
+    /// Writes the value without its type: a string without quotes, bytes in hexadecimal, and null
+    /// as `null`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Null => f.pad("null"),
@@ -165,8 +167,8 @@ impl From<&String> for Value {
 }
 
 impl From<char> for Value {
-    /// Converts a character to [`Value::Char`]. Characters above U+FFFF become a [`Value::String`] instead.
-    /// Both can be read back as `char`.
+    /// Converts a character to [`Value::Char`]. Characters above U+FFFF become a [`Value::String`]
+    /// instead. Both can be read back as `char`.
     fn from(character: char) -> Self {
         u16::try_from(u32::from(character)).map_or_else(
             |_| Self::String(Arc::from(&*character.encode_utf8(&mut [0; 4]))),

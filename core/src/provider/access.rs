@@ -7,7 +7,8 @@ use crate::destination::Destination;
 
 /// The current permissions of a client, for [`Reauthorize`](super::AcceptorCommand::Reauthorize).
 ///
-/// The provider calls these methods while it holds its lock. They must not block or submit commands.
+/// The provider calls these methods while it holds its lock. They must not block or submit
+/// commands.
 pub trait AccessCheck: Debug + Send + Sync {
     /// Checks that the client may go on consuming or browsing `destination`.
     ///

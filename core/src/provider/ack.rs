@@ -1,4 +1,5 @@
-//! The acknowledgements that a client sends to a provider, and the failure causes that they can carry.
+//! The acknowledgements that a client sends to a provider, and the failure causes that they can
+//! carry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use crate::setters::setters;
 
 /// An acknowledgement for a range of a subscription's deliveries.
 ///
-/// The range may include deliveries that are already settled, such as expired or individually acknowledged
-/// messages. The provider ignores those deliveries.
+/// The range may include deliveries that are already settled, such as expired or individually
+/// acknowledged messages. The provider ignores those deliveries.
 #[derive(Clone, Debug)]
 pub struct Ack {
     /// The subscription that received the deliveries.
@@ -36,22 +37,25 @@ pub enum AckKind {
     Delivered,
     /// Dead-letters the messages (OpenWire ack type 1).
     ///
-    /// Messages that are already in a dead-letter queue are parked: they stay in that queue but are not dispatched.
+    /// Messages that are already in a dead-letter queue are parked: they stay in that queue but are
+    /// not dispatched.
     Poison {
         /// The reason for the failure.
         cause: Cause,
     },
     /// Tells the broker that the messages were consumed and can be removed (OpenWire ack type 2).
     Standard,
-    /// Settles a single message like [`Self::Standard`], but completes only when the ack is stored well enough to survive a crash of the broker's process.
+    /// Settles a single message like [`Self::Standard`], but completes only when the ack is stored
+    /// well enough to survive a crash of the broker's process.
     ///
-    /// It cannot be transacted, and needs [`Capability::DurableAcknowledge`](super::Capability::DurableAcknowledge).
+    /// It cannot be transacted, and needs
+    /// [`Capability::DurableAcknowledge`](super::Capability::DurableAcknowledge).
     Durable,
     /// Releases the messages for redelivery (OpenWire ack type 3).
     ///
     /// The provider also requeues the subscription's prefetched messages and increments
-    /// [`Dispatch::epoch`](super::Dispatch::epoch). With a blocking redelivery policy, the released messages
-    /// return to the same subscription, ahead of all other messages.
+    /// [`Dispatch::epoch`](super::Dispatch::epoch). With a blocking redelivery policy, the released
+    /// messages return to the same subscription, ahead of all other messages.
     Redelivered {
         /// The redelivery delay. If `None`, the redelivery policy determines the delay.
         delay: Option<Duration>,
@@ -64,30 +68,32 @@ pub enum AckKind {
     Unmatched,
     /// The consumer skipped the message because it had expired (OpenWire ack type 6).
     ///
-    /// If the message in fact has no expiration time, the provider requeues it with its delivery count
-    /// unchanged.
+    /// If the message in fact has no expiration time, the provider requeues it with its delivery
+    /// count unchanged.
     Expired,
     /// Reports that the message could not be delivered because encoding or decoding it failed.
     ///
-    /// The provider dead-letters the message. If the message is already in a dead-letter queue, the provider
-    /// instead dispatches it again after the initial redelivery delay.
+    /// The provider dead-letters the message. If the message is already in a dead-letter queue, the
+    /// provider instead dispatches it again after the initial redelivery delay.
     ///
-    /// Because the application never saw the message, the delivery count is not incremented. A pull consumer
-    /// also regains the credit that it spent on the message.
+    /// Because the application never saw the message, the delivery count is not incremented. A pull
+    /// consumer also regains the credit that it spent on the message.
     ///
     /// This ack is not cumulative: it does not imply that earlier messages reached the application.
     Undeliverable {
         /// The reason, stored in the `dlqDeliveryFailureCause` property.
         reason: Arc<str>,
     },
-    /// The consumer keeps the message and redelivers it locally, as ActiveMQ's Java client does. The provider
-    /// increments the delivery count.
+    /// The consumer keeps the message and redelivers it locally, as ActiveMQ's Java client does.
+    /// The provider increments the delivery count.
     Retained,
-    /// The application may have seen the messages, so future deliveries must have `JMSRedelivered` set.
+    /// The application may have seen the messages, so future deliveries must have `JMSRedelivered`
+    /// set.
     ///
     /// The provider does not record a delivery attempt or release the messages.
     ///
-    /// An acceptor (the part of the broker that serves remote clients) sends this ack when it removes a consumer without knowing which messages reached the application.
+    /// An acceptor (the part of the broker that serves remote clients) sends this ack when it
+    /// removes a consumer without knowing which messages reached the application.
     PossiblyDelivered,
 }
 
@@ -103,9 +109,11 @@ pub struct Cause {
     pub listener: Option<Arc<str>>,
     /// Whether this process has already logged the failure and its consequence.
     ///
-    /// If so, a provider does not need to log the dead letter again. This flag is never sent to a server.
+    /// If so, a provider does not need to log the dead letter again. This flag is never sent to a
+    /// server.
     pub is_logged: bool,
-    /// The consumer's own dead-letter queue. Only a provider sets it, from the consumer's redelivery policy.
+    /// The consumer's own dead-letter queue. Only a provider sets it, from the consumer's
+    /// redelivery policy.
     #[doc(hidden)]
     pub dead_letter_queue: Option<Arc<Destination>>,
 }
@@ -134,7 +142,9 @@ impl Cause {
 pub impl Cause {
     /// Creates the cause for the messages of a transaction that could not commit.
     ///
-    /// The messages are flagged as redelivered. `is_full` means that the commit failed because a destination or the broker is full. In that case, the failure does not count as a delivery attempt.
+    /// The messages are flagged as redelivered. `is_full` means that the commit failed because a
+    /// destination or the broker is full. In that case, the failure does not count as a delivery
+    /// attempt.
     fn failed_commit(text: impl Into<Arc<str>>, is_full: bool) -> Self {
         let kind = if is_full {
             CauseKind::Overtaken
@@ -147,7 +157,8 @@ pub impl Cause {
         }
     }
 
-    /// Returns whether the cause is back pressure on a send that may already have reached some subscribers.
+    /// Returns whether the cause is back pressure on a send that may already have reached some
+    /// subscribers.
     fn is_partial_send(&self) -> bool {
         matches!(self.kind, CauseKind::Resource | CauseKind::Overtaken)
             && self.text.contains(super::ProviderError::PARTIAL_SEND)
@@ -162,21 +173,24 @@ pub enum CauseKind {
     Failure,
     /// An auto-acknowledging receive could not convert the message body to the requested type.
     ///
-    /// After a message's first conversion failure, the provider requeues it immediately, with its delivery
-    /// count and redelivered flag unchanged. Further conversion failures count towards the redelivery limit.
+    /// After a message's first conversion failure, the provider requeues it immediately, with its
+    /// delivery count and redelivered flag unchanged. Further conversion failures count towards the
+    /// redelivery limit.
     Conversion,
     /// Processing failed because a resource was unavailable, not because the message is faulty.
     ///
     /// For example, the handler tried to send while the broker was full.
     ///
-    /// The message is redelivered after the delay that the consumer requested, which defaults to the initial
-    /// redelivery delay. The failure does not count towards the redelivery limit.
+    /// The message is redelivered after the delay that the consumer requested, which defaults to
+    /// the initial redelivery delay. The failure does not count towards the redelivery limit.
     ///
-    /// With blocking redelivery, the delay only slows the consumer down. The delay ends when the consumer closes, so that later messages cannot overtake the failed message.
+    /// With blocking redelivery, the delay only slows the consumer down. The delay ends when the
+    /// consumer closes, so that later messages cannot overtake the failed message.
     Resource,
     /// The application has asked to get the message again later.
     ///
-    /// This does not count towards the redelivery limit. The delay continues even if the consumer closes.
+    /// This does not count towards the redelivery limit. The delay continues even if the consumer
+    /// closes.
     Postponed,
     /// The application may have processed the message, but the message must be delivered again.
     ///
@@ -186,6 +200,7 @@ pub enum CauseKind {
     /// - A full destination has prevented the commit.
     /// - A graceful stop has interrupted the handler.
     ///
-    /// The message is flagged as redelivered. The failure does not count towards the redelivery limit. A delay ends when the consumer closes, as for [`Self::Resource`].
+    /// The message is flagged as redelivered. The failure does not count towards the redelivery
+    /// limit. A delay ends when the consumer closes, as for [`Self::Resource`].
     Overtaken,
 }

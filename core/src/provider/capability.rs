@@ -14,8 +14,8 @@ use crate::message::{DUPLICATE_ID, Message, REPLACE_KEY};
 pub enum Capability {
     /// The broker, rather than the client, tracks delivery counts and applies redelivery delays.
     BrokerRedelivery,
-    /// Flow control in which the consumer grants credit for each message. Pull consumers (prefetch 0) require
-    /// it.
+    /// Flow control in which the consumer grants credit for each message. Pull consumers
+    /// (prefetch 0) require it.
     ExplicitCredit,
     /// Acknowledgement of individual messages.
     IndividualAcknowledge,
@@ -52,26 +52,32 @@ pub enum Capability {
     SharedSubscriptions,
     /// The provider can complete a non-persistent send before the broker has accepted the message.
     ///
-    /// This saves a network round trip. See [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
+    /// This saves a network round trip. See
+    /// [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
     AsyncSend,
     /// Consumers that receive all of a queue's messages while the others stand by.
     ExclusiveConsumers,
     /// The broker can confirm that it has stored an acknowledgement.
     DurableAcknowledge,
-    /// A message with a [`REPLACE_KEY`](crate::message::REPLACE_KEY) replaces the waiting message with that key.
+    /// A message with a [`REPLACE_KEY`](crate::message::REPLACE_KEY) replaces the waiting message
+    /// with that key.
     ReplaceKeys,
-    /// Removal of a message that a browser has returned, for a broker whose queues have no selectors.
+    /// Removal of a message that a browser has returned, for a broker whose queues have no
+    /// selectors.
     RemoveBrowsed,
-    /// The broker drops a message whose [`DUPLICATE_ID`](crate::message::DUPLICATE_ID) it has recently seen.
+    /// The broker drops a message whose [`DUPLICATE_ID`](crate::message::DUPLICATE_ID) it has
+    /// recently seen.
     DuplicateIds,
     /// The broker groups the commits of different connections into one disk sync.
     ///
-    /// Such a broker executes the commands of each connection one at a time. The workers of a transacted listener therefore use several connections.
+    /// Such a broker executes the commands of each connection one at a time. The workers of a
+    /// transacted listener therefore use several connections.
     CommitsAcrossConnections,
 }
 
 impl Capability {
-    /// Returns the advice to append to the error if a provider lacks this capability. The advice may be empty.
+    /// Returns the advice to append to the error if a provider lacks this capability. The advice
+    /// may be empty.
     pub(crate) fn remedy(self) -> &'static str {
         match self {
             Self::Scheduling => {
@@ -160,12 +166,14 @@ where
         Self(self.0 | other.0)
     }
 
-    /// Returns the capability that `message` needs for its `duplicate_id` or `replace_key`, if this set lacks that capability.
+    /// Returns the capability that `message` needs for its `duplicate_id` or `replace_key`, if this
+    /// set lacks that capability.
     fn missing_for(self, message: &Message) -> Option<Capability> {
         let lacks = |capability, property| {
             !self.has(capability) && message.properties().get(property).is_some()
         };
-        // Ignore the duplicate id of a forwarded message. The previous sender asked for deduplication, but the current sender did not.
+        // Ignore the duplicate id of a forwarded message. The previous sender asked for
+        // deduplication, but the current sender did not.
         let missing = if lacks(Capability::DuplicateIds, DUPLICATE_ID)
             && !message.has_received_properties()
         {

@@ -4,8 +4,8 @@ use super::{Command, Confirmation, ProviderError};
 use crate::id::TransactionId;
 use crate::xa::XaCode;
 
-/// A request that can complete an XA branch. `Prepare` is included because a read-only branch is complete as
-/// soon as it is prepared.
+/// A request that can complete an XA branch. `Prepare` is included because a read-only branch is
+/// complete as soon as it is prepared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BranchRequest {
     /// The first phase of a two-phase commit.
@@ -41,7 +41,8 @@ impl BranchRequest {
 
     /// Interprets the `result` of this request.
     ///
-    /// Returns `Some(true)` if the branch is committed, `Some(false)` if it is rolled back, and `None` if it may still be incomplete.
+    /// Returns `Some(true)` if the branch is committed, `Some(false)` if it is rolled back, and
+    /// `None` if it may still be incomplete.
     #[must_use]
     pub fn is_committed(self, result: &Result<Confirmation, ProviderError>) -> Option<bool> {
         match result.as_ref().map_err(ProviderError::xa_code) {
@@ -49,7 +50,9 @@ impl BranchRequest {
             Ok(_) => Some(self != Self::Rollback),
             Err(XaCode::HeuristicCommit) => Some(true),
             Err(XaCode::RolledBack | XaCode::HeuristicRollback) => Some(false),
-            // The broker forgets a prepared branch only after the transaction manager's decision has arrived. If the second phase of a commit finds no branch, an earlier request has therefore committed the branch.
+            // The broker forgets a prepared branch only after the transaction manager's decision
+            // has arrived. If the second phase of a commit finds no branch, an earlier request has
+            // therefore committed the branch.
             Err(XaCode::UnknownBranch) => Some(self == Self::Commit),
             Err(_) => None,
         }

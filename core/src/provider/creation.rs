@@ -1,4 +1,5 @@
-//! State for deciding whether to create a missing queue or topic. All connections of a factory share this state.
+//! State for deciding whether to create a missing queue or topic. All connections of a factory
+//! share this state.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use crate::destination::Destination;
 
 /// The maximum number of destinations that a factory remembers.
 ///
-/// Once the limit is reached, no further destinations are added. The listeners' destinations are among the first that the factory sees, so they are remembered.
+/// Once the limit is reached, no further destinations are added. The listeners' destinations are
+/// among the first that the factory sees, so they are remembered.
 const MAX_REMEMBERED: usize = 10_000;
 
 /// The setting `create_destinations`, and the destinations that are known to have existed.

@@ -8,7 +8,8 @@ use crate::time::Timestamp;
 
 /// Selects a Kafka consumer group or a NATS consumer, and the position at which it starts.
 ///
-/// Kafka and NATS store a consumer's progress under the name of the group. The start position applies only if the group is new. Other brokers accept only the default cursor.
+/// Kafka and NATS store a consumer's progress under the name of the group. The start position
+/// applies only if the group is new. Other brokers accept only the default cursor.
 ///
 /// ```
 /// use corriere::core::{ConsumerOptions, Cursor, StartPosition};
@@ -23,9 +24,11 @@ use crate::time::Timestamp;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cursor {
-    /// The Kafka consumer group or the NATS consumer. Default: a name derived from the queue or the subscription.
+    /// The Kafka consumer group or the NATS consumer. Default: a name derived from the queue or the
+    /// subscription.
     pub group: Option<Arc<str>>,
-    /// Where the group starts if the broker has no stored position (offset) for it. By default, the setting of the connection URL applies.
+    /// Where the group starts if the broker has no stored position (offset) for it. By default, the
+    /// setting of the connection URL applies.
     pub start: Option<StartPosition>,
     /// Whether the group's position must be kept, no matter how long the group has no consumers.
     ///

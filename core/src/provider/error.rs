@@ -18,7 +18,8 @@ use crate::xa::XaCode;
 pub struct MemoryHolder {
     /// The destination name.
     pub destination: String,
-    /// Bytes used by the destination's messages, including messages sent in uncommitted transactions.
+    /// Bytes used by the destination's messages, including messages sent in uncommitted
+    /// transactions.
     pub bytes: u64,
 }
 
@@ -31,7 +32,8 @@ pub impl MemoryHolder {
     }
 }
 
-/// An error reported by a provider, which is the component that connects the client to a particular kind of broker.
+/// An error reported by a provider, which is the component that connects the client to a particular
+/// kind of broker.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProviderError {
@@ -44,8 +46,8 @@ pub enum ProviderError {
     /// The connection was closed or the peer disconnected.
     #[error("connection to the broker lost")]
     ConnectionLost,
-    /// An operation failed because a `failover:` connection lost contact with the broker. The connection
-    /// remains usable.
+    /// An operation failed because a `failover:` connection lost contact with the broker. The
+    /// connection remains usable.
     #[error("the connection to the broker was interrupted: {consequence}")]
     Interrupted {
         /// A description of how the interruption affected the operation.
@@ -53,7 +55,8 @@ pub enum ProviderError {
     },
     /// A `failover:` connection lost contact with the broker during a commit.
     ///
-    /// The transaction is atomic, but the client cannot tell whether it was committed or rolled back. The connection remains usable.
+    /// The transaction is atomic, but the client cannot tell whether it was committed or rolled
+    /// back. The connection remains usable.
     #[error(
         "transaction {transaction} is in doubt: the connection was interrupted before the broker confirmed the commit"
     )]
@@ -95,13 +98,15 @@ pub enum ProviderError {
         /// The cause of the failure. May include a list of the available URL schemes or brokers.
         reason: String,
     },
-    /// The broker rejected the credentials, or the user lacks a permission (`JMSSecurityException`).
+    /// The broker rejected the credentials, or the user lacks a permission
+    /// (`JMSSecurityException`).
     #[error("access denied: {reason}")]
     Security {
         /// The broker's explanation.
         reason: String,
     },
-    /// The client could not get its password, or the broker could not reach the service that verifies passwords.
+    /// The client could not get its password, or the broker could not reach the service that
+    /// verifies passwords.
     ///
     /// In contrast to a [`Security`](Self::Security) error, a later attempt may succeed.
     #[error("cannot log in: {reason}")]
@@ -123,7 +128,8 @@ pub enum ProviderError {
     },
     /// The outcome of a send is still unknown.
     ///
-    /// This happens if the send times out while the store is writing the message. It also happens if a message is resent while the transaction of its first send is still completing.
+    /// This happens if the send times out while the store is writing the message. It also happens
+    /// if a message is resent while the transaction of its first send is still completing.
     #[error(
         "message {message_id} is in doubt: it is not stored or committed yet, but may still be delivered"
     )]
@@ -141,7 +147,8 @@ pub enum ProviderError {
     },
     /// A request to cancel a scheduled message found nothing to cancel.
     ///
-    /// The broker reports this only if the request has set [`must_exist`](crate::schedule::SchedulerRequest::must_exist).
+    /// The broker reports this only if the request has set
+    /// [`must_exist`](crate::schedule::SchedulerRequest::must_exist).
     #[error("no scheduled message has this job id")]
     NotScheduled,
     /// Another connection is using the client id.
@@ -174,7 +181,8 @@ pub enum ProviderError {
         /// The name of a similarly named subscription, if any, to suggest in the error message.
         nearest: Option<String>,
     },
-    /// The durable subscription is in use. It cannot be deleted, and no other consumer can attach to it.
+    /// The durable subscription is in use. It cannot be deleted, and no other consumer can attach
+    /// to it.
     #[error("{} is in use by {holder}", describe_subscription(name, client_id))]
     SubscriptionInUse {
         /// The subscription name.
@@ -198,7 +206,8 @@ pub enum ProviderError {
         waited: Duration,
         /// The memory limit in bytes.
         limit: u64,
-        /// The destinations that use the most memory, largest first. Contains at most three entries.
+        /// The destinations that use the most memory, largest first. Contains at most three
+        /// entries.
         holders: Vec<MemoryHolder>,
     },
     /// A send timed out waiting for space in the store.
@@ -225,7 +234,8 @@ pub enum ProviderError {
         /// The broker's description of the limit that was reached.
         reason: String,
     },
-    /// The request would exceed a quota of the user or the connection (`ResourceAllocationException`).
+    /// The request would exceed a quota of the user or the connection
+    /// (`ResourceAllocationException`).
     #[error("{}{reason}", Self::QUOTA_PREFIX)]
     QuotaExceeded {
         /// The user, the resource, the limit and the setting that controls the limit.
@@ -246,7 +256,8 @@ pub enum ProviderError {
         transaction: String,
         /// The failure that caused the rollback.
         reason: String,
-        /// Whether the cause of the rollback was a full destination, a full broker or a quota. If so, a retry may succeed.
+        /// Whether the cause of the rollback was a full destination, a full broker or a quota. If
+        /// so, a retry may succeed.
         is_full: bool,
     },
     /// A two-phase commit was requested for a transaction that is not prepared.
@@ -283,18 +294,22 @@ fn describe_subscription(name: &str, client_id: &str) -> String {
 }
 
 impl ProviderError {
-    /// The value of `exception` in a [`Self::Remote`] error that the client raised itself because it could not encode the request.
+    /// The value of `exception` in a [`Self::Remote`] error that the client raised itself because
+    /// it could not encode the request.
     ///
     /// For example, the request may exceed the broker's maximum frame size.
     pub const CLIENT_SIDE: &'static str = "client-side error";
 
-    /// The start of the message of [`Self::QuotaExceeded`], by which a client recognises that error.
+    /// The start of the message of [`Self::QuotaExceeded`], by which a client recognises that
+    /// error.
     #[doc(hidden)]
     pub const QUOTA_PREFIX: &'static str = "quota exceeded: ";
 
-    /// The text in a [`Self::ResourceExhausted`] error by which a listener recognises a *partial send*, which is a rejected send that may already have reached some subscribers.
+    /// The text in a [`Self::ResourceExhausted`] error by which a listener recognises a *partial
+    /// send*, which is a rejected send that may already have reached some subscribers.
     ///
-    /// A text is used instead of a field, because the text is preserved in the reason of a rollback and in the cause of a redelivery.
+    /// A text is used instead of a field, because the text is preserved in the reason of a rollback
+    /// and in the cause of a redelivery.
     #[doc(hidden)]
     pub const PARTIAL_SEND: &'static str = "other subscribers may have received the message";
 
@@ -316,12 +331,14 @@ impl ProviderError {
             Self::Security { .. } | Self::Unsupported(_) | Self::QuotaExceeded { .. } => {
                 XaCode::Rejected
             }
-            // With any other code, the transaction manager would abandon a branch that may still be prepared.
+            // With any other code, the transaction manager would abandon a branch that may still be
+            // prepared.
             _ => XaCode::Unavailable,
         }
     }
 
-    /// Returns `true` if a request failed because the broker is out of memory or storage, or because of a quota.
+    /// Returns `true` if a request failed because the broker is out of memory or storage, or
+    /// because of a quota.
     #[must_use]
     pub fn is_resource_exhausted(&self) -> bool {
         matches!(
@@ -333,8 +350,8 @@ impl ProviderError {
         )
     }
 
-    /// Returns `true` if resources are [exhausted](Self::is_resource_exhausted), or if a transaction was rolled back
-    /// for that reason.
+    /// Returns `true` if resources are [exhausted](Self::is_resource_exhausted), or if a
+    /// transaction was rolled back for that reason.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.is_resource_exhausted() || matches!(self, Self::RolledBack { is_full: true, .. })

@@ -25,7 +25,8 @@ struct Gauge {
 }
 
 impl LagGauge {
-    /// Creates a gauge. The gauge is listed from the time that it gets its first value until its last clone is dropped.
+    /// Creates a gauge. The gauge is listed from the time that it gets its first value until its
+    /// last clone is dropped.
     #[must_use]
     pub fn register(destination: &Destination, kind: &SubscriptionKind) -> Self {
         let subscription = kind.name().cloned().unwrap_or_default();
@@ -59,7 +60,8 @@ impl LagGauge {
         *self.0.oldest.lock() = Some(age);
     }
 
-    /// Returns the destination, the subscription name and the age of the oldest message, for each gauge that has recorded an age.
+    /// Returns the destination, the subscription name and the age of the oldest message, for each
+    /// gauge that has recorded an age.
     #[must_use]
     pub fn all_ages() -> Vec<(Destination, Arc<str>, Duration)> {
         Self::list(|gauge| *gauge.oldest.lock())

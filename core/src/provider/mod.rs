@@ -1,12 +1,13 @@
-//! The provider SPI (service provider interface), through which the client and the protocol acceptors talk to a broker.
+//! The provider SPI (service provider interface), through which the client and the protocol
+//! acceptors talk to a broker.
 //!
-//! After [`Provider::connect`], every operation is a [`Command`] passed to [`ProviderConnection::submit`].
-//! `submit` is synchronous, so it can be called from `Drop` or under a lock. Commands take effect in
-//! submission order.
+//! After [`Provider::connect`], every operation is a [`Command`] passed to
+//! [`ProviderConnection::submit`]. `submit` is synchronous, so it can be called from `Drop` or
+//! under a lock. Commands take effect in submission order.
 //!
 //! Deliveries arrive in batches at the connection's [`DeliverySink`]. Some commands, such as
-//! [`Command::Drain`], dispatch messages. Those messages reach the sink before the command's [`Receipt`]
-//! completes.
+//! [`Command::Drain`], dispatch messages. Those messages reach the sink before the command's
+//! [`Receipt`] completes.
 
 mod access;
 pub(crate) mod ack;
@@ -74,13 +75,14 @@ use crate::time::Clock;
 /// A source of connections to an embedded or remote broker.
 #[async_trait]
 pub trait Provider: Debug + Send + Sync {
-    /// Returns the constant facts about the broker. The default is the profile of Corriere's own broker.
+    /// Returns the constant facts about the broker. The default is the profile of Corriere's own
+    /// broker.
     fn profile(&self) -> Profile {
         Profile::CORRIERE
     }
 
-    /// Returns the clock for new connections. An embedded broker returns its own clock, so that client and
-    /// broker agree on the time.
+    /// Returns the clock for new connections. An embedded broker returns its own clock, so that
+    /// client and broker agree on the time.
     fn clock(&self) -> Clock {
         Clock::system()
     }
@@ -101,10 +103,12 @@ pub trait Provider: Debug + Send + Sync {
 
     /// Checks a consumer's `cursor` without connecting.
     ///
-    /// A listener's cursor is always checked. The cursor of any other consumer is checked only if it differs from the default.
+    /// A listener's cursor is always checked. The cursor of any other consumer is checked only if
+    /// it differs from the default.
     ///
     /// # Errors
-    /// Returns the reason if the broker has no such setting, or cannot use its value for `destination`.
+    /// Returns the reason if the broker has no such setting, or cannot use its value for
+    /// `destination`.
     fn check_cursor(&self, _destination: &Destination, cursor: &Cursor) -> Result<(), String> {
         if cursor.is_default() {
             Ok(())
@@ -115,7 +119,8 @@ pub trait Provider: Debug + Send + Sync {
 
     /// Returns the consumer group that a consumer belongs to.
     ///
-    /// This applies only to a broker such as Kafka, where every queue is a log that each group reads independently.
+    /// This applies only to a broker such as Kafka, where every queue is a log that each group
+    /// reads independently.
     fn consumer_group(
         &self,
         _destination: &Destination,
@@ -126,7 +131,8 @@ pub trait Provider: Debug + Send + Sync {
         None
     }
 
-    /// Returns the queues that can contain the dead letters of `source` if the consumer does not name its own dead-letter queue.
+    /// Returns the queues that can contain the dead letters of `source` if the consumer does not
+    /// name its own dead-letter queue.
     ///
     /// The result is empty if dead letters are discarded.
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
@@ -142,10 +148,12 @@ pub trait Provider: Debug + Send + Sync {
 
     /// Checks, without connecting, a message that an outbox is about to store and will send later.
     ///
-    /// The message's headers are already set. The outbox can apply a single delay itself, but it cannot apply a recurring schedule.
+    /// The message's headers are already set. The outbox can apply a single delay itself, but it
+    /// cannot apply a recurring schedule.
     ///
     /// # Errors
-    /// Fails if the broker would reject the message on every attempt, for example because of its group or its size.
+    /// Fails if the broker would reject the message on every attempt, for example because of its
+    /// group or its size.
     fn check_send(&self, _message: &Message) -> Result<(), ProviderError> {
         Ok(())
     }
@@ -158,12 +166,14 @@ pub trait Provider: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Returns the reason why the broker is holding back this process's sends, although it accepts connections.
+    /// Returns the reason why the broker is holding back this process's sends, although it accepts
+    /// connections.
     fn alarm(&self) -> Option<String> {
         None
     }
 
-    /// Returns the number of messages in a queue or a named subscription, if the provider knows it without I/O.
+    /// Returns the number of messages in a queue or a named subscription, if the provider knows it
+    /// without I/O.
     fn backlog(&self, _destination: &Destination, _subscription: Option<&str>) -> Option<u64> {
         None
     }
@@ -188,24 +198,28 @@ pub trait Provider: Debug + Send + Sync {
 
 /// A connection to a provider. Dropping it without [`Command::Close`] is treated as a client crash.
 pub trait ProviderConnection: Debug + Send + Sync {
-    /// Returns the features that the connected broker supports. They are fixed for the connection's lifetime.
+    /// Returns the features that the connected broker supports. They are fixed for the connection's
+    /// lifetime.
     fn capabilities(&self) -> Capabilities;
 
     /// Returns `false` while the connection is open but its broker does not answer.
     ///
-    /// This method does no I/O. A provider that closes unresponsive connections does not need to override it.
+    /// This method does no I/O. A provider that closes unresponsive connections does not need to
+    /// override it.
     fn is_responsive(&self) -> bool {
         true
     }
 
-    /// Returns the broker's default dead-letter queue, if the connection handshake has shown that this queue differs from [`Provider::dead_letter_queues`].
+    /// Returns the broker's default dead-letter queue, if the connection handshake has shown that
+    /// this queue differs from [`Provider::dead_letter_queues`].
     ///
     /// The returned queue then takes precedence.
     fn dead_letter_queue(&self) -> Option<Destination> {
         None
     }
 
-    /// Returns the selected messages that wait in this connection for their next attempt, and applies the request's change to them.
+    /// Returns the selected messages that wait in this connection for their next attempt, and
+    /// applies the request's change to them.
     ///
     /// A provider does not need to override this method if its retries wait in the broker.
     fn waiting_retries(&self, _request: RetryRequest) -> BoxFuture<'static, Vec<WaitingRetry>> {
@@ -226,9 +240,11 @@ pub trait ProviderConnection: Debug + Send + Sync {
         drop(self.submit(command));
     }
 
-    /// Repeats a send that was unconfirmed when an earlier connection failed, with the same ordering guarantee as `submit`.
+    /// Repeats a send that was unconfirmed when an earlier connection failed, with the same
+    /// ordering guarantee as `submit`.
     ///
-    /// The broker may already have the message. Override this method if the broker cannot safely receive a message id twice.
+    /// The broker may already have the message. Override this method if the broker cannot safely
+    /// receive a message id twice.
     fn resend(&self, send: SendMessage) -> Receipt {
         self.submit(Command::Send(send))
     }
@@ -236,17 +252,21 @@ pub trait ProviderConnection: Debug + Send + Sync {
 
 /// Receives a connection's deliveries and events.
 ///
-/// The provider calls it in order and never concurrently. Implementations must not block or wait for the provider.
+/// The provider calls it in order and never concurrently. Implementations must not block or wait
+/// for the provider.
 pub trait DeliverySink: Debug + Send + Sync {
-    /// Accepts a batch of deliveries. Deliveries for the same subscription appear in dispatch order.
+    /// Accepts a batch of deliveries. Deliveries for the same subscription appear in dispatch
+    /// order.
     fn deliver(&self, batch: Vec<Dispatch>);
 
     /// Handles a connection event.
     fn notify(&self, event: Event);
 
-    /// Discards the deliveries among `numbers` that the application has not received yet, and returns their numbers.
+    /// Discards the deliveries among `numbers` that the application has not received yet, and
+    /// returns their numbers.
     ///
-    /// The client never settles a discarded delivery. Both `numbers` and the result are in ascending order.
+    /// The client never settles a discarded delivery. Both `numbers` and the result are in
+    /// ascending order.
     ///
     /// The default discards nothing, which suits a sink that has passed its deliveries on.
     fn withdraw(&self, _subscription: SubscriptionId, _numbers: &[u64]) -> Vec<u64> {

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use super::ProviderError;
 
-/// The timeout for fetching a password. Without a timeout, a hanging token endpoint would block reconnection forever.
+/// The timeout for fetching a password. Without a timeout, a hanging token endpoint would block
+/// reconnection forever.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Fetch = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
@@ -51,7 +52,8 @@ impl PasswordSource {
 
     pub(super) async fn get(&self) -> Result<Password, ProviderError> {
         let reason = match tokio::time::timeout(TIMEOUT, (self.0)()).await {
-            // A file is empty while it is being rewritten. The client must not log in anonymously then.
+            // A file is empty while it is being rewritten. The client must not log in anonymously
+            // then.
             Ok(Ok(password)) if password.is_empty() => {
                 "the password file or source is empty".to_owned()
             }

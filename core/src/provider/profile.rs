@@ -2,7 +2,8 @@
 
 use super::{Capabilities, Capability};
 
-/// The facts about a kind of broker that are known without connecting. A feature that a connection negotiates is a [`Capability`] instead.
+/// The facts about a kind of broker that are known without connecting. A feature that a connection
+/// negotiates is a [`Capability`] instead.
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct Profile {
@@ -12,31 +13,42 @@ pub struct Profile {
     pub capabilities: Option<Capabilities>,
     /// The size of the largest message that a server with default settings accepts.
     ///
-    /// This is `None` if [`Provider::check_send`](super::Provider::check_send) already enforces the limit.
+    /// This is `None` if [`Provider::check_send`](super::Provider::check_send) already enforces the
+    /// limit.
     pub default_max_bytes: Option<usize>,
-    /// Whether a template insists on property names that are JMS identifiers, as the broker's other clients do.
+    /// Whether a template insists on property names that are JMS identifiers, as the broker's other
+    /// clients do.
     pub restricts_property_names: bool,
     /// Whether commits are atomic.
     ///
-    /// A provider without atomic commits must apply a transaction's sends before its acknowledgements, so that a failure during the commit cannot lose a message.
+    /// A provider without atomic commits must apply a transaction's sends before its
+    /// acknowledgements, so that a failure during the commit cannot lose a message.
     pub has_atomic_transactions: bool,
-    /// Whether a listener may submit an output (a handler's send or reply) before the previous output is confirmed.
+    /// Whether a listener may submit an output (a handler's send or reply) before the previous
+    /// output is confirmed.
     ///
-    /// This must be `false` if the provider repeats unconfirmed sends and the broker could store the later output first.
+    /// This must be `false` if the provider repeats unconfirmed sends and the broker could store
+    /// the later output first.
     pub can_pipeline_outputs: bool,
     /// Where a failed message waits on a connection without [`Capability::BrokerRedelivery`].
     pub retry_delays: RetryDelays,
-    /// The prefetch size that replaces adaptive prefetch, if the broker cannot change the prefetch size of an open consumer.
+    /// The prefetch size that replaces adaptive prefetch, if the broker cannot change the prefetch
+    /// size of an open consumer.
     pub fixed_prefetch: Option<u32>,
-    /// Whether the broker counts how often a message is returned to it, and may drop the message because of that count.
+    /// Whether the broker counts how often a message is returned to it, and may drop the message
+    /// because of that count.
     ///
-    /// Even the return of a message that was only prefetched counts. On such a broker, adaptive prefetch starts at 1, grows only when messages succeed, and stops growing at [`Self::fixed_prefetch`].
+    /// Even the return of a message that was only prefetched counts. On such a broker, adaptive
+    /// prefetch starts at 1, grows only when messages succeed, and stops growing at
+    /// [`Self::fixed_prefetch`].
     pub limits_returns: bool,
-    /// Whether the last acknowledgements of a closing connection can take seconds. A stopping listener waits for these acknowledgements.
+    /// Whether the last acknowledgements of a closing connection can take seconds. A stopping
+    /// listener waits for these acknowledgements.
     pub closes_slowly: bool,
     /// Whether a queue can have a dead-letter exchange, to which a consumer can reject a message.
     pub has_dead_letter_exchanges: bool,
-    /// Whether the broker's configuration chooses the dead-letter queue if a consumer does not name its own.
+    /// Whether the broker's configuration chooses the dead-letter queue if a consumer does not name
+    /// its own.
     ///
     /// A client cannot read that configuration.
     pub chooses_dead_letter_queues: bool,
@@ -45,9 +57,11 @@ pub struct Profile {
 /// Where a failed message waits for its next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryDelays {
-    /// The message waits in its consumer. Closing the consumer ends the delay, and can reorder the prefetched messages.
+    /// The message waits in its consumer. Closing the consumer ends the delay, and can reorder the
+    /// prefetched messages.
     HeldByConsumer,
-    /// The message waits unacknowledged in the connection, and keeps waiting if its consumer closes.
+    /// The message waits unacknowledged in the connection, and keeps waiting if its consumer
+    /// closes.
     HeldByConnection,
     /// The message waits in the broker, which stores the number of attempts.
     ///

@@ -18,11 +18,12 @@ pub enum Confirmation {
     Done,
     /// The broker's vote in the prepare phase of an XA transaction.
     Prepared {
-        /// Whether the XA branch still needs a commit. A read-only branch does not, because it completes when
-        /// it is prepared.
+        /// Whether the XA branch still needs a commit. A read-only branch does not, because it
+        /// completes when it is prepared.
         must_commit: bool,
     },
-    /// The ids of the prepared or heuristically completed XA branches, in response to `Command::Recover`.
+    /// The ids of the prepared or heuristically completed XA branches, in response to
+    /// `Command::Recover`.
     Recovered(Vec<Xid>),
     /// The temporary destination that was created, with the name assigned by the provider.
     Created(Destination),
@@ -42,14 +43,16 @@ pub struct Receipt(State);
 #[derive(Debug)]
 enum State {
     Done,
-    /// Any other immediate result. It is boxed because it is rare and large, and every send moves its receipt several times.
+    /// Any other immediate result. It is boxed because it is rare and large, and every send moves
+    /// its receipt several times.
     Ready(Option<Box<Result<Confirmation, ProviderError>>>),
     Pending(oneshot::Receiver<Result<Confirmation, ProviderError>>),
 }
 
 /// The sending half of a [`Receipt`].
 ///
-/// If the confirmer is dropped without sending a result, the receipt fails with [`ProviderError::ConnectionLost`].
+/// If the confirmer is dropped without sending a result, the receipt fails with
+/// [`ProviderError::ConnectionLost`].
 #[derive(Debug)]
 pub struct Confirmer(oneshot::Sender<Result<Confirmation, ProviderError>>);
 

@@ -21,8 +21,8 @@ inventory::collect!(ProviderScheme);
 /// Looks up `scheme` in the registry and returns a provider for the broker at `address`.
 ///
 /// # Errors
-/// Returns [`ProviderError::Unreachable`] if the scheme is not registered. Errors from the provider, such as
-/// [`ProviderError::Address`], are passed through.
+/// Returns [`ProviderError::Unreachable`] if the scheme is not registered. Errors from the
+/// provider, such as [`ProviderError::Address`], are passed through.
 pub fn provider_for(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
     let mut known: Vec<String> = Vec::new();
     for candidate in inventory::iter::<ProviderScheme> {
@@ -50,7 +50,8 @@ pub fn provider_for(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, Pr
 
 /// Returns advice on which Cargo feature to enable for `scheme`.
 ///
-/// Returns `None` unless the scheme belongs to one of Corriere's providers, and the program was built without that provider.
+/// Returns `None` unless the scheme belongs to one of Corriere's providers, and the program was
+/// built without that provider.
 #[must_use]
 pub fn missing_feature(scheme: &str) -> Option<String> {
     let feature = cargo_feature::of_scheme(scheme)?;

@@ -9,21 +9,21 @@ pub const SHARED_CLIENT_ID: &str = "@shared";
 
 /// Specifies whether a subscription is durable or shared (Jakarta Messaging 3.1, section 8.3).
 ///
-/// A named subscription requires a topic and is created on first use. The name of a shared subscription is
-/// not scoped to the client id. Each variant has its own namespace.
+/// A named subscription requires a topic and is created on first use. The name of a shared
+/// subscription is not scoped to the client id. Each variant has its own namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SubscriptionKind {
     /// A queue consumer, or an unshared non-durable topic subscription.
     #[default]
     Unnamed,
-    /// A subscription that belongs to the connection's client id, allows one consumer at a time, and retains
-    /// messages until it is deleted.
+    /// A subscription that belongs to the connection's client id, allows one consumer at a time,
+    /// and retains messages until it is deleted.
     ///
-    /// Subscribing with a different topic, selector or `no_local` value replaces the subscription and
-    /// discards its messages.
+    /// Subscribing with a different topic, selector or `no_local` value replaces the subscription
+    /// and discards its messages.
     Durable(Arc<str>),
-    /// A subscription in which each message goes to one of several consumers. It is deleted when its last
-    /// consumer closes.
+    /// A subscription in which each message goes to one of several consumers. It is deleted when
+    /// its last consumer closes.
     Shared(Arc<str>),
     /// A shared subscription that retains messages until it is deleted.
     ///
@@ -68,8 +68,8 @@ impl SubscriptionKind {
 /// [`Command::ListSubscriptions`](super::Command::ListSubscriptions).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedSubscription {
-    /// The client id of the owner. `None` for a subscription of the requesting connection, and for a consumer
-    /// queue.
+    /// The client id of the owner. `None` for a subscription of the requesting connection, and for
+    /// a consumer queue.
     pub client_id: Option<Arc<str>>,
     /// The subscription name. Empty for a consumer queue.
     pub name: Arc<str>,

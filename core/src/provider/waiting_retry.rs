@@ -1,4 +1,5 @@
-//! Lets an operator see and change the failed messages that wait for their next attempt in this process.
+//! Lets an operator see and change the failed messages that wait for their next attempt in this
+//! process.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -7,7 +8,8 @@ use std::time::Duration;
 use super::Cause;
 use crate::message::Message;
 
-/// A request for [`ProviderConnection::waiting_retries`](super::ProviderConnection::waiting_retries).
+/// A request for
+/// [`ProviderConnection::waiting_retries`](super::ProviderConnection::waiting_retries).
 #[derive(Clone, Debug)]
 pub struct RetryRequest {
     /// The id of the listener whose consumers have the messages.

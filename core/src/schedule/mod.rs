@@ -1,6 +1,7 @@
 //! Delayed and repeated delivery.
 //!
-//! A [`Schedule`] is stored in message properties, so a client can schedule a message over any protocol. Applications list and cancel scheduled messages with a [`SchedulerRequest`].
+//! A [`Schedule`] is stored in message properties, so a client can schedule a message over any
+//! protocol. Applications list and cancel scheduled messages with a [`SchedulerRequest`].
 
 mod request;
 
@@ -17,7 +18,8 @@ use crate::time::Timestamp;
 
 /// The name prefix of the queues that store the progress of recurring jobs.
 ///
-/// Such a queue contains a single message, which records the progress and is not waiting for a consumer.
+/// Such a queue contains a single message, which records the progress and is not waiting for a
+/// consumer.
 pub const PROGRESS_QUEUE_PREFIX: &str = "corriere.progress.";
 
 /// Name of the property that holds the delay before the first delivery, in milliseconds.
@@ -28,13 +30,17 @@ pub const PERIOD: &str = "AMQ_SCHEDULED_PERIOD";
 pub const REPEAT: &str = "AMQ_SCHEDULED_REPEAT";
 /// Name of the property that holds a cron expression.
 pub const CRON: &str = "AMQ_SCHEDULED_CRON";
-/// Name of the property that holds the job id, which is the id of the message that was originally scheduled.
+/// Name of the property that holds the job id, which is the id of the message that was originally
+/// scheduled.
 pub const JOB_ID: &str = "scheduledJobId";
-/// Name of the property that preserves the job id when a relay, such as the outbox, sends a message under a new message id.
+/// Name of the property that preserves the job id when a relay, such as the outbox, sends a message
+/// under a new message id.
 ///
-/// The value is the message id that the application knows. Delivered messages do not have this property.
+/// The value is the message id that the application knows. Delivered messages do not have this
+/// property.
 pub const ORIGINAL_JOB_ID: &str = "corriereOriginalJobId";
-/// Name of the property that holds the next delivery time of a browsed job, in milliseconds since 1970.
+/// Name of the property that holds the next delivery time of a browsed job, in milliseconds
+/// since 1970.
 pub const NEXT_TIME: &str = "scheduledNextTime";
 /// Name of the property that holds how many times a browsed job has already been delivered.
 pub const DELIVERIES: &str = "scheduledDeliveries";
@@ -44,13 +50,14 @@ pub const DELIVERIES: &str = "scheduledDeliveries";
 pub const OWNER: &str = "scheduledBy";
 /// Name of the property that is `true` if a browsed job is suspended.
 ///
-/// A job is suspended if its [`OWNER`] has lost the permission to send to the job's destination. Other jobs do not have this property.
+/// A job is suspended if its [`OWNER`] has lost the permission to send to the job's destination.
+/// Other jobs do not have this property.
 pub const SUSPENDED: &str = "scheduledSuspended";
 
 /// The common prefix of ActiveMQ's scheduling properties.
 const PREFIX: &str = "AMQ_SCHEDULED_";
-/// The maximum repeat count for a schedule that has no period. Such a schedule delivers all of its repeats at
-/// once.
+/// The maximum repeat count for a schedule that has no period. Such a schedule delivers all of its
+/// repeats at once.
 const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 
 /// The times at which the broker delivers a message.
@@ -72,9 +79,11 @@ const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Schedule {
-    /// The time at which the schedule starts. Default: the time at which the broker receives the message.
+    /// The time at which the schedule starts. Default: the time at which the broker receives the
+    /// message.
     pub start: Option<Timestamp>,
-    /// A cron expression. At each matching time, the schedule restarts with its `delay` and `repeats`.
+    /// A cron expression. At each matching time, the schedule restarts with its `delay` and
+    /// `repeats`.
     pub cron: Option<Arc<str>>,
     /// The delay before the first delivery.
     pub delay: Option<Duration>,
@@ -112,9 +121,11 @@ impl Schedule {
         Self::after(period).repeat(Self::FOREVER, period)
     }
 
-    /// Delivers the message at each time that matches `expression`, until the schedule is cancelled.
+    /// Delivers the message at each time that matches `expression`, until the schedule is
+    /// cancelled.
     ///
-    /// The five fields are the minute, hour, day of month, month and day of week. An invalid expression fails the send.
+    /// The five fields are the minute, hour, day of month, month and day of week. An invalid
+    /// expression fails the send.
     #[must_use]
     pub fn cron(expression: impl Into<Arc<str>>) -> Self {
         Self {
@@ -224,13 +235,14 @@ impl Schedule {
 #[ext(ScheduleInternals)]
 #[doc(hidden)]
 pub impl Schedule {
-    /// Returns whether the schedule specifies only a JMS delivery time, with no additional delay and no
-    /// repetition.
+    /// Returns whether the schedule specifies only a JMS delivery time, with no additional delay
+    /// and no repetition.
     fn is_delivery_time(&self) -> bool {
         self.start.is_some() && self.delay.is_none() && !self.is_recurring()
     }
 
-    /// Returns whether the schedule consists only of a JMS delivery time that has been reached at `now`.
+    /// Returns whether the schedule consists only of a JMS delivery time that has been reached at
+    /// `now`.
     fn has_elapsed(&self, now: Timestamp) -> bool {
         self.is_delivery_time() && self.start <= Some(now)
     }

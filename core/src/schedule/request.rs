@@ -18,18 +18,20 @@ const DESTINATION: &str = "AMQ_SCHEDULER_DESTINATION";
 const MUST_EXIST: &str = "corriereJobMustExist";
 const ALL_TIMES: RangeInclusive<Timestamp> = Timestamp(0)..=Timestamp(u64::MAX);
 
-/// A request to list or cancel scheduled messages. A send of this request completes once the broker has
-/// executed the request.
+/// A request to list or cancel scheduled messages. A send of this request completes once the broker
+/// has executed the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SchedulerRequest {
     /// The action to apply to the selected messages.
     pub action: SchedulerAction,
-    /// Selects only the messages for this destination. `None` selects all. ActiveMQ ignores this field.
+    /// Selects only the messages for this destination. `None` selects all. ActiveMQ ignores this
+    /// field.
     pub destination: Option<Destination>,
     /// Selects only the messages whose next delivery time is in this range.
     pub due: RangeInclusive<Timestamp>,
-    /// Whether it is an error if a `Remove` request finds nothing to cancel. The error is [`ProviderError::NotScheduled`](crate::provider::ProviderError::NotScheduled).
+    /// Whether it is an error if a `Remove` request finds nothing to cancel. The error is
+    /// [`ProviderError::NotScheduled`](crate::provider::ProviderError::NotScheduled).
     ///
     /// Default: `false`. ActiveMQ ignores this field.
     pub must_exist: bool,
@@ -47,7 +49,8 @@ pub enum SchedulerAction {
 }
 
 impl SchedulerRequest {
-    /// Creates a request that selects the scheduled messages for `destination`, regardless of when they are due.
+    /// Creates a request that selects the scheduled messages for `destination`, regardless of when
+    /// they are due.
     ///
     /// `None` selects the messages for all destinations.
     #[must_use]
@@ -134,7 +137,8 @@ impl SchedulerRequest {
         message
     }
 
-    /// Returns whether `listed`, a message returned by a `Browse` request, is due within this request's time range.
+    /// Returns whether `listed`, a message returned by a `Browse` request, is due within this
+    /// request's time range.
     ///
     /// For a `Remove` request, the job id must match too.
     #[must_use]

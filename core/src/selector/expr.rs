@@ -1,5 +1,5 @@
-//! The selector expression tree and its evaluation. During evaluation, `None` represents both SQL `NULL` and
-//! the truth value `UNKNOWN`.
+//! The selector expression tree and its evaluation. During evaluation, `None` represents both SQL
+//! `NULL` and the truth value `UNKNOWN`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering::{Equal, Greater, Less};
@@ -13,8 +13,9 @@ use crate::{Message, Value};
 
 /// A node of a selector's expression tree.
 ///
-/// Chains such as `a OR b OR c` are stored as lists instead of nested nodes. The parser's nesting limit
-/// therefore bounds the tree's depth, so evaluating or dropping the tree cannot overflow the stack.
+/// Chains such as `a OR b OR c` are stored as lists instead of nested nodes. The parser's nesting
+/// limit therefore bounds the tree's depth, so evaluating or dropping the tree cannot overflow the
+/// stack.
 pub(super) enum Expr {
     Boolean(bool),
     Number(Number),
@@ -23,20 +24,22 @@ pub(super) enum Expr {
     Not(Box<Expr>),
     And(Vec<Expr>),
     Or(Vec<Expr>),
-    /// An arithmetic chain such as `a + b - c`: the first operand, followed by `(operator, operand)` pairs
-    /// that are applied from left to right.
+    /// An arithmetic chain such as `a + b - c`: the first operand, followed by
+    /// `(operator, operand)` pairs that are applied from left to right.
     Arithmetic(Box<Expr>, Vec<(Operator, Expr)>),
     Compare(Comparison, Box<[Expr; 2]>, Typing),
     /// A `BETWEEN` or `NOT BETWEEN` test.
     ///
-    /// Both operators evaluate to false for a non-numeric value, so `NOT BETWEEN` cannot be represented as the negation of `BETWEEN`.
+    /// Both operators evaluate to false for a non-numeric value, so `NOT BETWEEN` cannot be
+    /// represented as the negation of `BETWEEN`.
     Between {
         operands: Box<[Expr; 3]>,
         negated: bool,
         typing: Typing,
     },
     In(Field, BTreeSet<String>),
-    /// A `LIKE` or `NOT LIKE` test. Both operators evaluate to false for a value that is not a string.
+    /// A `LIKE` or `NOT LIKE` test. Both operators evaluate to false for a value that is not a
+    /// string.
     Like {
         field: Field,
         // Boxed, because the size of `Expr` determines how much stack the parser needs.
@@ -47,8 +50,8 @@ pub(super) enum Expr {
 }
 
 impl Expr {
-    /// Evaluates the expression as a condition. Returns `None` (SQL `UNKNOWN`) if the result is not a
-    /// boolean.
+    /// Evaluates the expression as a condition. Returns `None` (SQL `UNKNOWN`) if the result is not
+    /// a boolean.
     pub(super) fn test(&self, message: &Message) -> Option<bool> {
         if let Scalar::Boolean(value) = self.evaluate(message)? {
             Some(value)
@@ -120,7 +123,8 @@ impl Expr {
                 )?
             }
             Self::In(field, set) => {
-                // As in ActiveMQ, the result is unknown for other types, so `NOT IN` does not match them either.
+                // As in ActiveMQ, the result is unknown for other types, so `NOT IN` does not match
+                // them either.
                 let Scalar::String(text) = field.read(message)? else {
                     return None;
                 };
@@ -146,7 +150,8 @@ impl Expr {
 
 /// Returns the form in which message ids and correlation ids are compared.
 ///
-/// An id that an AMQP client knows as `abc` appears to JMS clients as `ID:AMQP_NO_PREFIX:abc`. Either form can end up in a reply or in a selector.
+/// An id that an AMQP client knows as `abc` appears to JMS clients as `ID:AMQP_NO_PREFIX:abc`.
+/// Either form can end up in a reply or in a selector.
 pub(super) fn comparable_id(id: &str) -> &str {
     id.strip_prefix(AMQP_NO_PREFIX).unwrap_or(id)
 }
@@ -169,14 +174,15 @@ enum Scalar<'a> {
     Boolean(bool),
     Number(Number),
     String(Cow<'a, str>),
-    /// A value whose type is not a valid JMS property type. The value is not NULL, but every comparison with
-    /// it evaluates to false.
+    /// A value whose type is not a valid JMS property type. The value is not NULL, but every
+    /// comparison with it evaluates to false.
     Opaque,
 }
 
 /// The length of the longest string that is converted.
 ///
-/// The limit makes the cost of a conversion independent of the message. It leaves room for the largest `double`, which has 309 digits.
+/// The limit makes the cost of a conversion independent of the message. It leaves room for the
+/// largest `double`, which has 309 digits.
 pub(super) const MAX_CONVERTED_BYTES: usize = 512;
 
 impl Scalar<'_> {
@@ -253,7 +259,8 @@ pub(super) enum Field {
 impl Field {
     /// Maps an identifier to a header or property.
     ///
-    /// Returns `None` for a `JMS`-prefixed name that is not allowed in selectors, such as `JMSReplyTo`.
+    /// Returns `None` for a `JMS`-prefixed name that is not allowed in selectors, such as
+    /// `JMSReplyTo`.
     pub(super) fn resolve(name: &str) -> Option<Self> {
         Some(match name.strip_prefix("JMS") {
             Some("DeliveryMode") => Self::DeliveryMode,

@@ -15,8 +15,8 @@ const SYMBOLS: [&str; 13] = [
     "<>", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "(", ")", ",",
 ];
 
-/// Unsupported syntax (ActiveMQ extensions and common mistakes), each paired with the error message to
-/// report.
+/// Unsupported syntax (ActiveMQ extensions and common mistakes), each paired with the error message
+/// to report.
 const UNSUPPORTED: [(&str, &str); 6] = [
     ("--", "comments are an unsupported ActiveMQ extension"),
     ("/*", "comments are an unsupported ActiveMQ extension"),
@@ -142,12 +142,14 @@ fn scan(rest: &str) -> Result<(Kind, &str), String> {
 
 /// Returns whether `characters` form an identifier.
 ///
-/// Identifiers follow the same rules as property names, so that a selector can refer to any valid property.
+/// Identifiers follow the same rules as property names, so that a selector can refer to any valid
+/// property.
 fn is_identifier(characters: &[char]) -> bool {
     Properties::check_name(&String::from_iter(characters)).is_ok()
 }
 
-/// Returns the prefix of `text` that ends before the first character for which `accept` returns `false`.
+/// Returns the prefix of `text` that ends before the first character for which `accept` returns
+/// `false`.
 ///
 /// `accept` receives the text consumed so far and the next character.
 fn take_while(text: &str, accept: impl Fn(&str, char) -> bool) -> &str {

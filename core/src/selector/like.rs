@@ -1,8 +1,10 @@
-//! Pattern matching for the `LIKE` operator in message selectors, in time linear in the length of the value.
+//! Pattern matching for the `LIKE` operator in message selectors, in time linear in the length of
+//! the value.
 
 use std::collections::BTreeMap;
 
-/// The maximum length of a segment between two `%` wildcards, if the segment contains a `_` wildcard.
+/// The maximum length of a segment between two `%` wildcards, if the segment contains a `_`
+/// wildcard.
 pub(super) const MAX_WILDCARD_CHARS: usize = WORDS * u64::BITS as usize;
 const WORDS: usize = 4;
 
@@ -13,8 +15,8 @@ type Positions = [u64; WORDS];
 
 /// A `LIKE` pattern, split into segments at its `%` wildcards.
 ///
-/// The first segment must match at the start of the input, and the last segment at the end. Each middle
-/// segment is matched at its earliest possible position, so no backtracking is needed.
+/// The first segment must match at the start of the input, and the last segment at the end. Each
+/// middle segment is matched at its earliest possible position, so no backtracking is needed.
 pub(super) struct Pattern {
     first: Segment,
     middle: Vec<Needle>,
@@ -152,7 +154,8 @@ impl ShiftAnd {
         let last_word = (self.length - 1) / 64;
         let last_bit = 1_u64 << ((self.length - 1) % 64);
 
-        // Bit `n` is set if the text read so far ends with the first `n + 1` characters of the segment.
+        // Bit `n` is set if the text read so far ends with the first `n + 1` characters of the
+        // segment.
         let mut partial = Positions::default();
         let mut rest = value.chars();
         while let Some(character) = rest.next() {

@@ -1,6 +1,7 @@
 //! Message selectors (Jakarta Messaging 3.1, section 3.8.1).
 //!
-//! The syntax, the limits and the differences from ActiveMQ are described in `docs/guide/selectors.md`.
+//! The syntax, the limits and the differences from ActiveMQ are described in
+//! `docs/guide/selectors.md`.
 
 mod cost;
 mod expr;
@@ -24,7 +25,8 @@ use crate::message::DELIVERY_COUNT;
 
 /// A parsed JMS message selector, which filters messages by their headers and properties.
 ///
-/// Cloning is cheap. Selectors are compared and hashed by their source text, so `a=1` differs from `a = 1`.
+/// Cloning is cheap. Selectors are compared and hashed by their source text, so `a=1` differs from
+/// `a = 1`.
 ///
 /// ```
 /// use corriere::core::{Message, Selector};
@@ -59,8 +61,8 @@ impl Selector {
     /// Parses a selector.
     ///
     /// # Errors
-    /// Fails if `source` is blank or is not a valid condition. Also fails if the selector is too long, is
-    /// nested too deeply, or is too expensive to evaluate.
+    /// Fails if `source` is blank or is not a valid condition. Also fails if the selector is too
+    /// long, is nested too deeply, or is too expensive to evaluate.
     pub fn parse(source: &str) -> Result<Self, SelectorError> {
         let selector = Self::parse_stored(source)?;
 
@@ -78,7 +80,8 @@ impl Selector {
 
     /// Returns whether `message` matches the selector.
     ///
-    /// A message does not match if the condition evaluates to SQL `UNKNOWN`, for example because a property is missing.
+    /// A message does not match if the condition evaluates to SQL `UNKNOWN`, for example because a
+    /// property is missing.
     ///
     /// Does not allocate unless the selector refers to `JMSMessageID`.
     #[must_use]
@@ -86,7 +89,8 @@ impl Selector {
         self.0.condition.test(message) == Some(true)
     }
 
-    /// Returns the selector as a closure, for example to filter an admin operation: `queue.purge(selector.filter())`.
+    /// Returns the selector as a closure, for example to filter an admin operation:
+    /// `queue.purge(selector.filter())`.
     pub fn filter(&self) -> impl Fn(&Message) -> bool {
         |message| self.matches(message)
     }
@@ -105,7 +109,8 @@ pub impl Selector
 where
     Self: Sized,
 {
-    /// Like [`Selector::parse`], but does not limit the evaluation cost, so that a selector that is already stored is never rejected as too expensive.
+    /// Like [`Selector::parse`], but does not limit the evaluation cost, so that a selector that is
+    /// already stored is never rejected as too expensive.
     fn parse_stored(source: &str) -> Result<Self, SelectorError> {
         let condition = parser::parse(source)?;
         let uses_delivery_count = source.contains(DELIVERY_COUNT);
@@ -137,7 +142,8 @@ where
         }
     }
 
-    /// Like [`Selector::parse_optional`], but the selector converts a string before comparing it with a number or a boolean. For example, `count > 5` then matches the string `"7"`.
+    /// Like [`Selector::parse_optional`], but the selector converts a string before comparing it
+    /// with a number or a boolean. For example, `count > 5` then matches the string `"7"`.
     ///
     /// Use this for clients whose properties are always strings, such as STOMP clients.
     ///
@@ -213,8 +219,8 @@ impl Hash for Selector {
 #[error("invalid selector at column {column}: {message}")]
 #[non_exhaustive]
 pub struct SelectorError {
-    /// The 1-based character position of the error. It is counted from the start of the selector, even if the
-    /// selector spans several lines.
+    /// The 1-based character position of the error. It is counted from the start of the selector,
+    /// even if the selector spans several lines.
     pub column: usize,
     /// Description of the error.
     pub message: String,

@@ -1,4 +1,5 @@
-//! Numeric values in selector expressions. Literals, numeric promotion and arithmetic follow Java's rules.
+//! Numeric values in selector expressions. Literals, numeric promotion and arithmetic follow Java's
+//! rules.
 
 use std::cmp::Ordering;
 
@@ -23,8 +24,8 @@ pub(super) enum Operator {
 impl Number {
     /// Parses a numeric literal, or returns `None` if it is malformed or out of range.
     ///
-    /// Set `negative` if a minus sign precedes the literal. The sign must be applied during parsing, because
-    /// the digits of `i64::MIN` would overflow as a positive number.
+    /// Set `negative` if a minus sign precedes the literal. The sign must be applied during
+    /// parsing, because the digits of `i64::MIN` would overflow as a positive number.
     pub(super) fn parse(text: &str, negative: bool) -> Option<Self> {
         let text = text.to_ascii_lowercase();
         let (radix, text) = match text.split_at_checked(2) {
@@ -92,7 +93,8 @@ impl Number {
             Operator::Divide => a / b,
         };
 
-        // For these four operators, narrowing the 64-bit result is the same as computing in 32 bits.
+        // For these four operators, narrowing the 64-bit result is the same as computing in 32
+        // bits.
         match (self, other) {
             (Int(a), Int(b)) => integer(a.into(), b.into()).map(|n| Int(n as i32)),
             (Long(a), Long(b)) => integer(a, b).map(Long),
@@ -133,7 +135,8 @@ fn parse_float(text: &str, hex: bool) -> Option<Number> {
         let digits = u128::from_str_radix(&[whole, fraction].concat(), 16).ok()?;
         let scale =
             i32::from(exponent.parse::<i16>().ok()?) - 4 * i32::try_from(fraction.len()).ok()?;
-        // Scale in two steps, because the full power of two can be out of range when the result is not.
+        // Scale in two steps, because the full power of two can be out of range when the result is
+        // not.
         let value = digits as f64 * 2_f64.powi(scale / 2) * 2_f64.powi(scale - scale / 2);
         if single {
             f64::from(value as f32)

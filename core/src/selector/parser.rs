@@ -69,8 +69,8 @@ enum Type {
 }
 
 impl Type {
-    /// Type-checks `expr` against the expected type `self`. An identifier always passes, because its type is
-    /// not known until evaluation.
+    /// Type-checks `expr` against the expected type `self`. An identifier always passes, because
+    /// its type is not known until evaluation.
     fn check(self, expr: Expr, start: Token<'_>) -> Result {
         let found = match expr {
             Expr::Field(_) => self,
@@ -157,8 +157,8 @@ impl<'a> Parser<'a> {
         Ok(Expr::Compare(comparison, operands.into(), self.typing))
     }
 
-    /// Parses the `BETWEEN`, `IN`, `LIKE` or `IS NULL` predicate that follows the operand `left`, if there is
-    /// one.
+    /// Parses the `BETWEEN`, `IN`, `LIKE` or `IS NULL` predicate that follows the operand `left`,
+    /// if there is one.
     fn predicate(&mut self, start: Token<'_>, left: Expr) -> Result {
         let field = |left, operator| match left {
             Expr::Field(field) => Ok(field),

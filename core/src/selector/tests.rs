@@ -352,7 +352,8 @@ fn selectors_are_compared_and_hashed_by_source_text() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// The padding moves the interesting part of the pattern across the words of the search's bit set.
+    /// The padding moves the interesting part of the pattern across the words of the search's bit
+    /// set.
     #[test]
     fn like_agrees_with_backtracking(
         head in "[aé_]{0,5}", tail in "[aé_]{0,2}%?[aé_]{0,3}", start in "[aé]{0,6}", end in "[aé]{0,6}",

@@ -13,13 +13,14 @@ use tokio_rustls::client::TlsStream;
 use super::crypto;
 use super::pem::{self, TlsError};
 
-/// Performs a TLS handshake and verifies that the broker's certificate is valid for `host`. The PEM files in
-/// `files` are read on every call, so a renewed certificate takes effect on the next connection. Dropping the
-/// future closes the socket.
+/// Performs a TLS handshake and verifies that the broker's certificate is valid for `host`. The PEM
+/// files in `files` are read on every call, so a renewed certificate takes effect on the next
+/// connection. Dropping the future closes the socket.
 ///
 /// # Errors
-/// Fails if a PEM file is invalid or the handshake fails. With TLS 1.3, this function succeeds even if the
-/// broker rejects the client's certificate. The first read from the stream returns that error instead.
+/// Fails if a PEM file is invalid or the handshake fails. With TLS 1.3, this function succeeds even
+/// if the broker rejects the client's certificate. The first read from the stream returns that
+/// error instead.
 pub async fn connect<S>(socket: S, host: &str, files: TlsFiles) -> io::Result<TlsStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,

@@ -13,7 +13,8 @@ use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 use super::pem::{self, TlsError};
 use super::{client, crypto};
 
-/// Reads the PEM files in `files` and builds the TLS configuration of an HTTP client. Blocks while it reads.
+/// Reads the PEM files in `files` and builds the TLS configuration of an HTTP client. Blocks while
+/// it reads.
 ///
 /// # Errors
 /// Fails if a PEM file is missing or invalid, or if the key does not belong to the certificate.
@@ -49,8 +50,8 @@ fn private_key(path: &Path) -> Result<PrivateKey<'static>, TlsError> {
         .map_err(|_| pem::file_error(path, "expected a private key in PEM format"))
 }
 
-/// Returns the host of an `http://` or `https://` URL. Returns `None` for anything else, and for a URL with a user or a
-/// password, which errors could reveal.
+/// Returns the host of an `http://` or `https://` URL. Returns `None` for anything else, and for a
+/// URL with a user or a password, which errors could reveal.
 #[must_use]
 pub fn http_host(url: &str) -> Option<String> {
     let uri = url.parse::<Uri>().ok()?;
@@ -60,8 +61,8 @@ pub fn http_host(url: &str) -> Option<String> {
     is_valid.then(|| authority.host().to_owned())
 }
 
-/// Builds a client for requests to `url` that carry credentials. It follows no redirects, and returns a response of any
-/// status. Blocks while it reads the PEM files.
+/// Builds a client for requests to `url` that carry credentials. It follows no redirects, and
+/// returns a response of any status. Blocks while it reads the PEM files.
 ///
 /// # Errors
 /// See [`https_config`].

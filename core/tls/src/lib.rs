@@ -1,7 +1,7 @@
 //! TLS 1.2 and 1.3 for clients. Certificates and keys are read from PEM files.
 //!
-//! [`connect`] performs the handshake on a socket. [`client_config`] serves a library that opens its own sockets. The
-//! `https` feature adds the configuration of the HTTP client `ureq`.
+//! [`connect`] performs the handshake on a socket. [`client_config`] serves a library that opens
+//! its own sockets. The `https` feature adds the configuration of the HTTP client `ureq`.
 
 mod client;
 pub mod crypto;

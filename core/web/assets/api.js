@@ -1,7 +1,9 @@
-// The client of a console's API. Its URLs are relative to this file, so a console works under any path prefix.
+// The client of a console's API. Its URLs are relative to this file, so a console works under any
+// path prefix.
 
 const API = new URL("../../api/v1/", import.meta.url);
-// The credentials last until the tab is closed. Unlike a cookie, the browser never sends them by itself.
+// The credentials last until the tab is closed. Unlike a cookie, the browser never sends them by
+// itself.
 const AUTHORIZATION = `corriere.authorization ${API.pathname}`;
 
 /** `name` is what errors call the server. `credentials` is the option of `fetch`. */
@@ -21,9 +23,13 @@ export function path(...segments) {
   return segments.map(encodeURIComponent).join("/");
 }
 
-/** Sends a request and returns its response. A failure throws an `Error` with the server's reason and a `status`. */
+/**
+ * Sends a request and returns its response. A failure throws an `Error` with the server's reason
+ * and a `status`.
+ */
 export async function exchange(method, url, body) {
-  // The second header shows that the request is not from another site, even if a proxy replaces `Host`.
+  // The second header shows that the request is not from another site, even if a proxy replaces
+  // `Host`.
   const headers = { "Content-Type": "application/json", "X-Corriere-Console": "1" };
   const authorization = sessionStorage.getItem(AUTHORIZATION);
   if (authorization) headers.Authorization = authorization;

@@ -60,8 +60,9 @@ function chart({ format, series, tick = compact, floor = 4 }, signal) {
 }
 
 /**
- * Creates two charts side by side, with a choice of their time window. Each has a `title`, a `format` for its values and
- * `series`, which have a `label`, a `tone` and a function that returns the `value` of a sample. `signal` frees them.
+ * Creates two charts side by side, with a choice of their time window. Each has a `title`, a
+ * `format` for its values and `series`, which have a `label`, a `tone` and a function that returns
+ * the `value` of a sample. `signal` frees them.
  */
 export function chartPair(left, right, signal) {
   let samples = [];

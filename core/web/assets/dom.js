@@ -1,4 +1,5 @@
-// Creates and updates elements. A string always becomes a text node, so data is never parsed as HTML.
+// Creates and updates elements. A string always becomes a text node, so data is never parsed as
+// HTML.
 
 const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onclose"];
 
@@ -32,7 +33,10 @@ function fill(element, classes, children) {
   return element;
 }
 
-/** Replaces the content of `parent`. Existing nodes are reused, so a refresh keeps the focus and the selection. */
+/**
+ * Replaces the content of `parent`. Existing nodes are reused, so a refresh keeps the focus and the
+ * selection.
+ */
 export function patch(parent, ...children) {
   const wanted = toNodes(children);
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();

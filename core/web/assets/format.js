@@ -62,7 +62,8 @@ export function hexDump(binary) {
 
 /**
  * Indents and highlights JSON. Other text is returned unchanged.
- * The function formats the tokens instead of the parsed value, because parsing rounds 64-bit numbers.
+ * The function formats the tokens instead of the parsed value, because parsing rounds 64-bit
+ * numbers.
  */
 export function highlight(text) {
   if (text.length > MAX_HIGHLIGHTED_CHARS) return `${text.slice(0, MAX_HIGHLIGHTED_CHARS)}… (truncated)`;

@@ -4,7 +4,10 @@ import { h } from "./dom.js";
 import { bytes, dateTime, decodeBody, hexDump, highlight, typedValue } from "./format.js";
 import { ask, badge, closeDialogs, code, facts, field, openDialog } from "./widgets.js";
 
-/** Opens a drawer with a message. `size` is in bytes, and `details` are further `[label, value]` pairs. */
+/**
+ * Opens a drawer with a message. `size` is in bytes, and `details` are further `[label, value]`
+ * pairs.
+ */
 export function showMessage(message, { title, actions, lead, size, details = [] }) {
   const { type, text, binary } = decodeBody(message.body);
   const properties = Object.entries(message.properties).map(([key, value]) => {
@@ -55,9 +58,13 @@ function withText(original, text) {
   return { bytes: btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("")) };
 }
 
-/** Asks for changes to a message, and passes them to `submit`. `advice` is shown if the body cannot be edited here. */
+/**
+ * Asks for changes to a message, and passes them to `submit`. `advice` is shown if the body cannot
+ * be edited here.
+ */
 export function askForEdit(message, advice, submit) {
-  // Other bodies cannot pass through a text area without being changed. Brokers without a text type hold JSON as bytes.
+  // Other bodies cannot pass through a text area without being changed. Brokers without a text type
+  // hold JSON as bytes.
   const { type, text: original } = decodeBody(message.body);
   const body = ["text", "bytes"].includes(type) && original != null && field("Body", "text", { rows: 12 }, "textarea");
   const input = body && body.querySelector("textarea");

@@ -1,7 +1,8 @@
 // Navigation, sign-in and the refresh timer.
 //
-// A page is a function that returns its `content` and two optional functions. The timer calls `refresh`, which
-// must be cheap for the server. `reload` may read messages, and runs only on opening and after a user's action.
+// A page is a function that returns its `content` and two optional functions. The timer calls
+// `refresh`, which must be cheap for the server. `reload` may read messages, and runs only on
+// opening and after a user's action.
 
 import { get, signIn, signOut } from "./api.js";
 import { h, patch } from "./dom.js";
@@ -90,9 +91,11 @@ async function openPage() {
 }
 
 /**
- * Runs a console. A section has an `id`, a `title`, the pages `list` and `detail`, and optionally `isShown` and `alarms`.
- * Those two, `name`, `identity` and `onOverview` are functions of the API's overview. `authorization` turns the values of
- * `signInFields` into the header of that name, and `canSignIn` tells whether a response with status 401 asks for them.
+ * Runs a console. A section has an `id`, a `title`, the pages `list` and `detail`, and optionally
+ * `isShown` and `alarms`.
+ * Those two, `name`, `identity` and `onOverview` are functions of the API's overview.
+ * `authorization` turns the values of `signInFields` into the header of that name, and `canSignIn`
+ * tells whether a response with status 401 asks for them.
  */
 export function startConsole(description) {
   site = description;

@@ -1,4 +1,5 @@
-// Tables. A column has a `title`, a `value` function for sorting and filtering, and an optional `render` function.
+// Tables. A column has a `title`, a `value` function for sorting and filtering, and an optional
+// `render` function.
 
 import { h, patch } from "./dom.js";
 import { number } from "./format.js";
@@ -22,7 +23,10 @@ export function table(columns, rows, header = ({ title, style }) => h(`th.${styl
   return h("div.scroll", h("table", h("thead", h("tr", columns.map(header))), body));
 }
 
-/** Creates a card with a table that keeps its filter, sort order and page when `update` replaces the rows. `tools` replaces its filter. */
+/**
+ * Creates a card with a table that keeps its filter, sort order and page when `update` replaces the
+ * rows. `tools` replaces its filter.
+ */
 export function liveTable(title, columns, emptyText, tools, pageRows = PAGE_ROWS) {
   const state = { rows: [], filter: "", sorted: null, direction: 1, page: 0 };
   const content = h("div");
@@ -59,7 +63,9 @@ export function liveTable(title, columns, emptyText, tools, pageRows = PAGE_ROWS
   return { element: card(title, tools ?? search, content), update: (rows) => render({ rows }) };
 }
 
-/** Creates paging controls. `previous` and `next` are functions, or false if there is no such page. */
+/**
+ * Creates paging controls. `previous` and `next` are functions, or false if there is no such page.
+ */
 export function pager(label, previous, next) {
   const control = (text, action) => (action ? button(text, action) : h("button", { disabled: true }, text));
   return h("footer", label, h("div.actions", control("Previous", previous), control("Next", next)));

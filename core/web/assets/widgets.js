@@ -36,7 +36,10 @@ export function announceChange() {
   dispatchEvent(new Event("datachange"));
 }
 
-/** Creates a button that is disabled while its `action` runs, and that reports a failure of the action. */
+/**
+ * Creates a button that is disabled while its `action` runs, and that reports a failure of the
+ * action.
+ */
 export function button(label, action, style = "plain") {
   async function onclick({ currentTarget }) {
     try {
@@ -82,7 +85,9 @@ export function closeDialogs() {
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
 }
 
-/** Opens a dialog that asks for input or a confirmation, and then calls `submit` to make the change. */
+/**
+ * Opens a dialog that asks for input or a confirmation, and then calls `submit` to make the change.
+ */
 export function ask({ title, content, confirm, style = "primary", submit }) {
   const cancel = h("button", { type: "button", onclick: ({ target }) => target.closest("dialog").close() }, "Cancel");
   const body = form(content, [cancel, h(`button.${style}`, confirm)], async (values) => {

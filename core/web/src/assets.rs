@@ -36,7 +36,8 @@ const SHARED: &[Asset] = embed!(
     ]
 );
 
-/// Returns a router with the files of one console below `/assets`, and the shared ones below `/assets/shared`.
+/// Returns a router with the files of one console below `/assets`, and the shared ones below
+/// `/assets/shared`.
 pub fn asset_router(own: &[Asset]) -> Router {
     let mut router = Router::new();
     for (directory, assets) in [("/assets", own), ("/assets/shared", SHARED)] {

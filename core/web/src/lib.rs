@@ -1,4 +1,5 @@
-//! What the service's console and the broker's console share: their styles and widgets, and the checks of a request.
+//! What the service's console and the broker's console share: their styles and widgets, and the
+//! checks of a request.
 
 mod assets;
 mod protection;

@@ -6,8 +6,9 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 
-/// The security headers added to every response. The Content Security Policy forbids inline code. It also
-/// requires Trusted Types, so the browser rejects any attempt by a script to parse a string as HTML.
+/// The security headers added to every response. The Content Security Policy forbids inline code.
+/// It also requires Trusted Types, so the browser rejects any attempt by a script to parse a string
+/// as HTML.
 const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
@@ -38,9 +39,9 @@ pub fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
         .map(|value| value.to_str().unwrap_or_default())
 }
 
-/// Detects cross-site request forgery from the `Sec-Fetch-Site` and `Origin` headers. Browsers set at least
-/// one of them on every state-changing request, and scripts cannot override them. Non-browser clients set
-/// neither header.
+/// Detects cross-site request forgery from the `Sec-Fetch-Site` and `Origin` headers. Browsers set
+/// at least one of them on every state-changing request, and scripts cannot override them.
+/// Non-browser clients set neither header.
 #[must_use]
 pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     match (header(headers, "sec-fetch-site"), header(headers, "origin")) {
@@ -52,8 +53,9 @@ pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     }
 }
 
-/// Returns whether a `Host` header is an IP address, `localhost` or one of `names`. These values are safe from DNS
-/// rebinding, in which a malicious site makes its own host name resolve to the server's address.
+/// Returns whether a `Host` header is an IP address, `localhost` or one of `names`. These values
+/// are safe from DNS rebinding, in which a malicious site makes its own host name resolve to the
+/// server's address.
 #[must_use]
 pub fn is_trusted_host<'a>(header: &str, names: impl IntoIterator<Item = &'a str>) -> bool {
     let Ok(authority) = header.parse::<Authority>() else {

@@ -1,4 +1,5 @@
-// A minimal client for the Ajax protocol at `/amq`. It uses no cookies, so the page can have any allowed origin.
+// A minimal client for the Ajax protocol at `/amq`. It uses no cookies, so the page can have any
+// allowed origin.
 
 const RETRY_MS = 2000;
 
@@ -10,7 +11,8 @@ export class Amq {
   #session = crypto.getRandomValues(new Uint32Array(4)).join("-");
   #listeners = new Map();
 
-  // `headers` can hold an `Authorization` header. `onStatus` gets an error, or null after a successful poll.
+  // `headers` can hold an `Authorization` header. `onStatus` gets an error, or null after a
+  // successful poll.
   constructor(url, { headers = {}, onStatus = () => {} } = {}) {
     this.#url = url;
     this.#headers = headers;
@@ -59,7 +61,8 @@ export class Amq {
         for (const element of root.children) {
           await this.#listeners.get(element.getAttribute("id"))?.(element.firstChild ?? new Text());
         }
-        // The next poll acknowledges these messages. After an error, the broker redelivers them instead.
+        // The next poll acknowledges these messages. After an error, the broker redelivers them
+        // instead.
         receipt = root.getAttribute("receipt");
         // The broker forgets a session when it restarts, and after a minute without requests.
         if (Number(root.getAttribute("listeners")) < this.#listeners.size) {

@@ -1,5 +1,5 @@
-//! Listeners that turn orders into e-mails. They work the same way whichever protocol a client uses to send
-//! its orders.
+//! Listeners that turn orders into e-mails. They work the same way whichever protocol a client uses
+//! to send its orders.
 
 use corriere::prelude::*;
 

@@ -1,4 +1,5 @@
-//! The order service that the clients in the neighbouring directories call. It runs until you press Ctrl-C.
+//! The order service that the clients in the neighbouring directories call. It runs until you press
+//! Ctrl-C.
 
 mod listeners;
 

@@ -1,4 +1,5 @@
-//! Demonstrates exclusive consumers: a standby consumer receives nothing until the exclusive consumer closes.
+//! Demonstrates exclusive consumers: a standby consumer receives nothing until the exclusive
+//! consumer closes.
 
 use anyhow::Result;
 use corriere::core::{Destination, Session};

@@ -14,7 +14,8 @@ use self::rows::Location;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RawOrder {
     pub order_id: String,
-    /// The pass over the input that produced this entry, starting at 1. `--repeat` sets the number of passes.
+    /// The pass over the input that produced this entry, starting at 1. `--repeat` sets the number
+    /// of passes.
     pub round: u32,
     /// The source file and line, such as `orders.csv:17`.
     pub location: String,
@@ -63,8 +64,8 @@ pub(crate) struct LineRecord {
     pub discount: String,
 }
 
-/// Reads both files and returns one `RawOrder` per order row. If order lines refer to an unknown order ID, an
-/// extra `RawOrder` is appended for that ID so that validation can report the error.
+/// Reads both files and returns one `RawOrder` per order row. If order lines refer to an unknown
+/// order ID, an extra `RawOrder` is appended for that ID so that validation can report the error.
 pub(crate) fn read(orders: &Path, lines: &Path) -> Result<Vec<RawOrder>, InputError> {
     let mut lines_by_order = HashMap::<String, (Location, Vec<LineRecord>)>::new();
     for (location, line) in rows::read::<LineRecord>(lines)? {

@@ -1,7 +1,7 @@
 //! A CSV reader with precise error locations.
 //!
-//! This module has its own parser, because the `csv` crate's parser accepts unterminated quotes and does not
-//! report column numbers. The `csv` crate is used only to deserialize the parsed rows.
+//! This module has its own parser, because the `csv` crate's parser accepts unterminated quotes and
+//! does not report column numbers. The `csv` crate is used only to deserialize the parsed rows.
 
 use std::iter::Peekable;
 use std::path::{Path, PathBuf};
@@ -159,7 +159,8 @@ impl<'text> Scanner<'text> {
         }
     }
 
-    /// Returns the next row and its start position, or `None` at the end of the input. Skips empty lines.
+    /// Returns the next row and its start position, or `None` at the end of the input. Skips empty
+    /// lines.
     fn row(
         &mut self,
         expected: Option<usize>,

@@ -43,7 +43,8 @@ impl Email {
         }
     }
 
-    /// Returns a file name derived from the order ID, so that a redelivery overwrites the same file.
+    /// Returns a file name derived from the order ID, so that a redelivery overwrites the same
+    /// file.
     ///
     /// Upper-case letters are escaped to keep names unique on case-insensitive file systems.
     pub(crate) fn file_name(&self) -> String {

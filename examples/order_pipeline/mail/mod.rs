@@ -23,8 +23,8 @@ use self::smtp_url::{SmtpUrl, SmtpUrlError};
 pub(crate) enum Mailer {
     Outbox(Outbox),
     Smtp(SmtpClient),
-    /// Discards the e-mails. The run summary still reports their number, which it takes from the broker's
-    /// statistics.
+    /// Discards the e-mails. The run summary still reports their number, which it takes from the
+    /// broker's statistics.
     Count,
 }
 
@@ -108,8 +108,8 @@ impl Mailer {
 
     /// Delivers an e-mail and waits until it is on disk or accepted by the SMTP server.
     ///
-    /// A redelivery can send the same e-mail twice. In the outbox, the second copy overwrites the first. Over
-    /// SMTP, both copies have the same `Message-ID`.
+    /// A redelivery can send the same e-mail twice. In the outbox, the second copy overwrites the
+    /// first. Over SMTP, both copies have the same `Message-ID`.
     pub(crate) async fn send(&self, email: &Email) -> Result<(), SendError> {
         match self {
             Self::Outbox(outbox) => {
@@ -122,8 +122,8 @@ impl Mailer {
         Ok(())
     }
 
-    /// Returns the absolute path of the outbox directory, or `None` if this mailer does not write to an
-    /// outbox.
+    /// Returns the absolute path of the outbox directory, or `None` if this mailer does not write
+    /// to an outbox.
     pub(crate) fn outbox_path(&self) -> Option<PathBuf> {
         let Self::Outbox(outbox) = self else {
             return None;
@@ -131,8 +131,8 @@ impl Mailer {
         std::path::absolute(outbox.directory()).ok()
     }
 
-    /// Waits for an outbox write to fail and returns the error. Never completes if this mailer does not use
-    /// the outbox.
+    /// Waits for an outbox write to fail and returns the error. Never completes if this mailer does
+    /// not use the outbox.
     pub(crate) async fn failed(&self) -> Arc<OutboxError> {
         match self {
             Self::Outbox(outbox) => outbox.failed().await,

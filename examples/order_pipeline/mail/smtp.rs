@@ -15,8 +15,8 @@ use tokio::net::TcpStream;
 
 use super::smtp_url::SmtpUrl;
 
-/// Maximum idle time of a pooled connection. After this time the connection is not reused, because the server
-/// may have closed it.
+/// Maximum idle time of a pooled connection. After this time the connection is not reused, because
+/// the server may have closed it.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// An SMTP client with a connection pool.
@@ -33,8 +33,8 @@ struct IdleConnection {
 /// An error from sending an e-mail over SMTP.
 #[derive(Debug, Error)]
 pub(crate) enum SmtpError {
-    /// The server permanently rejected the e-mail. The run summary lists these errors under the category
-    /// `mail rejected`.
+    /// The server permanently rejected the e-mail. The run summary lists these errors under the
+    /// category `mail rejected`.
     #[error("mail rejected: {response}")]
     Rejected { response: String },
     #[error("cannot connect to mail server {server}: {source}")]
@@ -76,8 +76,8 @@ impl SmtpClient {
         }
     }
 
-    /// Connects and authenticates. Every error is treated as retryable, even a 5xx response, because the
-    /// problem lies with the server or the credentials rather than with the e-mail.
+    /// Connects and authenticates. Every error is treated as retryable, even a 5xx response,
+    /// because the problem lies with the server or the credentials rather than with the e-mail.
     async fn connect(&self) -> Result<AsyncSmtpConnection, SmtpError> {
         let unreachable = |source| SmtpError::Connect {
             server: self.server.to_string(),
@@ -85,7 +85,8 @@ impl SmtpClient {
         };
         let stream = TcpStream::connect((self.server.host.as_str(), self.server.port)).await;
         let stream = stream.map_err(unreachable)?;
-        // Nagle's algorithm would delay the short end-of-data marker until the body is acknowledged.
+        // Nagle's algorithm would delay the short end-of-data marker until the body is
+        // acknowledged.
         stream.set_nodelay(true).map_err(unreachable)?;
 
         let connection =
@@ -130,8 +131,8 @@ impl fmt::Debug for SmtpClient {
     }
 }
 
-/// Returns `true` if the server permanently rejected the e-mail (a 5xx response). Authentication errors are
-/// excluded, because the e-mail can be sent once the credentials are fixed.
+/// Returns `true` if the server permanently rejected the e-mail (a 5xx response). Authentication
+/// errors are excluded, because the e-mail can be sent once the credentials are fixed.
 fn is_permanent_rejection(error: &smtp::Error) -> bool {
     const AUTH_ERROR_CODES: [&str; 4] = ["530", "534", "535", "538"];
     let code = error.status().map(|code| code.to_string());

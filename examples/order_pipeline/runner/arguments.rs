@@ -26,11 +26,12 @@ pub(crate) struct Arguments {
     /// CSV file of order lines. Default: the bundled sample.
     #[arg(long, value_name = "FILE", default_value = LINES, hide_default_value = true, requires = "orders")]
     pub lines: PathBuf,
-    /// Broker data directory. Reuse it with the same input to resume an interrupted run. Default: a temporary
-    /// directory.
+    /// Broker data directory. Reuse it with the same input to resume an interrupted run. Default: a
+    /// temporary directory.
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Use this broker instead of an embedded one, for example `tcp://localhost:61616` or `failover:(URL,URL)`.
+    /// Use this broker instead of an embedded one, for example `tcp://localhost:61616` or
+    /// `failover:(URL,URL)`.
     #[arg(long, value_name = "URL", conflicts_with = "data")]
     pub url: Option<String>,
     /// The part of the pipeline that this process runs.
@@ -42,14 +43,15 @@ pub(crate) struct Arguments {
     /// How to deliver the e-mails. Default: files.
     #[arg(long, value_enum)]
     pub sink: Option<Sink>,
-    /// Send the e-mails to this SMTP server, for example `smtp://127.0.0.1:2525`. To keep a password out of the
-    /// process list, set `SMTP_URL` and use `--sink smtp` instead.
+    /// Send the e-mails to this SMTP server, for example `smtp://127.0.0.1:2525`. To keep a
+    /// password out of the process list, set `SMTP_URL` and use `--sink smtp` instead.
     #[arg(long, value_name = "URL", conflicts_with = "sink")]
     pub smtp: Option<String>,
     /// Publish the input N times, with different order IDs each time.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub repeat: u32,
-    /// Abort after this many seconds without progress. Should exceed the maximum e-mail retry delay of 30 s.
+    /// Abort after this many seconds without progress. Should exceed the maximum e-mail retry delay
+    /// of 30 s.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stall_timeout: u64,
     /// Serve the console, and stay up after the last order. Needs `--features console`.

@@ -66,7 +66,8 @@ struct PipelineStats {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct QueueStats {
-    /// The queue's message counters, accumulated over all runs since the data directory was created.
+    /// The queue's message counters, accumulated over all runs since the data directory was
+    /// created.
     pub totals: LifetimeStats,
     /// The queue's message counters, accumulated since the broker last started.
     pub counts: DestinationStats,
@@ -74,7 +75,8 @@ pub(crate) struct QueueStats {
 
 impl PipelineStats {
     fn now(app: &Application) -> Result<Self, RunError> {
-        // Read `orders` first: an order becomes an e-mail atomically, so it appears in at least one snapshot.
+        // Read `orders` first: an order becomes an e-mail atomically, so it appears in at least one
+        // snapshot.
         Ok(Self {
             orders: QueueStats::now(app, "orders")?,
             emails: QueueStats::now(app, "emails")?,

@@ -71,8 +71,8 @@ pub(crate) enum RunError {
 }
 
 impl RunError {
-    /// Returns whether this error means that the run cannot resume from the existing data directory. Such
-    /// errors occur before the run publishes any orders.
+    /// Returns whether this error means that the run cannot resume from the existing data
+    /// directory. Such errors occur before the run publishes any orders.
     pub(crate) fn is_resume_error(&self) -> bool {
         matches!(self, Self::InputMismatch { .. } | Self::MissingCursor)
     }

@@ -1,5 +1,5 @@
-//! Runs the listeners as a batch job: starts the application, publishes the input, waits for the last order and
-//! prints a summary. A long-running service needs none of this.
+//! Runs the listeners as a batch job: starts the application, publishes the input, waits for the
+//! last order and prints a summary. A long-running service needs none of this.
 
 mod arguments;
 mod data;

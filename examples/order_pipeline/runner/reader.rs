@@ -1,5 +1,5 @@
-//! Publishes each input order exactly once. The position in the input is stored as a message on the `cursor`
-//! queue, so that a run can resume after a crash.
+//! Publishes each input order exactly once. The position in the input is stored as a message on the
+//! `cursor` queue, so that a run can resume after a crash.
 
 use std::fmt;
 use std::path::Path;
@@ -21,11 +21,12 @@ pub(crate) struct Input {
     id: InputId,
 }
 
-/// A fingerprint of the input. Used to detect that a data directory was created for different orders.
+/// A fingerprint of the input. Used to detect that a data directory was created for different
+/// orders.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InputId {
-    /// The path of the orders file, for error messages. The path is ignored when fingerprints are compared,
-    /// so the file may be moved between runs.
+    /// The path of the orders file, for error messages. The path is ignored when fingerprints are
+    /// compared, so the file may be moved between runs.
     orders: String,
     /// The CRC-32C checksum of all orders read from the input files.
     checksum: u32,
@@ -40,8 +41,8 @@ struct Cursor {
     sent: u64,
 }
 
-/// Publishes the orders in batches. Each batch is committed in one transaction with the updated [`Cursor`],
-/// which records the progress.
+/// Publishes the orders in batches. Each batch is committed in one transaction with the updated
+/// [`Cursor`], which records the progress.
 #[derive(Debug)]
 pub(crate) struct Reader {
     input: Input,
@@ -144,9 +145,9 @@ impl Reader {
 
     /// Publishes the remaining orders.
     ///
-    /// Each transaction receives the cursor message, sends a batch of orders and sends an updated cursor
-    /// message. These steps commit atomically, so a crash cannot skip or duplicate an order. Dropping the
-    /// future rolls back the current transaction.
+    /// Each transaction receives the cursor message, sends a batch of orders and sends an updated
+    /// cursor message. These steps commit atomically, so a crash cannot skip or duplicate an order.
+    /// Dropping the future rolls back the current transaction.
     pub(crate) async fn publish(mut self) -> Result<(), RunError> {
         loop {
             with_session(self.session.clone(), self.send_batch()).await?;

@@ -1,7 +1,8 @@
 //! Runs the pipeline on a remote broker (`--url`), with any number of worker processes.
 //!
-//! The listeners are the same as with the embedded broker, but progress is tracked differently. Brokers have
-//! no common API for statistics, so the workers report the outcome of each order on a queue.
+//! The listeners are the same as with the embedded broker, but progress is tracked differently.
+//! Brokers have no common API for statistics, so the workers report the outcome of each order on a
+//! queue.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -19,8 +20,9 @@ use super::summary::Summary;
 /// The number of sends that are in flight at once, so that the broker can combine their fsyncs.
 const BATCH_SIZE: u64 = 64;
 
-/// Middleware that reports the outcome of each order on the `outcomes` queue, under the order's correlation
-/// ID. The report is empty if the e-mail was sent, and contains the cause if the order was dead-lettered.
+/// Middleware that reports the outcome of each order on the `outcomes` queue, under the order's
+/// correlation ID. The report is empty if the e-mail was sent, and contains the cause if the order
+/// was dead-lettered.
 pub(crate) struct ReportOutcome;
 
 #[async_trait]
@@ -42,7 +44,8 @@ impl Middleware for ReportOutcome {
             .clone_from(&invocation.message().headers().correlation_id);
 
         let template = invocation.bean::<JmsTemplate>();
-        // Dead-lettering rolls back the listener's transaction, so the report must not be part of it.
+        // Dead-lettering rolls back the listener's transaction, so the report must not be part of
+        // it.
         let sent = async { anyhow::Ok(template?.detached().to("outcomes").send(&report).await?) };
         sent.await
             .map_or_else(|error| Outcome::Failed(error.into()), |_| outcome)

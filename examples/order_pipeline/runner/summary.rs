@@ -11,10 +11,11 @@ use serde::{Serialize, Serializer};
 /// cross-checked.
 #[derive(Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Summary {
-    /// Number of messages sent to the `orders` queue, summed over all runs that used this data directory.
-    pub orders: u64,
-    /// Number of messages acknowledged on the `emails` queue, summed over all runs that used this data
+    /// Number of messages sent to the `orders` queue, summed over all runs that used this data
     /// directory.
+    pub orders: u64,
+    /// Number of messages acknowledged on the `emails` queue, summed over all runs that used this
+    /// data directory.
     pub emails: u64,
     /// Messages currently in the dead-letter queues.
     pub dead_letters: DeadLetters,
@@ -33,12 +34,14 @@ pub(crate) struct Summary {
 pub(crate) struct DeadLetters(BTreeMap<String, u64>);
 
 impl Summary {
-    /// Returns whether the number of orders equals the number of e-mails plus the number of dead letters.
+    /// Returns whether the number of orders equals the number of e-mails plus the number of dead
+    /// letters.
     pub(crate) fn is_balanced(&self) -> bool {
         self.orders == self.emails + self.dead_letters.count()
     }
 
-    /// Prints the summary to stdout as a table or as JSON. `data` describes where the messages are stored.
+    /// Prints the summary to stdout as a table or as JSON. `data` describes where the messages are
+    /// stored.
     pub(crate) fn print(&self, json: bool, data: &dyn fmt::Display) -> io::Result<()> {
         let mut out = io::stdout().lock();
         if json {
@@ -55,8 +58,8 @@ impl Summary {
 }
 
 impl DeadLetters {
-    /// Increments the counter for a dead letter's category. The category is the part of `cause` before the
-    /// first colon.
+    /// Increments the counter for a dead letter's category. The category is the part of `cause`
+    /// before the first colon.
     pub(crate) fn add(&mut self, cause: &str) {
         let category = cause
             .split_once(": ")

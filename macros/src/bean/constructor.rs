@@ -20,16 +20,16 @@ pub(super) struct Constructor {
     pub(super) arguments: Vec<Argument>,
     /// The span of the return type.
     pub(super) returned: Span,
-    /// The name of each function in the `impl` block, paired with an error if the function's signature makes
-    /// it unusable as the bean's `close` method.
+    /// The name of each function in the `impl` block, paired with an error if the function's
+    /// signature makes it unusable as the bean's `close` method.
     pub(super) methods: Vec<(String, Result<()>)>,
 }
 
 pub(super) enum BeanType {
     /// The self type of the `impl` block.
     Type(Type),
-    /// The bean type is inferred from the return type of a free constructor function. The return type may
-    /// wrap the bean in a `Result`.
+    /// The bean type is inferred from the return type of a free constructor function. The return
+    /// type may wrap the bean in a `Result`.
     Returned(Type),
 }
 

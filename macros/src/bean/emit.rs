@@ -11,8 +11,9 @@ use crate::argument::Argument;
 
 /// Generates the code that registers a bean type.
 ///
-/// The output contains no `#[allow]` attributes, which would conflict with a `#![forbid]` in the user's
-/// crate. Generated items have a `__corriere` prefix, because macro hygiene does not apply to item names.
+/// The output contains no `#[allow]` attributes, which would conflict with a `#![forbid]` in the
+/// user's crate. Generated items have a `__corriere` prefix, because macro hygiene does not apply
+/// to item names.
 pub(super) fn registration(bean: &Bean, constructor: &Constructor) -> TokenStream {
     if let Some(error) = close_method_error(bean, constructor) {
         return error;
@@ -70,9 +71,9 @@ fn bean_type_span(constructor: &Constructor) -> Span {
     }
 }
 
-/// Generates a function that parses the bean's configuration and returns a closure that constructs the bean.
-/// The code for each constructor argument uses that argument's span, so that compile errors point at the
-/// argument.
+/// Generates a function that parses the bean's configuration and returns a closure that constructs
+/// the bean. The code for each constructor argument uses that argument's span, so that compile
+/// errors point at the argument.
 fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
     let private = quote!(::corriere::__private);
     let Constructor {
@@ -90,8 +91,8 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
     let values: Vec<Ident> = (0..arguments.len())
         .map(|index| format_ident!("argument_{index}", span = Span::mixed_site()))
         .collect();
-    // Call `prepare` only once per argument, because the compiler reports an unsupported argument type at
-    // every use.
+    // Call `prepare` only once per argument, because the compiler reports an unsupported argument
+    // type at every use.
     let read = arguments.iter().zip(&values).map(|(argument, value)| {
         let ty = &argument.ty;
         let span = argument.ty.span();
@@ -152,8 +153,8 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
     }
 }
 
-/// Generates compile-time assertions that the constructor has at most one configuration argument, and that
-/// this argument has no `#[bean]` attribute.
+/// Generates compile-time assertions that the constructor has at most one configuration argument,
+/// and that this argument has no `#[bean]` attribute.
 fn check_arguments(constructor: &Constructor) -> TokenStream {
     let arguments = &constructor.arguments;
     let one = arguments.iter().enumerate().skip(1).map(|(index, argument)| {
@@ -185,8 +186,8 @@ fn is_configuration(argument: &Argument) -> TokenStream {
     quote!(::corriere::__private::ArgumentProbe::<#ty>::IS_CONFIGURATION)
 }
 
-/// Returns a compile error if the bean's `close` method has an invalid signature. The macro can check this
-/// only if the method is defined in the annotated `impl` block.
+/// Returns a compile error if the bean's `close` method has an invalid signature. The macro can
+/// check this only if the method is defined in the annotated `impl` block.
 fn close_method_error(bean: &Bean, constructor: &Constructor) -> Option<TokenStream> {
     let close = bean.close.as_ref()?;
     let (_, checked) = constructor.methods.iter().find(|(name, _)| close == name)?;
@@ -196,8 +197,8 @@ fn close_method_error(bean: &Bean, constructor: &Constructor) -> Option<TokenStr
         .map(|error| error.clone().write_errors())
 }
 
-/// Generates one `InterfaceProbe` type per injectable framework trait, such as `Middleware`. Each probe
-/// detects whether the bean implements that trait.
+/// Generates one `InterfaceProbe` type per injectable framework trait, such as `Middleware`. Each
+/// probe detects whether the bean implements that trait.
 fn interface_probes() -> [TokenStream; 4] {
     let private = quote!(::corriere::__private);
     [

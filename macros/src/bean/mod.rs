@@ -13,8 +13,8 @@ use crate::argument::{BeanNames, take_bean_names};
 use arguments::Bean;
 use constructor::Constructor;
 
-/// Emits the annotated item and the code that registers it. The item is emitted even if expansion fails, so
-/// that IDEs can still resolve it.
+/// Emits the annotated item and the code that registers it. The item is emitted even if expansion
+/// fails, so that IDEs can still resolve it.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
     if let Ok(mut implementation) = syn::parse2::<ItemImpl>(item.clone()) {
         let names = constructor_inputs(&mut implementation).map(take_bean_names);
@@ -35,8 +35,8 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream 
     quote!(#item #error)
 }
 
-/// Emits `item`, followed by its bean registration or by compile errors. The constructor is parsed even if
-/// the attribute is invalid, so that all errors are reported together.
+/// Emits `item`, followed by its bean registration or by compile errors. The constructor is parsed
+/// even if the attribute is invalid, so that all errors are reported together.
 fn expand_item(
     item: &impl ToTokens,
     arguments: TokenStream,

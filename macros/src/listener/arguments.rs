@@ -13,8 +13,8 @@ use super::ack_mode::AckMode;
 use super::concurrency::Concurrency;
 use crate::argument::has_name;
 
-/// The keys that `#[jms_listener]` accepts. A dot denotes nesting: `reply.priority` appears in the attribute
-/// as `reply(priority = 7)`. A test compares this list with the keys of `[listeners.ID]`.
+/// The keys that `#[jms_listener]` accepts. A dot denotes nesting: `reply.priority` appears in the
+/// attribute as `reply(priority = 7)`. A test compares this list with the keys of `[listeners.ID]`.
 pub(super) const KEYS: &[&str] = &[
     "queue",
     "topic",
@@ -140,8 +140,9 @@ pub(super) enum Value {
 }
 
 impl Listener {
-    /// Removes all `#[jms_listener]` attributes from an item and parses them. The compiler strips the
-    /// attribute that triggered the expansion, so its arguments are passed separately in `first`.
+    /// Removes all `#[jms_listener]` attributes from an item and parses them. The compiler strips
+    /// the attribute that triggered the expansion, so its arguments are passed separately in
+    /// `first`.
     pub(super) fn take_all(
         first: Option<TokenStream>,
         attributes: &mut Vec<Attribute>,
@@ -251,8 +252,9 @@ impl Listener {
         Ok(())
     }
 
-    /// Rejects keys that do not apply to the destination type, such as `durable` on a queue. Does not require
-    /// `client_id` for a durable listener, because the configuration file can supply it.
+    /// Rejects keys that do not apply to the destination type, such as `durable` on a queue. Does
+    /// not require `client_id` for a durable listener, because the configuration file can supply
+    /// it.
     fn check_combination(&self) -> Result<()> {
         let reject =
             |setting: &Setting, text: &str| Err(Error::custom(text).with_span(&setting.span));
@@ -365,8 +367,8 @@ fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
     Ok(Value::Text(text))
 }
 
-/// Checks the value of `key` for common errors at compile time. Full validation happens at application
-/// startup, after placeholders have been expanded.
+/// Checks the value of `key` for common errors at compile time. Full validation happens at
+/// application startup, after placeholders have been expanded.
 fn check_text(key: &str, text: &str) -> Result<()> {
     let has_placeholder = text.contains("${");
     let reason = match key {
@@ -446,8 +448,8 @@ pub(super) fn constant_name(id: &str) -> String {
     start.chars().chain(letters).collect()
 }
 
-/// Returns whether `item` has the key `queue`, `topic` or `destination`. Spring's `destination` key is not
-/// supported, but it counts here because using it is reported as a separate error.
+/// Returns whether `item` has the key `queue`, `topic` or `destination`. Spring's `destination` key
+/// is not supported, but it counts here because using it is reported as a separate error.
 fn is_destination(item: &NestedMeta) -> bool {
     let NestedMeta::Meta(meta) = item else {
         return false;

@@ -2,8 +2,8 @@
 
 use darling::{Error, FromMeta, Result};
 
-/// A copy of the container crate's `Concurrency`, because the macro crate cannot depend on the container
-/// crate.
+/// A copy of the container crate's `Concurrency`, because the macro crate cannot depend on the
+/// container crate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Concurrency {
     pub(super) lower: usize,

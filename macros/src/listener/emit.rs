@@ -13,12 +13,13 @@ use super::invoke::{self, is_payload, metadata};
 pub(super) struct Handler<'a> {
     /// The listener id to use if the attribute has no `id`.
     pub(super) default_id: String,
-    /// The listener's handler functions. There is more than one if the listener selects a function by each
-    /// message's type id.
+    /// The listener's handler functions. There is more than one if the listener selects a function
+    /// by each message's type id.
     pub(super) functions: Vec<&'a Function>,
     /// The generated `HandlerFn` expression that calls the handler.
     pub(super) invoke: TokenStream,
-    /// The generated `PayloadRoute` of each `#[jms_handler]` method that is selected by its payload type.
+    /// The generated `PayloadRoute` of each `#[jms_handler]` method that is selected by its payload
+    /// type.
     pub(super) routes: Vec<TokenStream>,
     pub(super) saga: Option<SagaParts<'a>>,
 }
@@ -49,12 +50,12 @@ impl<'a> Handler<'a> {
     }
 }
 
-/// Generates an associated `ListenerDef` constant on `owner` for each listener, and the code that registers
-/// the listeners.
+/// Generates an associated `ListenerDef` constant on `owner` for each listener, and the code that
+/// registers the listeners.
 ///
-/// The output avoids `#[allow]` attributes, because they would conflict with a `#![forbid]` in the user's
-/// crate. Macro hygiene does not apply to item names, so helper items have a `__corriere` prefix to prevent
-/// name clashes.
+/// The output avoids `#[allow]` attributes, because they would conflict with a `#![forbid]` in the
+/// user's crate. Macro hygiene does not apply to item names, so helper items have a `__corriere`
+/// prefix to prevent name clashes.
 pub(super) fn listeners(
     owner: &impl ToTokens,
     name: &str,
@@ -83,8 +84,8 @@ pub(super) fn listeners(
     }
 }
 
-/// Returns the name of each listener's `ListenerDef` constant. A single listener uses `name`. If there are
-/// several listeners, each constant is named after the listener's id.
+/// Returns the name of each listener's `ListenerDef` constant. A single listener uses `name`. If
+/// there are several listeners, each constant is named after the listener's id.
 pub(super) fn constant_names(name: &str, listeners: &[Listener]) -> Vec<Ident> {
     let names = listeners.iter().map(|listener| match &listener.id {
         Some(id) if listeners.len() > 1 => constant_name(id),
@@ -182,9 +183,9 @@ fn setting(key: &str, value: &impl ToTokens) -> TokenStream {
     quote!((#key, ::std::borrow::Cow::Borrowed(#value)))
 }
 
-/// Generates the settings for a destination that is given as a constant, such as `queue = ORDERS` or
-/// `send_to = EMAILS`. The generated code compiles only if the handler's payload or reply type matches the
-/// constant's message type.
+/// Generates the settings for a destination that is given as a constant, such as `queue = ORDERS`
+/// or `send_to = EMAILS`. The generated code compiles only if the handler's payload or reply type
+/// matches the constant's message type.
 fn destination_constant(
     key: &str,
     path: &ExprPath,
@@ -212,7 +213,8 @@ fn destination_constant(
             let is_payload = is_payload(ty);
             quote!(#ty, { #is_payload })
         });
-    // With `send_to`, the return value is the input of the next stage rather than a reply to the sender.
+    // With `send_to`, the return value is the input of the next stage rather than a reply to the
+    // sender.
     let replies = replies.filter(|_| listener.get("send_to").is_none());
     let is_topic = key == "topic";
     setting(

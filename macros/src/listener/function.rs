@@ -33,8 +33,8 @@ pub(super) enum Source {
     Header(String),
 }
 
-/// The handler's return type. The macro cannot tell whether the type is a `Result`, because it cannot resolve
-/// type aliases. The generated code makes that distinction at compile time instead.
+/// The handler's return type. The macro cannot tell whether the type is a `Result`, because it
+/// cannot resolve type aliases. The generated code makes that distinction at compile time instead.
 #[derive(Clone)]
 pub(super) struct Output {
     pub(super) ty: TokenStream,
@@ -42,8 +42,9 @@ pub(super) struct Output {
 }
 
 impl Function {
-    /// Parses a handler's signature and removes the attributes of its arguments. `owner` is the type of the
-    /// enclosing `impl` block, if any. Reports all errors instead of stopping at the first.
+    /// Parses a handler's signature and removes the attributes of its arguments. `owner` is the
+    /// type of the enclosing `impl` block, if any. Reports all errors instead of stopping at the
+    /// first.
     pub(super) fn parse(
         signature: &mut Signature,
         body: &mut Block,
@@ -81,8 +82,8 @@ impl Function {
         })
     }
 
-    /// Returns the types of the arguments that are extracted with `FromDelivery`. The payload argument, if
-    /// any, is among them.
+    /// Returns the types of the arguments that are extracted with `FromDelivery`. The payload
+    /// argument, if any, is among them.
     pub(super) fn extractors(&self) -> impl Iterator<Item = &Type> {
         let extractors = self
             .arguments
@@ -106,8 +107,8 @@ pub(super) fn replace_self(tokens: TokenStream, owner: &Type) -> TokenStream {
     tokens.into_iter().map(replace).collect()
 }
 
-/// Reports an error for arguments of the unsupported type `Header<T>`. On error, also strips the function's
-/// arguments and body to suppress follow-up compiler errors about the unknown type.
+/// Reports an error for arguments of the unsupported type `Header<T>`. On error, also strips the
+/// function's arguments and body to suppress follow-up compiler errors about the unknown type.
 fn no_header_wrappers(signature: &mut Signature, body: &mut Block) -> Result<()> {
     let is_wrapper =
         |input: &&FnArg| matches!(input, FnArg::Typed(argument) if is_header_wrapper(&argument.ty));

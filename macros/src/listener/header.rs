@@ -37,8 +37,8 @@ pub(super) fn take_header_name(input: &mut FnArg) -> Result<Option<String>> {
         })
 }
 
-/// Returns whether `ty` is `Header<T>` or `Option<Header<T>>`. Corriere has no such type, but users coming
-/// from other frameworks may write it instead of `#[header]`.
+/// Returns whether `ty` is `Header<T>` or `Option<Header<T>>`. Corriere has no such type, but users
+/// coming from other frameworks may write it instead of `#[header]`.
 pub(super) fn is_header_wrapper(ty: &Type) -> bool {
     let Type::Path(ty) = ty else { return false };
     let Some(segment) = ty.path.segments.first() else {

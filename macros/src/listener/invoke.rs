@@ -14,9 +14,9 @@ pub(super) fn metadata(argument: &Argument) -> TokenStream {
     argument.emit(&quote!(::corriere::__private::Probe::<#ty>::BEANS))
 }
 
-/// Generates a function value that extracts the arguments, calls the handler and converts its result. The
-/// generated code reuses the spans of the handler's signature, so that compile errors point at the offending
-/// argument or return type.
+/// Generates a function value that extracts the arguments, calls the handler and converts its
+/// result. The generated code reuses the spans of the handler's signature, so that compile errors
+/// point at the offending argument or return type.
 pub(super) fn function(function: &Function) -> TokenStream {
     let private = quote!(::corriere::__private);
     let Function {
@@ -58,7 +58,8 @@ pub(super) fn argument_names(function: &Function) -> Vec<Ident> {
         .collect()
 }
 
-/// Generates one statement per argument, which extracts it into the corresponding variable of `values`.
+/// Generates one statement per argument, which extracts it into the corresponding variable of
+/// `values`.
 pub(super) fn extract_arguments(
     function: &Function,
     invocation: &Ident,
@@ -124,8 +125,8 @@ pub(super) fn handler_fn(
     }}
 }
 
-/// Generates compile-time assertions that reject ambiguous argument types, multiple payload arguments and
-/// misplaced `#[bean]` attributes.
+/// Generates compile-time assertions that reject ambiguous argument types, multiple payload
+/// arguments and misplaced `#[bean]` attributes.
 fn check_arguments(function: &Function) -> TokenStream {
     let private = quote!(::corriere::__private);
     let probe = |ty: &Type| quote!(#private::Probe::<#ty>);
@@ -164,8 +165,8 @@ fn check_arguments(function: &Function) -> TokenStream {
     quote!(#(#either)* #(#one_payload)* #(#named)*)
 }
 
-/// Generates a compile-time assertion that the handler does not return `Option<Result<..>>`. With that type,
-/// an `Err` would be serialised and sent as the reply.
+/// Generates a compile-time assertion that the handler does not return `Option<Result<..>>`. With
+/// that type, an `Err` would be serialised and sent as the reply.
 fn check_return_type(function: &Function) -> TokenStream {
     let ty = &function.returned.ty;
     let span = function.returned.span;
@@ -182,8 +183,8 @@ pub(super) fn is_payload(ty: &Type) -> TokenStream {
     quote!((#probe::IS_PAYLOAD || (#probe::IS_BODY && !#probe::IS_CONTEXT)))
 }
 
-/// Generates the qualified path `<T as FromDelivery<Via>>` for an argument of type `ty`. `Via` is a marker
-/// type that selects the appropriate `FromDelivery` implementation.
+/// Generates the qualified path `<T as FromDelivery<Via>>` for an argument of type `ty`. `Via` is a
+/// marker type that selects the appropriate `FromDelivery` implementation.
 pub(super) fn extractor(ty: &Type) -> TokenStream {
     let private = quote!(::corriere::__private);
     let span = ty.span();

@@ -74,8 +74,8 @@ pub(super) fn annotated<'a>(
     })
 }
 
-/// Rejects trait `impl` blocks and generic `impl` blocks. Listener methods need a concrete type, because the
-/// application looks up the bean by type.
+/// Rejects trait `impl` blocks and generic `impl` blocks. Listener methods need a concrete type,
+/// because the application looks up the bean by type.
 pub(super) fn check_block(block: &ItemImpl) -> Result<()> {
     if let Some((name, _)) = &block.trait_ {
         let text =

@@ -24,8 +24,8 @@ use arguments::{Listener, is_schedule};
 use emit::Handler;
 use function::Function;
 
-/// Emits the annotated item and its listener definitions. The item is emitted even if expansion fails, so
-/// that IDEs can still resolve it.
+/// Emits the annotated item and its listener definitions. The item is emitted even if expansion
+/// fails, so that IDEs can still resolve it.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
     if let Ok(mut function) = syn::parse2::<ItemFn>(item.clone()) {
         let expanded =

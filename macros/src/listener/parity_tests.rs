@@ -1,5 +1,5 @@
-//! Tests that the `#[jms_listener]` attribute and the `[listeners.ID]` configuration table accept the same
-//! values and report the same errors.
+//! Tests that the `#[jms_listener]` attribute and the `[listeners.ID]` configuration table accept
+//! the same values and report the same errors.
 
 use std::fmt::{Debug, Display};
 

@@ -1,5 +1,5 @@
-//! Implements `#[jms_listener]` on an `impl` block: one listener that selects a `#[jms_handler]` method by
-//! the type id of each message.
+//! Implements `#[jms_listener]` on an `impl` block: one listener that selects a `#[jms_handler]`
+//! method by the type id of each message.
 
 use darling::{Error, Result};
 use proc_macro2::{Span, TokenStream};
@@ -30,7 +30,8 @@ pub(super) fn expand(arguments: TokenStream, block: &mut ItemImpl) -> Result<Tok
         .as_ref()
         .is_ok_and(|((), methods)| methods.is_empty())
     {
-        // Remove the attributes of the methods and their arguments, which would cause further errors.
+        // Remove the attributes of the methods and their arguments, which would cause further
+        // errors.
         for method in annotated(&mut block.items, "jms_listener") {
             method
                 .attrs
@@ -149,15 +150,15 @@ fn payload_route(function: &Function) -> TokenStream {
     })
 }
 
-/// Generates a compile-time assertion that an argument is not a `Batch`. A batch cannot be routed by type id,
-/// because its messages could have different types.
+/// Generates a compile-time assertion that an argument is not a `Batch`. A batch cannot be routed
+/// by type id, because its messages could have different types.
 fn reject_batch(ty: &Type) -> TokenStream {
     let message = "a `#[jms_handler]` method cannot take a `Batch`; use a separate listener with a `selector`";
     quote_spanned!(ty.span()=> const _: () = ::core::assert!(!::corriere::__private::Probe::<#ty>::IS_BATCH, #message);)
 }
 
-/// Generates two compile-time assertions: the method has a payload argument, and no method in `earlier`
-/// already handles that payload type.
+/// Generates two compile-time assertions: the method has a payload argument, and no method in
+/// `earlier` already handles that payload type.
 fn check_payload(function: &Function, earlier: &[(Route, Function)]) -> TokenStream {
     let text = |ty: &Type| ty.to_token_stream().to_string();
     let earlier = earlier

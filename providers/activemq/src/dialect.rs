@@ -6,8 +6,8 @@ use crate::codec::primitive::{Primitive, PrimitiveMap};
 use crate::codec::structures::BrokerInfo;
 use crate::extensions;
 
-/// The variant of OpenWire that a connection speaks. Each method names one capability of the [`extensions`], or
-/// one peculiarity of ActiveMQ's clients.
+/// The variant of OpenWire that a connection speaks. Each method names one capability of the
+/// [`extensions`], or one peculiarity of ActiveMQ's clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Dialect {
     is_corriere: bool,
@@ -28,9 +28,9 @@ impl Dialect {
         }
     }
 
-    /// Completes the dialect of a broker with its `BrokerInfo`, because Artemis advertises the same wire format
-    /// properties as ActiveMQ Classic. Only Artemis has a UUID as its id together with a URL that holds a Java socket
-    /// address, such as `tcp:///10.0.0.1:61616`.
+    /// Completes the dialect of a broker with its `BrokerInfo`, because Artemis advertises the same
+    /// wire format properties as ActiveMQ Classic. Only Artemis has a UUID as its id together with
+    /// a URL that holds a Java socket address, such as `tcp:///10.0.0.1:61616`.
     pub(crate) fn with_broker(self, info: &BrokerInfo) -> Self {
         let id = info.broker_id.as_ref().map_or("", |id| &id.value);
         let has_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
@@ -55,7 +55,8 @@ impl Dialect {
         !self.is_corriere && !self.is_artemis
     }
 
-    /// Returns whether the client encodes strings and chars as C++ holds them, and not as Java does.
+    /// Returns whether the client encodes strings and chars as C++ holds them, and not as Java
+    /// does.
     pub fn has_cpp_values(self) -> bool {
         self.is_cpp
     }
@@ -65,48 +66,52 @@ impl Dialect {
         self.is_cpp
     }
 
-    /// Returns whether a closing client deletes its temporary destinations without reporting that it has closed their
-    /// consumers. The client itself refuses to delete a destination that is in use.
+    /// Returns whether a closing client deletes its temporary destinations without reporting that
+    /// it has closed their consumers. The client itself refuses to delete a destination that is in
+    /// use.
     pub fn deletes_temporaries_first(self) -> bool {
         self.is_cpp
     }
 
-    /// Returns whether the client sends an ack of type `REDELIVERED` for every rollback, as ActiveMQ's Java client does
-    /// since 5.17.3. Other clients omit it while the message's redelivery counter is zero.
+    /// Returns whether the client sends an ack of type `REDELIVERED` for every rollback, as
+    /// ActiveMQ's Java client does since 5.17.3. Other clients omit it while the message's
+    /// redelivery counter is zero.
     pub fn reports_first_rollback(self) -> bool {
         self.reports_first_rollback
     }
 
-    /// Returns whether the client releases failed messages to the broker, which starts a new epoch. Otherwise
-    /// the client redelivers them locally.
+    /// Returns whether the client releases failed messages to the broker, which starts a new epoch.
+    /// Otherwise the client redelivers them locally.
     pub fn has_broker_redelivery(self) -> bool {
         self.is_corriere
     }
 
-    /// Returns whether `poison_cause` holds the kind of failure and the listener, and not only a text.
+    /// Returns whether `poison_cause` holds the kind of failure and the listener, and not only a
+    /// text.
     pub(crate) fn has_failure_details(self) -> bool {
         self.is_corriere
     }
 
-    /// Returns whether `ConsumerInfo` carries Corriere's consumer settings, and whether the client changes
-    /// its prefetch by repeating that command instead of sending `ConsumerControl`.
+    /// Returns whether `ConsumerInfo` carries Corriere's consumer settings, and whether the client
+    /// changes its prefetch by repeating that command instead of sending `ConsumerControl`.
     pub fn has_consumer_extensions(self) -> bool {
         self.is_corriere
     }
 
-    /// Returns whether `MessagePull` grants credit or requests a drain. A browser then pulls its messages and
-    /// does not acknowledge them.
+    /// Returns whether `MessagePull` grants credit or requests a drain. A browser then pulls its
+    /// messages and does not acknowledge them.
     pub fn has_explicit_credit(self) -> bool {
         self.is_corriere
     }
 
-    /// Returns whether the client reports the messages that reach the application. Otherwise the acceptor has
-    /// to estimate them.
+    /// Returns whether the client reports the messages that reach the application. Otherwise the
+    /// acceptor has to estimate them.
     pub fn reports_deliveries(self) -> bool {
         self.is_corriere
     }
 
-    /// Returns whether an ack always applies to its whole range, and is never replayed after a reconnect.
+    /// Returns whether an ack always applies to its whole range, and is never replayed after a
+    /// reconnect.
     pub fn has_exact_acks(self) -> bool {
         self.is_corriere
     }
@@ -121,13 +126,14 @@ impl Dialect {
         self.is_corriere
     }
 
-    /// Returns whether the broker continues with a connection's commands while one of its commits waits for the disk.
+    /// Returns whether the broker continues with a connection's commands while one of its commits
+    /// waits for the disk.
     pub(crate) fn overlaps_commits(self) -> bool {
         self.is_corriere
     }
 
-    /// Returns whether the broker is known to act on a message's duplicate id, replace key and schedule. Other brokers
-    /// silently ignore the options that they do not support.
+    /// Returns whether the broker is known to act on a message's duplicate id, replace key and
+    /// schedule. Other brokers silently ignore the options that they do not support.
     pub(crate) fn has_send_options(self) -> bool {
         self.is_corriere
     }
@@ -143,8 +149,8 @@ impl Dialect {
         self.is_corriere
     }
 
-    /// Returns whether a transacted send can be `droppable`: the broker rejects it instead of blocking it,
-    /// and fails the commit.
+    /// Returns whether a transacted send can be `droppable`: the broker rejects it instead of
+    /// blocking it, and fails the commit.
     pub fn has_droppable_sends(self) -> bool {
         self.is_corriere
     }
@@ -159,19 +165,21 @@ impl Dialect {
         self.is_corriere
     }
 
-    /// Returns whether the broker can safely receive a persistent topic message twice with the same id.
+    /// Returns whether the broker can safely receive a persistent topic message twice with the same
+    /// id.
     pub(crate) fn accepts_repeated_ids(self) -> bool {
         self.is_corriere
     }
 
-    /// Returns whether a message carries its original AMQP encoding. Other clients would show it as a
-    /// property of a type that JMS does not allow.
+    /// Returns whether a message carries its original AMQP encoding. Other clients would show it as
+    /// a property of a type that JMS does not allow.
     pub fn keeps_amqp_sections(self) -> bool {
         self.is_corriere
     }
 }
 
-/// Returns the major, minor and patch version of a peer that calls itself ActiveMQ. Ignores a vendor's suffix.
+/// Returns the major, minor and patch version of a peer that calls itself ActiveMQ. Ignores a
+/// vendor's suffix.
 fn activemq_version(properties: &PrimitiveMap) -> Option<[u32; 3]> {
     if properties.get("ProviderName") != Some(&Primitive::from("ActiveMQ")) {
         return None;

@@ -1,7 +1,7 @@
 //! Converts durable subscription errors to and from Java exception messages.
 //!
-//! Each message starts with the same text that ActiveMQ uses, because applications match on that text.
-//! Corriere appends further details, which its own client parses to reconstruct the error.
+//! Each message starts with the same text that ActiveMQ uses, because applications match on that
+//! text. Corriere appends further details, which its own client parses to reconstruct the error.
 
 use corriere_core::provider::ProviderError;
 
@@ -12,7 +12,8 @@ const HOLDER: &str = "; it is used by ";
 const UNKNOWN: &str = "No durable subscription exists for";
 const NEAREST: &str = "; did you mean `";
 
-/// Returns the exception class and message for a durable subscription error, or `None` for other errors.
+/// Returns the exception class and message for a durable subscription error, or `None` for other
+/// errors.
 pub fn to_exception(error: &ProviderError) -> Option<(JavaException, String)> {
     match error {
         ProviderError::SubscriptionInUse {
@@ -44,7 +45,8 @@ pub fn to_exception(error: &ProviderError) -> Option<(JavaException, String)> {
     }
 }
 
-/// Parses an exception message as a durable subscription error. Returns `None` if it is not recognised.
+/// Parses an exception message as a durable subscription error. Returns `None` if it is not
+/// recognised.
 pub(crate) fn parse_exception(message: &str, name: &str, client_id: &str) -> Option<ProviderError> {
     let name = name.to_owned();
     let client_id = client_id.to_owned();

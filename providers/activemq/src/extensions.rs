@@ -1,8 +1,9 @@
 //! Corriere's OpenWire extensions, which move redelivery from the client to the broker.
 //!
-//! A standard client keeps a failed message, redelivers it locally (REDELIVERED ack) and eventually sends a
-//! POISON ack. A Corriere client releases the message to the broker instead. The extensions apply when both
-//! peers set [`PEER_PROPERTY`] in their `WireFormatInfo` (see [`announce`] and [`is_supported_by`]):
+//! A standard client keeps a failed message, redelivers it locally (REDELIVERED ack) and eventually
+//! sends a POISON ack. A Corriere client releases the message to the broker instead. The extensions
+//! apply when both peers set [`PEER_PROPERTY`] in their `WireFormatInfo` (see [`announce`] and
+//! [`is_supported_by`]):
 //!
 //! | On the wire | Meaning |
 //! | --- | --- |
@@ -21,12 +22,12 @@
 //! | `ConsumerControl` with a prefetch | The broker has changed the consumer's prefetch. |
 //! | `ConsumerControl` with `stop` | The broker reports a slow consumer. `prefetch` holds the number of unacknowledged messages ([`slow_consumer_notice`]). |
 //!
-//! Everything else is standard OpenWire. A DELIVERED ack reports that the application received a message. A
-//! browser with zero prefetch pulls its messages, and an empty dispatch ends the browse.
+//! Everything else is standard OpenWire. A DELIVERED ack reports that the application received a
+//! message. A browser with zero prefetch pulls its messages, and an empty dispatch ends the browse.
 //!
 //! When a consumer closes, `RemoveInfo` carries the `brokerSequenceId` of the last message that the
-//! application received. The client can still acknowledge the received messages until the session closes. If
-//! the connection is lost, the broker treats only the received messages as delivered.
+//! application received. The client can still acknowledge the received messages until the session
+//! closes. If the connection is lost, the broker treats only the received messages as delivered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,11 +44,12 @@ use crate::codec::structures::{ConsumerControl, ConsumerId, JournalTrace, Throwa
 /// The boolean `WireFormatInfo` property that advertises support for the extensions.
 pub const PEER_PROPERTY: &str = "CorriereRedelivery";
 
-/// The start of the exception message for a transaction that was rolled back because a send did not fit.
+/// The start of the exception message for a transaction that was rolled back because a send did not
+/// fit.
 pub const FULL_PREFIX: &str = "resources exhausted: ";
 
-/// The maximum length of an exception message in bytes. The value is chosen so that the encoded text always
-/// fits within OpenWire's 65,535-byte string limit.
+/// The maximum length of an exception message in bytes. The value is chosen so that the encoded
+/// text always fits within OpenWire's 65,535-byte string limit.
 const MAX_TEXT_BYTES: usize = 16_000;
 
 /// Advertises support for the extensions by adding [`PEER_PROPERTY`] to this side's
@@ -56,25 +58,27 @@ pub fn announce(properties: &mut PrimitiveMap) {
     properties.push(PEER_PROPERTY, true);
 }
 
-/// Returns whether the peer's wire format [`properties`](crate::negotiation::NegotiatedFormat::properties)
-/// advertise support for Corriere's OpenWire extensions.
+/// Returns whether the peer's wire format
+/// [`properties`](crate::negotiation::NegotiatedFormat::properties) advertise support for
+/// Corriere's OpenWire extensions.
 #[must_use]
 pub fn is_supported_by(properties: &PrimitiveMap) -> bool {
     properties.get(PEER_PROPERTY) == Some(&Primitive::from(true))
 }
 
-/// The redelivery delay and failure cause that a consumer sends when it returns messages to the broker for
-/// redelivery.
+/// The redelivery delay and failure cause that a consumer sends when it returns messages to the
+/// broker for redelivery.
 ///
-/// The request is encoded as a Java exception in the ack's `poison_cause` field. The exception class is
-/// the name of the [`CauseKind`], such as `corriere.Failure`. The exception message contains:
+/// The request is encoded as a Java exception in the ack's `poison_cause` field. The exception
+/// class is the name of the [`CauseKind`], such as `corriere.Failure`. The exception message
+/// contains:
 /// - Line 1: the delay in milliseconds, or an empty line.
 /// - Line 2: the listener name, or an empty line.
 /// - The remaining lines: the failure cause, truncated to 16,000 bytes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RedeliveryRequest {
-    /// The redelivery delay to use instead of the delay from the redelivery policy. The value is rounded up
-    /// to whole milliseconds when encoded.
+    /// The redelivery delay to use instead of the delay from the redelivery policy. The value is
+    /// rounded up to whole milliseconds when encoded.
     pub delay: Option<Duration>,
     /// The reason the delivery failed.
     pub cause: Cause,
@@ -89,7 +93,8 @@ const CLASSES: [(CauseKind, &str); 5] = [
 ];
 
 impl RedeliveryRequest {
-    /// Encodes this redelivery request as a Java exception, so that it can be carried in an OpenWire ack.
+    /// Encodes this redelivery request as a Java exception, so that it can be carried in an
+    /// OpenWire ack.
     #[must_use]
     pub fn to_throwable(&self) -> Throwable {
         let class = CLASSES
@@ -110,9 +115,9 @@ impl RedeliveryRequest {
         }
     }
 
-    /// Decodes a redelivery request from the `poison_cause` exception of an ack. If the exception is missing
-    /// or not in Corriere's format, returns a request with no delay override and a cause of kind
-    /// [`CauseKind::Failure`].
+    /// Decodes a redelivery request from the `poison_cause` exception of an ack. If the exception
+    /// is missing or not in Corriere's format, returns a request with no delay override and a cause
+    /// of kind [`CauseKind::Failure`].
     #[must_use]
     pub fn from_throwable(throwable: Option<&Throwable>) -> Self {
         throwable
@@ -153,7 +158,8 @@ impl RedeliveryRequest {
     }
 }
 
-/// The exception class that a consumer puts in a POISON ack to report that it cannot decode the message.
+/// The exception class that a consumer puts in a POISON ack to report that it cannot decode the
+/// message.
 const UNDELIVERABLE: &str = "corriere.Undeliverable";
 
 /// Builds the `poison_cause` exception for an [`AckKind::Undeliverable`] ack.
@@ -166,8 +172,8 @@ pub fn undeliverable(reason: &str) -> Throwable {
     }
 }
 
-/// Determines which [`AckKind`] a `POISON` ack represents, based on the exception in the ack's `poisonCause`
-/// field.
+/// Determines which [`AckKind`] a `POISON` ack represents, based on the exception in the ack's
+/// `poisonCause` field.
 #[must_use]
 pub fn decode_poison_ack(throwable: Option<&Throwable>) -> AckKind {
     match throwable {
@@ -182,8 +188,8 @@ pub fn decode_poison_ack(throwable: Option<&Throwable>) -> AckKind {
     }
 }
 
-/// Builds the command that carries [`Event::SlowConsumer`](corriere_core::provider::Event::SlowConsumer) to
-/// the client.
+/// Builds the command that carries
+/// [`Event::SlowConsumer`](corriere_core::provider::Event::SlowConsumer) to the client.
 #[must_use]
 pub fn slow_consumer_notice(
     consumer: ConsumerId,
@@ -217,21 +223,23 @@ pub fn truncate(text: &str) -> &str {
 
 /// Corriere consumer settings that have no field in `ConsumerInfo`.
 ///
-/// The settings are encoded as a query string, such as `extension=5&maximumRedeliveries=-1`, and sent in a
-/// `JournalTrace`. The keys are `extension`, `shared`, `nonDurable`, `defaultPrefetch`,
+/// The settings are encoded as a query string, such as `extension=5&maximumRedeliveries=-1`, and
+/// sent in a `JournalTrace`. The keys are `extension`, `shared`, `nonDurable`, `defaultPrefetch`,
 /// `maximumRedeliveries`, `initialRedeliveryDelay`, `redeliveryDelay`, `maximumRedeliveryDelay`,
 /// `backOffMultiplier`, `collisionAvoidancePercent`, `nonBlockingRedelivery` and `retryScope`.
 ///
 /// - Delays are in milliseconds.
 /// - The value -1 disables `maximumRedeliveries`, `maximumRedeliveryDelay` or `backOffMultiplier`.
 /// - Only a listener sends `retryScope`, which is `group` or `groupOrConsumer`.
-/// - `listener` names a listener, and `deadLetterQueue` its own dead-letter queue. In both, `%` and `&` are percent-encoded.
+/// - `listener` names a listener, and `deadLetterQueue` its own dead-letter queue. In both, `%` and
+///   `&` are percent-encoded.
 /// - If `extension` is omitted, the prefetch extension is unlimited.
 /// - If a redelivery key is omitted, the broker's setting applies.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConsumerExtensions {
-    /// The prefetch extension: the maximum number of messages that the broker may dispatch beyond the
-    /// prefetch. `None` means unlimited. See [`Credit::Window`](corriere_core::provider::Credit::Window).
+    /// The prefetch extension: the maximum number of messages that the broker may dispatch beyond
+    /// the prefetch. `None` means unlimited. See
+    /// [`Credit::Window`](corriere_core::provider::Credit::Window).
     pub extension: Option<u32>,
     /// Whether the consumer uses the default prefetch, which the broker may override. See
     /// [`Subscribe::is_default_credit`](corriere_core::provider::Subscribe::is_default_credit).
@@ -249,8 +257,8 @@ pub struct ConsumerExtensions {
 #[error("invalid consumer option `{option}`: expected {expected}")]
 #[non_exhaustive]
 pub struct ExtensionError {
-    /// The invalid `key=value` pair. If the settings were not sent in a `JournalTrace`, this is the name of
-    /// the structure that was received instead.
+    /// The invalid `key=value` pair. If the settings were not sent in a `JournalTrace`, this is the
+    /// name of the structure that was received instead.
     pub option: String,
     /// A description of the valid input.
     pub expected: &'static str,
@@ -350,8 +358,8 @@ impl ConsumerExtensions {
         JournalTrace { message }.into()
     }
 
-    /// Parses the settings from `ConsumerInfo.additional_predicate`. Returns the default settings if
-    /// `structure` is `None`.
+    /// Parses the settings from `ConsumerInfo.additional_predicate`. Returns the default settings
+    /// if `structure` is `None`.
     ///
     /// # Errors
     /// Fails if the structure is not a `JournalTrace`, or if an option is unknown or malformed.

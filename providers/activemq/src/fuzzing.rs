@@ -7,8 +7,8 @@ use crate::codec::{FrameDecoder, Structure, Version, WireFormat};
 
 const LIMITS: ConversionLimits = ConversionLimits { memory: 1 << 20 };
 
-/// Splits the input into frames, then decodes, converts and re-encodes each frame. The first input byte
-/// selects the wire format.
+/// Splits the input into frames, then decodes, converts and re-encodes each frame. The first input
+/// byte selects the wire format.
 ///
 /// # Panics
 /// Panics if a decoded structure does not round-trip through the codec.

@@ -1,17 +1,20 @@
-//! The client and the codec for OpenWire, the ActiveMQ wire protocol: versions 9 to 12, with loose encoding and no
-//! marshalling cache.
+//! The client and the codec for OpenWire, the ActiveMQ wire protocol: versions 9 to 12, with loose
+//! encoding and no marshalling cache.
 //!
-//! Linking this crate registers the provider for `tcp:` and `nio:` URLs, which connects to ActiveMQ or to Corriere's
-//! broker. `ssl:` and `nio+ssl:` URLs need the `tls` feature.
+//! Linking this crate registers the provider for `tcp:` and `nio:` URLs, which connects to ActiveMQ
+//! or to Corriere's broker. `ssl:` and `nio+ssl:` URLs need the `tls` feature.
 //!
-//! The codec performs no I/O. [`FrameDecoder`] splits a byte stream into frames, and [`WireFormat`] converts
-//! between frames and [`Structure`]s, which are defined in [`structures`]. [`negotiation`] selects the wire
-//! format, and [`conversion`] maps OpenWire messages to and from `corriere-core` messages.
+//! The codec performs no I/O. [`FrameDecoder`] splits a byte stream into frames, and [`WireFormat`]
+//! converts between frames and [`Structure`]s, which are defined in [`structures`]. [`negotiation`]
+//! selects the wire format, and [`conversion`] maps OpenWire messages to and from `corriere-core`
+//! messages.
 //!
-//! [`extensions`] describes Corriere's protocol extensions. The hidden modules are shared with the broker's acceptor.
+//! [`extensions`] describes Corriere's protocol extensions. The hidden modules are shared with the
+//! broker's acceptor.
 //!
-//! Decoding untrusted input yields a value or a typed error. Every length is checked against the rest of the
-//! frame before allocating, nesting depth is limited, and class names are treated as plain strings.
+//! Decoding untrusted input yields a value or a typed error. Every length is checked against the
+//! rest of the frame before allocating, nesting depth is limited, and class names are treated as
+//! plain strings.
 //!
 //! ```
 //! use corriere_activemq::structures::{ConnectionId, SessionId, SessionInfo};

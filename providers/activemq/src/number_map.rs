@@ -5,12 +5,13 @@ use std::ops::{Range, RangeInclusive};
 
 use corriere_core::collections::reduced_capacity;
 
-/// An ordered map in a ring buffer. Appending an entry, removing the oldest one and finding one among consecutive
-/// numbers take constant time. Only an insertion between two entries takes linear time.
+/// An ordered map in a ring buffer. Appending an entry, removing the oldest one and finding one
+/// among consecutive numbers take constant time. Only an insertion between two entries takes linear
+/// time.
 #[derive(Debug)]
 pub struct NumberMap<V> {
-    /// The entries, sorted by number. A removed entry leaves a hole. The first and last slots are never holes, and
-    /// at most half of the slots are.
+    /// The entries, sorted by number. A removed entry leaves a hole. The first and last slots are
+    /// never holes, and at most half of the slots are.
     slots: VecDeque<(u64, Option<V>)>,
     holes: usize,
 }
@@ -83,8 +84,8 @@ impl<V> NumberMap<V> {
         }
     }
 
-    /// Calls `is_removed` for each entry in `numbers`, in ascending order, and removes those for which it returns
-    /// `true`.
+    /// Calls `is_removed` for each entry in `numbers`, in ascending order, and removes those for
+    /// which it returns `true`.
     pub fn remove_where(
         &mut self,
         numbers: RangeInclusive<u64>,

@@ -100,8 +100,8 @@ impl Fixture {
         Ok((queue, consumer))
     }
 
-    /// Checks on a new connection that `queue` has exactly `texts`. A last message marks the end, because no timeout
-    /// can show that a queue is empty.
+    /// Checks on a new connection that `queue` has exactly `texts`. A last message marks the end,
+    /// because no timeout can show that a queue is empty.
     pub(crate) async fn expect_remaining(&self, queue: &Destination, texts: &[&str]) -> Outcome {
         let session = self.session(AcknowledgeMode::Auto).await?;
         let consumer = session.create_consumer(queue).await?;

@@ -16,9 +16,9 @@ use crate::scenarios::{SCENARIOS, Scenario};
 
 /// A run of the conformance scenarios against one broker.
 ///
-/// The scenarios of the declared features must pass. Those of the other features must fail, so that a capability table
-/// is verified in both directions. Each run creates destinations whose names start with `conformance.`, and does not
-/// delete them. Use a broker that you can discard.
+/// The scenarios of the declared features must pass. Those of the other features must fail, so that
+/// a capability table is verified in both directions. Each run creates destinations whose names
+/// start with `conformance.`, and does not delete them. Use a broker that you can discard.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Suite {

@@ -1,7 +1,7 @@
 //! Keeps librdkafka's blocking calls off the async runtime.
 //!
-//! They run on plain threads. A runtime waits for its blocking pool when it shuts down, so a call to an unreachable
-//! cluster would delay the end of the process.
+//! They run on plain threads. A runtime waits for its blocking pool when it shuts down, so a call
+//! to an unreachable cluster would delay the end of the process.
 
 use std::ops::Deref;
 use std::sync::mpsc;

@@ -29,23 +29,26 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a request is repeated. It covers the election of a leader or a controller.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The time in which librdkafka tries a host's other addresses. It reports that all nodes are down after the first
-/// address of each, such as `::1` for `localhost`.
+/// The time in which librdkafka tries a host's other addresses. It reports that all nodes are down
+/// after the first address of each, such as `::1` for `localhost`.
 const OTHER_ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the first use of a topic waits for all of its leaders. One that is down must not hold up the others.
+/// How long the first use of a topic waits for all of its leaders. One that is down must not hold
+/// up the others.
 const LEADERS_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_FAILED_PROBES: u32 = 3;
-/// The topic that a probe asks for if it knows no other, because a request without one lists all topics. It does not have
-/// to exist, and the user needs no permission for it.
+/// The topic that a probe asks for if it knows no other, because a request without one lists all
+/// topics. It does not have to exist, and the user needs no permission for it.
 const PROBE_TOPIC: &str = "corriere.probe";
-/// How long the result of declaring a topic is cached, even if sends to the topic fail. Each declaration holds up the
-/// topic's other sends, and a thousand dead letters can be waiting for one topic.
+/// How long the result of declaring a topic is cached, even if sends to the topic fail. Each
+/// declaration holds up the topic's other sends, and a thousand dead letters can be waiting for one
+/// topic.
 const DECLARATION_LIFETIME: Duration = Duration::from_secs(5);
 const MAX_KNOWN_TOPICS: usize = 10_000;
 /// The number of partitions or replicas that selects the broker's default.
 const BROKER_DEFAULT: i32 = -1;
-/// The size limit of a created dead-letter topic, which must also take the decompressed records of other clients.
+/// The size limit of a created dead-letter topic, which must also take the decompressed records of
+/// other clients.
 const DEAD_LETTER_BYTES: usize = 8 * 1024 * 1024;
 /// The space for a batch's framing and the headers of a dead letter.
 const HEADROOM_BYTES: usize = 64 * 1024;
@@ -68,8 +71,8 @@ pub(crate) enum Purpose {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     Ordinary,
-    /// Compresses each record alone. A topic's limit applies after compression, so a record may have reached its source
-    /// only because its sender compressed it.
+    /// Compresses each record alone. A topic's limit applies after compression, so a record may
+    /// have reached its source only because its sender compressed it.
     Compressed,
 }
 
@@ -81,7 +84,8 @@ pub(crate) struct Cluster {
     /// The client for offsets, and for metadata until there is a producer. This client needs no
     /// permission of its own.
     observer: Arc<Observer>,
-    /// Each is created by its first record, because Kafka refuses an idempotent producer to a user who only reads.
+    /// Each is created by its first record, because Kafka refuses an idempotent producer to a user
+    /// who only reads.
     producers: Mutex<HashMap<Lane, Arc<Producer>>>,
     /// The topics that have been declared or looked up, and when.
     known_topics: Mutex<HashMap<String, Instant>>,
@@ -150,8 +154,8 @@ impl Cluster {
         self.settings.unreachable(cause)
     }
 
-    /// Waits until the cluster is unusable, and returns the reason. librdkafka itself would reconnect forever, with
-    /// its first password, while the application reported that it is ready.
+    /// Waits until the cluster is unusable, and returns the reason. librdkafka itself would
+    /// reconnect forever, with its first password, while the application reported that it is ready.
     pub(crate) async fn wait_for_outage(self: &Arc<Self>) -> String {
         let mut failures = 0;
         while failures < MAX_FAILED_PROBES {
@@ -215,14 +219,16 @@ impl Cluster {
         ))
     }
 
-    /// Lets the next send try again with a new producer, because its user may have been granted a permission by then.
+    /// Lets the next send try again with a new producer, because its user may have been granted a
+    /// permission by then.
     pub(crate) fn drop_denied_producers(&self) {
         self.producers
             .lock()
             .retain(|_, producer| !producer.is_denied());
     }
 
-    /// Returns the client for a request. The producer's own answers prove that it works, and refresh what it knows.
+    /// Returns the client for a request. The producer's own answers prove that it works, and
+    /// refresh what it knows.
     fn requester(&self) -> Arc<dyn MetadataSource> {
         match self.producers.lock().get(&Lane::Ordinary) {
             Some(producer) => Arc::<Producer>::clone(producer),
@@ -234,7 +240,8 @@ impl Cluster {
         self.nodes().await.map(drop)
     }
 
-    /// Returns the offset after the last readable record of each partition, or `None` if its leader does not answer.
+    /// Returns the offset after the last readable record of each partition, or `None` if its leader
+    /// does not answer.
     pub(crate) async fn log_ends(
         self: &Arc<Self>,
         topic: &str,
@@ -323,7 +330,8 @@ impl Cluster {
         topics.insert(topic.to_owned(), Instant::now());
     }
 
-    /// Returns the number of partitions of a topic that will not be created, or `None` if it is missing.
+    /// Returns the number of partitions of a topic that will not be created, or `None` if it is
+    /// missing.
     async fn find(self: &Arc<Self>, topic: &str) -> KafkaResult<Option<i32>> {
         let mut partitions = retry(|| self.look_up(topic)).await?;
         if partitions.is_none() && !self.missing_topics.lock().contains(topic) {
@@ -343,7 +351,8 @@ impl Cluster {
         Ok(partitions)
     }
 
-    /// Asks whether a topic for replies exists. librdkafka would retry a record for a deleted topic for a long time.
+    /// Asks whether a topic for replies exists. librdkafka would retry a record for a deleted topic
+    /// for a long time.
     pub(crate) async fn has_reply_topic(
         self: &Arc<Self>,
         topic: &str,
@@ -358,14 +367,16 @@ impl Cluster {
         Ok(exists)
     }
 
-    /// Finds the topic of `destination` or creates it if that is allowed, and returns its number of partitions.
+    /// Finds the topic of `destination` or creates it if that is allowed, and returns its number of
+    /// partitions.
     pub(crate) async fn declare(
         self: &Arc<Self>,
         destination: &Destination,
         purpose: Purpose,
     ) -> Result<i32, ProviderError> {
         let topic = &*names::topic(destination);
-        // Kafka hides a topic from a user without any permission on it. Each of these includes `DESCRIBE`.
+        // Kafka hides a topic from a user without any permission on it. Each of these includes
+        // `DESCRIBE`.
         let operation = match purpose {
             _ if destination.is_temporary() => Operation::Create { topic },
             Purpose::Receive => Operation::Read { topic, group: None },
@@ -420,7 +431,8 @@ impl Cluster {
         Err(error)
     }
 
-    /// A new topic appears in the metadata before its leaders accept records. A second batch could then overtake the first.
+    /// A new topic appears in the metadata before its leaders accept records. A second batch could
+    /// then overtake the first.
     async fn wait_for_leaders(self: &Arc<Self>, topic: &str, partitions: i32) {
         let ids = Vec::from_iter(0..partitions);
         while self.log_ends(topic, &ids).await.contains(&None) {
@@ -428,8 +440,9 @@ impl Cluster {
         }
     }
 
-    /// Creates the dead-letter topic that a consumer has named, and warns if its failed records would have nowhere to go.
-    /// That is not an error, because a consumer may never give up on a record.
+    /// Creates the dead-letter topic that a consumer has named, and warns if its failed records
+    /// would have nowhere to go. That is not an error, because a consumer may never give up on a
+    /// record.
     pub(crate) async fn prepare_dead_letter_topic(self: &Arc<Self>, subscription: &Subscription) {
         let source = &subscription.destination;
         let problem = match &subscription.dead_letter_queue {
@@ -543,7 +556,8 @@ impl Cluster {
         .await
     }
 
-    /// Creates a client for one request. Such requests are too rare to keep its threads and sockets.
+    /// Creates a client for one request. Such requests are too rare to keep its threads and
+    /// sockets.
     async fn admin(
         &self,
     ) -> KafkaResult<(Detached<AdminClient<DefaultClientContext>>, AdminOptions)> {
@@ -564,7 +578,8 @@ async fn count_partitions(
         .map(|leaders| leaders.len() as i32))
 }
 
-/// Returns the leader of each partition, which is negative if there is none, or `None` for an unknown topic.
+/// Returns the leader of each partition, which is negative if there is none, or `None` for an
+/// unknown topic.
 async fn find_leaders(
     requester: Arc<dyn MetadataSource>,
     topic: &str,
@@ -597,7 +612,8 @@ fn only_result(mut results: Vec<TopicResult>) -> KafkaResult<()> {
     }
 }
 
-/// Returns the properties for a client that sends nothing. It is a producer, which would otherwise ask for a producer id.
+/// Returns the properties for a client that sends nothing. It is a producer, which would otherwise
+/// ask for a producer id.
 fn without_idempotence(properties: &ClientConfig) -> ClientConfig {
     let mut properties = properties.clone();
     properties.set("enable.idempotence", "false");

@@ -11,7 +11,8 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use crate::names;
 
 pub(crate) const BROKER_NAME: &str = "Kafka";
-/// The time between warnings about failed connections. In an outage, each client reports dozens per second.
+/// The time between warnings about failed connections. In an outage, each client reports dozens per
+/// second.
 const CONNECTION_WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn code(error: &KafkaError) -> Option<Code> {
@@ -138,7 +139,8 @@ pub(crate) fn permanent(error: &KafkaError, operation: Operation<'_>) -> Option<
     })
 }
 
-/// Converts an error after which the operation cannot continue. Unless it is [`permanent`], the application reconnects.
+/// Converts an error after which the operation cannot continue. Unless it is [`permanent`], the
+/// application reconnects.
 pub(crate) fn convert(error: &KafkaError, operation: Operation<'_>) -> ProviderError {
     permanent(error, operation).unwrap_or_else(|| {
         tracing::warn!(%error, object = %operation, "a request to Kafka failed");
@@ -164,7 +166,8 @@ pub(crate) fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
 fn should_warn(facility: &str) -> bool {
     static LAST_CONNECTION_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
     match facility {
-        // The clients share their properties, and each warns about those that are meant for the others.
+        // The clients share their properties, and each warns about those that are meant for the
+        // others.
         "CONFWARN" => false,
         "FAIL" => {
             let mut last = LAST_CONNECTION_WARNING.lock();

@@ -1,11 +1,13 @@
-//! The Apache Kafka provider for Corriere. It handles `kafka:` and `kafka+ssl:` URLs with librdkafka.
+//! The Apache Kafka provider for Corriere. It handles `kafka:` and `kafka+ssl:` URLs with
+//! librdkafka.
 //!
-//! Applications do not call this crate. They enable the `kafka` feature of `corriere` and change their connection
-//! URL. The "Kafka" chapter of the user guide describes the behaviour.
+//! Applications do not call this crate. They enable the `kafka` feature of `corriere` and change
+//! their connection URL. The "Kafka" chapter of the user guide describes the behaviour.
 //!
-//! A connection has an idempotent producer once it sends, and a reader and a member of a consumer group for each queue or
-//! subscription. The provider kit distributes the records among the workers, keeps each key in order, and retries failures. A
-//! *ledger* for each partition turns the acknowledgements, which arrive in any order, into an offset to commit.
+//! A connection has an idempotent producer once it sends, and a reader and a member of a consumer
+//! group for each queue or subscription. The provider kit distributes the records among the
+//! workers, keeps each key in order, and retries failures. A *ledger* for each partition turns the
+//! acknowledgements, which arrive in any order, into an offset to commit.
 
 mod blocking;
 mod cluster;
@@ -42,7 +44,8 @@ impl Driver for KafkaDriver {
     type Link = KafkaLink;
 
     const NAME: &'static str = error::BROKER_NAME;
-    // Only the last commit keeps finished messages from running again, and a rebalance can delay it.
+    // Only the last commit keeps finished messages from running again, and a rebalance can delay
+    // it.
     const CLOSES_SLOWLY: bool = true;
     const CAPABILITIES: &'static [Capability] = &[
         Capability::Authentication,
@@ -54,7 +57,8 @@ impl Driver for KafkaDriver {
         Capability::SharedSubscriptions,
         Capability::TemporaryDestinations,
     ];
-    // A rebalance waits for what the workers have prefetched, so a slow handler must prefetch little.
+    // A rebalance waits for what the workers have prefetched, so a slow handler must prefetch
+    // little.
     const PREFETCH: Option<u32> = None;
 
     fn check_destination(&self, destination: &Destination) -> Result<(), ProviderError> {

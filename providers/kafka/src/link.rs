@@ -21,7 +21,8 @@ use crate::receiver::{Counter, KafkaReceiver, letter_group};
 use crate::record::{Envelope, Record, Tag};
 use crate::settings::Settings;
 
-/// The size from which a dead letter is compressed. A smaller one fits into any topic with a usual limit.
+/// The size from which a dead letter is compressed. A smaller one fits into any topic with a usual
+/// limit.
 const LARGE_LETTER_BYTES: usize = 64 * 1024;
 
 /// Encodes a message, unless it would exceed the size limit with `spare_bytes` more.
@@ -73,7 +74,8 @@ impl KafkaLink {
         })
     }
 
-    /// Makes sure that a record's topic exists. Returns `false` if the record is an answer that nobody waits for.
+    /// Makes sure that a record's topic exists. Returns `false` if the record is an answer that
+    /// nobody waits for.
     async fn prepare_topic(
         &self,
         Envelope {
@@ -130,7 +132,8 @@ impl Link for KafkaLink {
     }
 
     async fn publish(&self, batch: Batch<Record>) -> Result<Confirm, ProviderError> {
-        // All topics are checked first, so that a transaction with an invalid destination sends nothing.
+        // All topics are checked first, so that a transaction with an invalid destination sends
+        // nothing.
         let mut records = Vec::with_capacity(batch.records.len());
         for record in batch.records {
             let is_large_letter = record.is_dead_letter && record.bytes >= LARGE_LETTER_BYTES;
@@ -266,7 +269,8 @@ async fn delete_topics(cluster: Arc<Cluster>, topics: Vec<String>) {
     }
 }
 
-/// Converts the error of a send. Unless it is permanent, a listener retries without counting an attempt.
+/// Converts the error of a send. Unless it is permanent, a listener retries without counting an
+/// attempt.
 fn send_error(
     cluster: &Cluster,
     producer: &Producer,

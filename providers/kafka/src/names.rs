@@ -65,7 +65,8 @@ pub(crate) fn queue_group(topic: &str) -> String {
     format!("corriere.queue.{topic}")
 }
 
-/// Returns the group of a topic subscription. An unnamed one needs none, because nobody continues from its position.
+/// Returns the group of a topic subscription. An unnamed one needs none, because nobody continues
+/// from its position.
 pub(crate) fn subscription_group(
     kind: &SubscriptionKind,
     client_id: Option<&str>,
@@ -73,7 +74,8 @@ pub(crate) fn subscription_group(
     Some(match kind {
         SubscriptionKind::Unnamed => return None,
         SubscriptionKind::Durable(name) => {
-            // Unescaped, client `a.b` with subscription `c` would share the group of client `a` with `b.c`.
+            // Unescaped, client `a.b` with subscription `c` would share the group of client `a`
+            // with `b.c`.
             let client = client_id
                 .unwrap_or_default()
                 .replace('%', "%25")

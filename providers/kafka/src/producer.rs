@@ -50,8 +50,8 @@ impl Producer {
         self.0.client().fatal_error()
     }
 
-    /// Returns `true` if the client has stopped for good because its user may not write to any topic. Kafka tells an
-    /// idempotent producer so when it starts.
+    /// Returns `true` if the client has stopped for good because its user may not write to any
+    /// topic. Kafka tells an idempotent producer so when it starts.
     pub(crate) fn is_denied(&self) -> bool {
         self.fatal_error()
             .is_some_and(|(code, _)| error::is_denial(code))
@@ -137,8 +137,9 @@ impl ProducerContext for Events {
 
     fn delivery(&self, result: &DeliveryResult<'_>, sender: Self::DeliveryOpaque) {
         let _ = sender.send(match result {
-            // librdkafka reports a record without an offset if it only infers the success from a later batch. That is
-            // wrong for a producer's first batch, because Kafka lets it start at any sequence number (KAFKA-15591).
+            // librdkafka reports a record without an offset if it only infers the success from a
+            // later batch. That is wrong for a producer's first batch, because Kafka lets it start
+            // at any sequence number (KAFKA-15591).
             Ok(record) if record.offset() < 0 => Err(KafkaError::MessageProduction(
                 Code::OutOfOrderSequenceNumber,
             )),

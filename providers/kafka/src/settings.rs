@@ -27,12 +27,12 @@ const DESTINATION_PLACEHOLDER: &str = "{destination}";
 const DEFAULTS: &[(&str, &str)] = &[
     ("client.id", "corriere"),
     ("socket.keepalive.enable", "true"),
-    // A client keeps asking the node that it has used last, even a silent one, until a request has taken this long. That
-    // must happen before the probes give up on the whole cluster.
+    // A client keeps asking the node that it has used last, even a silent one, until a request has
+    // taken this long. That must happen before the probes give up on the whole cluster.
     ("socket.timeout.ms", "10000"),
     ("reconnect.backoff.max.ms", "2000"),
-    // A client that bootstraps again after an outage can lose track of its partitions' leaders for good. The application
-    // opens a new connection instead, if the known nodes stay away.
+    // A client that bootstraps again after an outage can lose track of its partitions' leaders for
+    // good. The application opens a new connection instead, if the known nodes stay away.
     ("metadata.recovery.strategy", "none"),
     // New partitions are noticed after this time.
     ("topic.metadata.refresh.interval.ms", "30000"),
@@ -46,8 +46,8 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("partition.assignment.strategy", "cooperative-sticky"),
     // The partitions of a killed process are idle for this time.
     ("session.timeout.ms", "10000"),
-    // Each partition has a buffer of this size. A full one is checked again after the backoff, or after the other
-    // partitions' request has ended.
+    // Each partition has a buffer of this size. A full one is checked again after the backoff, or
+    // after the other partitions' request has ended.
     ("queued.max.messages.kbytes", "4096"),
     ("fetch.queue.backoff.ms", "10"),
     ("fetch.wait.max.ms", "100"),
@@ -75,10 +75,11 @@ pub(crate) struct Settings {
     token_endpoint: Endpoint,
     /// The number of partitions of a created topic. Default: the broker's `num.partitions`.
     pub(crate) partitions: Option<i32>,
-    /// The start of new queues and durable subscriptions. Default: earliest for queues, latest for subscriptions.
+    /// The start of new queues and durable subscriptions. Default: earliest for queues, latest for
+    /// subscriptions.
     pub(crate) start: Option<StartPosition>,
-    /// The consumer group of a queue, which can contain `{destination}`. Without it, a listener must name its own, and other
-    /// consumers have one for each queue.
+    /// The consumer group of a queue, which can contain `{destination}`. Without it, a listener
+    /// must name its own, and other consumers have one for each queue.
     queue_group: Option<String>,
     /// The size limit of a sent record.
     pub(crate) max_record_bytes: usize,
@@ -87,7 +88,8 @@ pub(crate) struct Settings {
 impl Settings {
     /// Parses the part of a URL after `scheme`, such as `//k1:9092,k2:9092?kafka.start=latest`.
     pub(crate) fn parse(scheme: &str, address: &str) -> Result<Self, ProviderError> {
-        // Unless this precedes librdkafka's first call, OpenSSL frees its locks at exit, while other threads still use them.
+        // Unless this precedes librdkafka's first call, OpenSSL frees its locks at exit, while
+        // other threads still use them.
         openssl_sys::init();
         let (servers, options) = split_options(address);
         let servers = servers.trim_matches('/');

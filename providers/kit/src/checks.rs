@@ -51,7 +51,8 @@ pub(crate) fn destination<D: Driver>(
     let feature = if destination.consumer_priority() != 0 {
         "consumer priorities"
     } else if !is_topic && selector.is_some() {
-        // The kit applies selectors in the client. On a queue, the client would have to keep every message that does not match, so selectors are refused.
+        // The kit applies selectors in the client. On a queue, the client would have to keep every
+        // message that does not match, so selectors are refused.
         "message selectors on queues"
     } else if !is_topic && destination.is_wildcard() && !D::HAS_WILDCARD_QUEUES {
         "wildcards in queue names"

@@ -28,8 +28,8 @@ pub(crate) fn capabilities<D: Driver>() -> Capabilities {
     Capabilities::of(&[KIT_CAPABILITIES, D::CAPABILITIES].concat())
 }
 
-/// A provider connection, which forwards commands to a `Router` task. If the connection is dropped, the task
-/// processes the commands that were already submitted and then exits.
+/// A provider connection, which forwards commands to a `Router` task. If the connection is dropped,
+/// the task processes the commands that were already submitted and then exits.
 pub(crate) struct Connection<D: Driver> {
     driver: Arc<D>,
     capabilities: Capabilities,
@@ -140,7 +140,8 @@ impl<D: Driver> ProviderConnection for Connection<D> {
 
     fn waiting_retries(&self, request: RetryRequest) -> BoxFuture<'static, Vec<WaitingRetry>> {
         let (sender, mut answers) = mpsc::unbounded_channel();
-        // If the router has ended, it has no messages, and the dropped sender closes the channel for the answers.
+        // If the router has ended, it has no messages, and the dropped sender closes the channel
+        // for the answers.
         let _ = self.requests.send(Request::WaitingRetries(request, sender));
         Box::pin(async move {
             let mut retries = Vec::new();

@@ -19,7 +19,8 @@ pub struct Context {
     /// The broker's name in errors and logs.
     pub(crate) broker: &'static str,
     options: ConnectOptions,
-    /// The sink, or `None` after the connection has ended. The lock serialises the calls to the sink.
+    /// The sink, or `None` after the connection has ended. The lock serialises the calls to the
+    /// sink.
     sink: Mutex<Option<Arc<dyn DeliverySink>>>,
     /// The token that is cancelled when a graceful close begins.
     closing: CancellationToken,
@@ -67,7 +68,8 @@ impl Context {
     /// Returns `true` once the connection has been closed, dropped or lost.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        // Check the sink as well as the token. The application is told of a failure under the sink's lock, before the token is cancelled.
+        // Check the sink as well as the token. The application is told of a failure under the
+        // sink's lock, before the token is cancelled.
         self.sink.lock().is_none() || self.ended.is_cancelled()
     }
 

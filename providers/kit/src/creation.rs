@@ -46,7 +46,8 @@ impl Context {
         Err(invalid_destination(destination, &reason))
     }
 
-    /// Checks that the provider may create or recreate a dead-letter queue, or the queue of a subscription.
+    /// Checks that the provider may create or recreate a dead-letter queue, or the queue of a
+    /// subscription.
     ///
     /// # Errors
     /// Returns [`ProviderError::InvalidDestination`] if `create_destinations` is `false`.

@@ -121,7 +121,8 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// that the message uses only supported capabilities.
     ///
     /// # Errors
-    /// Fails if the broker could never accept the message. The sender's transaction then does not commit.
+    /// Fails if the broker could never accept the message. The sender's transaction then does not
+    /// commit.
     fn check_message(
         &self,
         _destination: &Destination,
@@ -216,7 +217,10 @@ pub trait Link: Send + Sync + 'static {
 
     /// Encodes an acknowledgement that is part of a transaction.
     ///
-    /// The kit calls this method only if the link [has atomic commits](Self::HAS_ATOMIC_COMMITS). Return `None` if the broker no longer needs the acknowledgement, for example because the message is already deleted. After the commit, the kit still passes the tag to [`Receiver::acknowledge`].
+    /// The kit calls this method only if the link [has atomic commits](Self::HAS_ATOMIC_COMMITS).
+    /// Return `None` if the broker no longer needs the acknowledgement, for example because the
+    /// message is already deleted. After the commit, the kit still passes the tag to
+    /// [`Receiver::acknowledge`].
     fn encode_ack(&self, _tag: &<Self::Receiver as Receiver>::Tag) -> Option<Self::Record> {
         None
     }
@@ -353,7 +357,8 @@ pub struct Failed<'a, Tag> {
     pub subscribed: &'a Destination,
     /// The receiver's tag for the message.
     ///
-    /// The tag is `None` for a stored retry. Such a message has waited for its last attempt in the application's database, so the broker no longer has it.
+    /// The tag is `None` for a stored retry. Such a message has waited for its last attempt in the
+    /// application's database, so the broker no longer has it.
     pub tag: Option<&'a Tag>,
 }
 
@@ -396,7 +401,8 @@ pub type Confirm = Pin<Box<dyn Future<Output = Result<(), ProviderError>> + Send
 ///
 /// 1. It waits for [`Self::receive`], a command of the application or a timer.
 /// 2. It dispatches the messages in the [`Window`] to the local consumers.
-/// 3. It calls [`Self::acknowledge`], [`Self::retry_later`], [`Self::extend`] and [`Self::release`] as needed.
+/// 3. It calls [`Self::acknowledge`], [`Self::retry_later`], [`Self::extend`] and [`Self::release`]
+///    as needed.
 /// 4. It calls [`Self::adjust`], and then confirms the application's commands.
 ///
 /// While the connection lasts, `receive` is the only method whose future the kit cancels.
@@ -493,7 +499,9 @@ pub trait Receiver: Send + 'static {
 
     /// Returns `true` if a listener should keep its messages until it stops.
     ///
-    /// This is for a broker that limits how often a message may be requeued (see [`Driver::LIMITS_RETURNS`]). The kit then does not release the messages when the listener is paused or its circuit breaker opens. Default: `false`.
+    /// This is for a broker that limits how often a message may be requeued (see
+    /// [`Driver::LIMITS_RETURNS`]). The kit then does not release the messages when the listener is
+    /// paused or its circuit breaker opens. Default: `false`.
     fn keeps_messages(&self) -> bool {
         false
     }
@@ -508,7 +516,8 @@ pub trait Receiver: Send + 'static {
         window: &mut Window<Self::Tag>,
     ) -> Result<(), ProviderError>;
 
-    /// Does work that must not be cancelled, such as requesting messages, pausing or committing offsets.
+    /// Does work that must not be cancelled, such as requesting messages, pausing or committing
+    /// offsets.
     async fn adjust(&mut self, _window: &mut Window<Self::Tag>) -> Result<(), ProviderError> {
         Ok(())
     }
@@ -542,7 +551,8 @@ pub trait Receiver: Send + 'static {
 
     /// Returns `true` if the receiver should stay open although it has no consumers.
     ///
-    /// This helps if opening a receiver is slow, because a template may soon receive again. The kit calls this method again each time that [`Self::receive`] returns. Default: `false`.
+    /// This helps if opening a receiver is slow, because a template may soon receive again. The kit
+    /// calls this method again each time that [`Self::receive`] returns. Default: `false`.
     fn lingers(&self) -> bool {
         false
     }
@@ -579,7 +589,8 @@ pub trait Receiver: Send + 'static {
     /// [`Self::adjust`].
     fn postpone(&mut self, _message: Incoming<Self::Tag>) {}
 
-    /// Returns the time between calls to [`Self::extend`], or `None` if the broker has no acknowledgement timeout.
+    /// Returns the time between calls to [`Self::extend`], or `None` if the broker has no
+    /// acknowledgement timeout.
     fn extend_interval(&self) -> Option<Duration> {
         None
     }

@@ -18,7 +18,8 @@ use tokio::time::sleep;
 use crate::context::Context;
 
 const TICK: Duration = Duration::from_secs(1);
-/// A receiver's consumers are reported as down after this many ticks without a call to `Health::confirm`, or when a single call to the receiver takes this many ticks.
+/// A receiver's consumers are reported as down after this many ticks without a call to
+/// `Health::confirm`, or when a single call to the receiver takes this many ticks.
 const TICKS_UNTIL_DOWN: u32 = 10;
 /// The ticks without an answer from the broker after which the kit ends the connection.
 const TICKS_UNTIL_RECONNECT: u32 = 30;

@@ -1,8 +1,8 @@
 //! Builds a Corriere provider from a broker's basic operations.
 //!
-//! A provider implements [`Driver`], [`Link`] and [`Receiver`], and calls [`register_driver!`]. The kit adds prefetch,
-//! the acknowledgement modes, redelivery, dead letters, ordering by key and transactions. The chapter
-//! "Writing a provider" of the user guide has a complete example.
+//! A provider implements [`Driver`], [`Link`] and [`Receiver`], and calls [`register_driver!`]. The
+//! kit adds prefetch, the acknowledgement modes, redelivery, dead letters, ordering by key and
+//! transactions. The chapter "Writing a provider" of the user guide has a complete example.
 //!
 //! This interface is exempt from semver: any release may change it, so depend on an exact version.
 //!
@@ -10,7 +10,8 @@
 //!
 //! - The *router* executes commands in submission order and buffers transactions.
 //! - The *publisher* sends messages and waits for their confirms.
-//! - A *source* receives from one queue or subscription, and distributes its messages among the connection's consumers.
+//! - A *source* receives from one queue or subscription, and distributes its messages among the
+//!   connection's consumers.
 //!
 //! The kit never reconnects. It only reports that a connection is lost. The listener container, the
 //! template or the `failover:` provider then opens a new connection.

@@ -1,4 +1,5 @@
-//! Converts between a [`Message`] and a plain payload with text headers, which any client of a broker can read.
+//! Converts between a [`Message`] and a plain payload with text headers, which any client of a
+//! broker can read.
 //!
 //! Each property becomes a header of the same name. The headers that start with `jms-` hold the JMS
 //! headers and the types of the values and the body. Other clients can ignore these headers, and
@@ -27,7 +28,8 @@ pub use self::decoder::Decoder;
 pub const MESSAGE_ID: &str = "jms-message-id";
 /// The header for the correlation id.
 pub const CORRELATION_ID: &str = "jms-correlation-id";
-/// The header for the reply destination, such as `queue://replies`. A name without a scheme is a queue.
+/// The header for the reply destination, such as `queue://replies`. A name without a scheme is a
+/// queue.
 pub const REPLY_TO: &str = "jms-reply-to";
 /// The header for the time of the send, in milliseconds since 1970.
 pub const TIMESTAMP: &str = "jms-timestamp";
@@ -35,15 +37,16 @@ pub const TIMESTAMP: &str = "jms-timestamp";
 pub const EXPIRATION: &str = "jms-expiration";
 /// The header for the name of the destination to which the message was sent when it got its ids.
 ///
-/// Another program may copy the headers to a message for a different destination. This header reveals that the copied ids do not identify that message.
+/// Another program may copy the headers to a message for a different destination. This header
+/// reveals that the copied ids do not identify that message.
 pub const DESTINATION: &str = "jms-destination";
 const PRESERVED_ID: &str = "jms-preserved-id";
 const MESSAGE_TYPE: &str = "jms-type";
 const PRIORITY: &str = "jms-priority";
 const DELIVERY_MODE: &str = "jms-delivery-mode";
 const BODY_TYPE: &str = "jms-body";
-/// The list of the headers that are not plain strings, such as `count=int,note=escaped`. The names of the listed
-/// headers are percent-encoded.
+/// The list of the headers that are not plain strings, such as `count=int,note=escaped`. The names
+/// of the listed headers are percent-encoded.
 const HEADER_TYPES: &str = "jms-header-types";
 
 const NON_PERSISTENT: &str = "non-persistent";
@@ -59,14 +62,15 @@ const ESCAPED_IN_NAMES: &AsciiSet = &ESCAPED_IN_VALUES.add(b':').add(b',').add(b
 /// An encoded message.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// The names and values. A name is printable ASCII without a colon. A value has no line break, and no whitespace at
-    /// its ends.
+    /// The names and values. A name is printable ASCII without a colon. A value has no line break,
+    /// and no whitespace at its ends.
     pub headers: Vec<(Cow<'static, str>, String)>,
     /// The unchanged text or bytes, or a JSON array of the entries of a map or stream body.
     pub payload: Bytes,
 }
 
-/// The changes to make to a received record's raw headers, in order to send a modified copy of the record.
+/// The changes to make to a received record's raw headers, in order to send a modified copy of the
+/// record.
 #[derive(Clone, Debug, Default)]
 pub struct Amendment {
     /// The names of the raw headers to leave out.
@@ -131,7 +135,8 @@ pub fn amend<'a>(
     let mut before = describe(original);
     let mut after = describe(changed);
     if changed.original_destination().is_some() {
-        // A dead letter keeps the ids of the original message, so it also keeps the original's `DESTINATION` header.
+        // A dead letter keeps the ids of the original message, so it also keeps the original's
+        // `DESTINATION` header.
         after.remove(DESTINATION);
         after.extend(
             before
@@ -171,7 +176,8 @@ pub fn amend<'a>(
     let mut types = Vec::from_iter(old_types.split(',').filter(is_kept).map(str::to_owned));
 
     for &name in &differing {
-        // Other clients do not percent-encode their header names, so the raw header may have the unescaped name.
+        // Other clients do not percent-encode their header names, so the raw header may have the
+        // unescaped name.
         let unescaped = percent_decode_str(name).decode_utf8_lossy();
         amendment
             .removed
@@ -186,7 +192,9 @@ pub fn amend<'a>(
     let own_id = before.get(MESSAGE_ID).map(|(_, id)| id.as_bytes());
     if find(DESTINATION).is_some() && find(MESSAGE_ID) != own_id && !differing.contains(MESSAGE_ID)
     {
-        // The ids in the raw headers were copied from another destination, so they do not identify this message. Append the ids under which the message was received. They override the copied ids, because a later header takes precedence.
+        // The ids in the raw headers were copied from another destination, so they do not identify
+        // this message. Append the ids under which the message was received. They override the
+        // copied ids, because a later header takes precedence.
         for name in [DESTINATION, MESSAGE_ID, PRESERVED_ID] {
             amendment
                 .added

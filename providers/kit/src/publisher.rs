@@ -27,8 +27,8 @@ use crate::driver::{Batch, Confirm, Link};
 
 /// The default for `jms.sendTimeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The minimum time to wait for a publisher confirm. Without this minimum, a short send timeout would also
-/// fail sends that the broker is not blocking.
+/// The minimum time to wait for a publisher confirm. Without this minimum, a short send timeout
+/// would also fail sends that the broker is not blocking.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum timeout for a confirm, which keeps the deadline from overflowing.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -95,7 +95,8 @@ impl Waiter {
     }
 }
 
-/// A handle to the publishing task. The task ends when the handle is dropped and no confirm is outstanding.
+/// A handle to the publishing task. The task ends when the handle is dropped and no confirm is
+/// outstanding.
 pub(crate) struct Publisher<R>(mpsc::UnboundedSender<Job<R>>);
 
 impl<R: Send + 'static> Publisher<R> {
@@ -148,7 +149,8 @@ struct Queue<R> {
     /// The batches that wait until their producer's previous batch is confirmed. A serial producer
     /// has an entry for as long as it has an unconfirmed batch.
     held: HashMap<ProducerId, VecDeque<Job<R>>>,
-    /// The names of the destinations for which the link is still starting a batch, for example to create a topic.
+    /// The names of the destinations for which the link is still starting a batch, for example to
+    /// create a topic.
     starting: HashSet<String>,
     /// The batches that wait because they would overtake a starting batch, or another deferred
     /// batch.

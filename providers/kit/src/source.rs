@@ -1,7 +1,8 @@
 //! Consumes one queue or subscription on behalf of all of its local consumers.
 //!
-//! Many brokers count every requeue as a delivery, even if the message was only prefetched. The local consumers
-//! therefore share one [`Receiver`], so that messages move between the workers of a listener without a requeue.
+//! Many brokers count every requeue as a delivery, even if the message was only prefetched. The
+//! local consumers therefore share one [`Receiver`], so that messages move between the workers of a
+//! listener without a requeue.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -74,7 +75,8 @@ enum Request<R> {
     WaitingRetries(RetryRequest, RetrySender),
 }
 
-/// A handle to the task that owns a receiver. The task closes it when all handles have been dropped.
+/// A handle to the task that owns a receiver. The task closes it when all handles have been
+/// dropped.
 pub(crate) struct Source<R> {
     destination: Destination,
     commands: mpsc::UnboundedSender<Request<R>>,
@@ -214,9 +216,11 @@ struct Task<L: Link> {
     reported_letters: Option<(u64, bool)>,
     /// The token that is cancelled when no more commands can arrive.
     stopping: CancellationToken,
-    /// The time at which to release what the local consumers do not need. Set only while there is a surplus.
+    /// The time at which to release what the local consumers do not need. Set only while there is a
+    /// surplus.
     release_at: Option<Instant>,
-    /// The time at which to extend the acknowledgement timeouts. Set only while the window has messages.
+    /// The time at which to extend the acknowledgement timeouts. Set only while the window has
+    /// messages.
     extend_at: Option<Instant>,
 }
 
@@ -293,11 +297,13 @@ impl<L: Link> Task<L> {
 
     async fn fail(&mut self, error: ProviderError, mut commands: Requests<L>) {
         if error.ends_connection() || self.window.has_received() {
-            // The broker will redeliver the receiver's messages, so the client must discard its deliveries.
+            // The broker will redeliver the receiver's messages, so the client must discard its
+            // deliveries.
             return self.config.context.fail(&error.to_string());
         }
 
-        // The broker rejected the consumer, for example because of a missing permission. Reconnecting would not help.
+        // The broker rejected the consumer, for example because of a missing permission.
+        // Reconnecting would not help.
         self.config
             .context
             .remember_refusal(&self.config.subscription.destination, &error);
@@ -391,7 +397,8 @@ impl<L: Link> Task<L> {
     }
 
     async fn grant_credit(&mut self, command: Command) -> Result<(), ProviderError> {
-        // The receiver may push messages below, and the earlier commands must have taken effect by then.
+        // The receiver may push messages below, and the earlier commands must have taken effect by
+        // then.
         self.settle().await?;
         self.window.apply(command, Instant::now());
         if self.window.must_look_ahead() {
@@ -471,7 +478,8 @@ impl<L: Link> Task<L> {
         let tags = take(&mut self.window.backlog.acks);
         if !tags.is_empty() {
             self.receiver.acknowledge(tags, &mut self.window).await?;
-            // Dispatch again, because a message that must run alone may have been waiting for these acks.
+            // Dispatch again, because a message that must run alone may have been waiting for these
+            // acks.
             self.window.dispatch(Instant::now());
             self.deliver();
         }
@@ -528,7 +536,10 @@ impl<L: Link> Task<L> {
             self.receiver.postpone(message);
         }
 
-        // A later send with the same replace key may have replaced a failed message. Only the broker knows, so the message must return to the broker before its retry. If the message is still delayed here, its consumer is waiting for it to keep the order. The messages behind it must therefore return to the broker too.
+        // A later send with the same replace key may have replaced a failed message. Only the
+        // broker knows, so the message must return to the broker before its retry. If the message
+        // is still delayed here, its consumer is waiting for it to keep the order. The messages
+        // behind it must therefore return to the broker too.
         let backlog = &mut self.window.backlog;
         if replaceable
             .into_iter()
@@ -699,7 +710,9 @@ impl<L: Link> Task<L> {
         // A message of a private subscription, such as a late reply, would have been deleted with
         // the subscription anyway.
         let is_private = subscription.is_private() && cause.dead_letter_queue.is_none();
-        // Being non-persistent is a reason to discard an expired message, but not a failed message. Many of the broker's own clients never set the delivery mode, so it does not show that a message is unimportant.
+        // Being non-persistent is a reason to discard an expired message, but not a failed message.
+        // Many of the broker's own clients never set the delivery mode, so it does not show that a
+        // message is unimportant.
         let is_obsolete = is_expired && (is_private || !message.headers().is_persistent());
         if subscription.destination.is_temporary() || is_obsolete {
             if is_expired {

@@ -9,7 +9,8 @@ use crate::health::Health;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Subscription {
-    /// The queue or topic. A queue has wildcards only if the driver [supports them](crate::Driver::HAS_WILDCARD_QUEUES).
+    /// The queue or topic. A queue has wildcards only if the driver
+    /// [supports them](crate::Driver::HAS_WILDCARD_QUEUES).
     pub destination: Destination,
     /// The subscription's name and lifetime.
     ///
@@ -26,11 +27,13 @@ pub struct Subscription {
     /// Whether the consumer is a listener with one worker. Such a listener must receive messages in
     /// order even if they have no group.
     pub is_ordered: bool,
-    /// The selector, which the kit applies. A broker can store it, to detect that a subscription has changed.
+    /// The selector, which the kit applies. A broker can store it, to detect that a subscription
+    /// has changed.
     pub selector: Option<Selector>,
     /// Whether the kit skips the messages that this connection has sent.
     pub no_local: bool,
-    /// The gauge for the number of messages that wait at the broker. Set it every few seconds, from any task.
+    /// The gauge for the number of messages that wait at the broker. Set it every few seconds, from
+    /// any task.
     pub lag: LagGauge,
     /// The consumer group and its start position, which have passed
     /// [`Driver::check_cursor`](crate::Driver::check_cursor).

@@ -24,7 +24,8 @@ use crate::{message, names, streams};
 
 /// The time without a pull after which NATS deletes a non-durable subscription.
 pub(crate) const INACTIVE_THRESHOLD: Duration = Duration::from_secs(60);
-/// The number of stream positions, before the latest delivery, that are searched for abandoned messages.
+/// The number of stream positions, before the latest delivery, that are searched for abandoned
+/// messages.
 const MAX_RECLAIMED_POSITIONS: u64 = 100_000;
 /// The metadata key that marks a consumer with a chosen name as one that the provider has created.
 const CREATOR_KEY: &str = "created-by";
@@ -112,8 +113,9 @@ impl Consumer {
         })
     }
 
-    /// Fails if the listener has named a stream that does not store its subject. NATS accepts such a consumer, which then
-    /// receives nothing. What a stream has stored before its subjects were changed can still be consumed.
+    /// Fails if the listener has named a stream that does not store its subject. NATS accepts such
+    /// a consumer, which then receives nothing. What a stream has stored before its subjects were
+    /// changed can still be consumed.
     async fn check_named_stream(
         &self,
         existing: Option<&Info>,
@@ -190,15 +192,16 @@ impl Consumer {
         self.create(subscription).await
     }
 
-    /// Returns what has to change in a consumer that would lose or strand messages, or deliver the wrong ones.
+    /// Returns what has to change in a consumer that would lose or strand messages, or deliver the
+    /// wrong ones.
     fn unmet_requirement(&self, config: &Config, subscription: &Subscription) -> Option<String> {
         let wanted = self
             .connection
             .endpoint
             .subjects
             .filters(&subscription.destination);
-        // Without a filter, only the stream's subjects would tell, which a consumer need not be allowed to read. The receiver
-        // then checks each message.
+        // Without a filter, only the stream's subjects would tell, which a consumer need not be
+        // allowed to read. The receiver then checks each message.
         let is_wanted =
             |filter: &&str| *filter == ">" || wanted.iter().any(|it| names::covers(it, filter));
         let requirement = if config.deliver_subject.is_some() {
@@ -226,8 +229,8 @@ impl Consumer {
         Some(requirement.to_owned())
     }
 
-    /// Tries a pull and an acknowledgement that have no effect. Otherwise a user who may not acknowledge would handle the
-    /// same messages again and again.
+    /// Tries a pull and an acknowledgement that have no effect. Otherwise a user who may not
+    /// acknowledge would handle the same messages again and again.
     async fn check_permissions(&self) -> Result<(), Failure> {
         let connection = &self.connection;
         let pull = connection
@@ -299,7 +302,8 @@ impl Consumer {
             .into()
     }
 
-    /// Returns a subject that settles the message at `position`, for which the server's own did not arrive.
+    /// Returns a subject that settles the message at `position`, for which the server's own did not
+    /// arrive.
     pub(crate) fn ack_subject(&self, position: u64) -> Subject {
         format!("$JS.ACK.{}.{}.1.{position}.1.0.0", self.stream, self.name).into()
     }
@@ -325,7 +329,8 @@ impl Consumer {
             filter_subjects: endpoint.subjects.filters(destination),
             ack_policy: AckPolicy::Explicit,
             ack_wait: endpoint.ack_wait,
-            // The pulls limit what each process holds. Messages that await a retry would use up a limit here.
+            // The pulls limit what each process holds. Messages that await a retry would use up a
+            // limit here.
             max_ack_pending: -1,
             inactive_threshold: if is_durable {
                 Duration::ZERO
@@ -396,8 +401,8 @@ impl Consumer {
         }
     }
 
-    /// Returns whether the consumer was created for another topic. One that an operator has created with a single
-    /// `filter_subject`, or with none, is used as it is.
+    /// Returns whether the consumer was created for another topic. One that an operator has created
+    /// with a single `filter_subject`, or with none, is used as it is.
     fn has_other_topic(&self, config: &Config, subscription: &Subscription) -> bool {
         let subject = self
             .connection
@@ -411,12 +416,14 @@ impl Consumer {
             .is_some_and(|filter| *filter != subject)
     }
 
-    /// Asks whether another connection is using the consumer. JetStream knows only of those that are pulling at this moment.
+    /// Asks whether another connection is using the consumer. JetStream knows only of those that
+    /// are pulling at this moment.
     async fn is_in_use(&self) -> Result<bool, Failure> {
         self.is_in_use_within(REPLY_TIMEOUT).await
     }
 
-    /// Only silence says no if this connection attends itself, so that answer takes all of `patience`.
+    /// Only silence says no if this connection attends itself, so that answer takes all of
+    /// `patience`.
     pub(crate) async fn is_in_use_within(&self, patience: Duration) -> Result<bool, Failure> {
         let subject = self
             .connection
@@ -437,10 +444,10 @@ impl Consumer {
         }
     }
 
-    /// Has NATS redeliver the unacknowledged messages at once, except for the positions that the caller has `held`.
-    /// They were lost in a crash or on their way, and later messages would overtake them until `ack_wait` ends. Does
-    /// nothing if another connection may be using the consumer, because it may have them. Such a connection has
-    /// `patience` to say so.
+    /// Has NATS redeliver the unacknowledged messages at once, except for the positions that the
+    /// caller has `held`. They were lost in a crash or on their way, and later messages would
+    /// overtake them until `ack_wait` ends. Does nothing if another connection may be using the
+    /// consumer, because it may have them. Such a connection has `patience` to say so.
     pub(crate) async fn reclaim(
         &self,
         held: &HashSet<u64>,
@@ -513,8 +520,8 @@ impl Consumer {
     }
 }
 
-/// Returns whether a listener has taken over a consumer that somebody else has created. Native workers may share it, so
-/// the provider neither changes it nor reclaims its messages.
+/// Returns whether a listener has taken over a consumer that somebody else has created. Native
+/// workers may share it, so the provider neither changes it nor reclaims its messages.
 pub(crate) fn is_foreign(config: &Config, subscription: &Subscription) -> bool {
     subscription.cursor.group.is_some()
         && config

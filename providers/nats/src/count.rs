@@ -23,7 +23,8 @@ struct StreamState {
     subjects: Option<HashMap<String, u64>>,
 }
 
-/// Returns the number of messages that a consumer of `queue` has yet to acknowledge. Creates nothing.
+/// Returns the number of messages that a consumer of `queue` has yet to acknowledge. Creates
+/// nothing.
 pub(crate) async fn of(connection: &Arc<Connection>, queue: &Destination) -> Result<u64, Failure> {
     let subject = connection.endpoint.subjects.of(queue);
     let mut count = 0;

@@ -39,8 +39,8 @@ pub(crate) struct Endpoint {
     pub(crate) replicas: Option<usize>,
     /// The time after which a new consumer redelivers the messages of a process that has crashed.
     pub(crate) ack_wait: Duration,
-    /// Whether a connection has learned that the user may not publish to its own inbox. The server logs each attempt, and
-    /// every readiness check opens a connection.
+    /// Whether a connection has learned that the user may not publish to its own inbox. The server
+    /// logs each attempt, and every readiness check opens a connection.
     pub(crate) is_echo_denied: Arc<AtomicBool>,
 }
 

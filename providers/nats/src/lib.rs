@@ -1,13 +1,14 @@
 //! The NATS JetStream provider for Corriere. It handles `nats:` and `nats+ssl:` URLs.
 //!
-//! Applications do not call this crate. They enable the `nats` feature of `corriere` and change their connection URL.
-//! The "NATS JetStream" chapter of the user guide describes the behaviour.
+//! Applications do not call this crate. They enable the `nats` feature of `corriere` and change
+//! their connection URL. The "NATS JetStream" chapter of the user guide describes the behaviour.
 //!
-//! A queue is a work-queue stream with one pull consumer, and a subscription is a consumer of the interest stream that
-//! holds all topics. A temporary destination is an inbox of core NATS.
+//! A queue is a work-queue stream with one pull consumer, and a subscription is a consumer of the
+//! interest stream that holds all topics. A temporary destination is an inbox of core NATS.
 //!
-//! JetStream ties neither deliveries nor acknowledgements to a connection. The provider therefore lets `async-nats`
-//! reconnect, repeats what was not answered, and reports only a longer outage to the application.
+//! JetStream ties neither deliveries nor acknowledgements to a connection. The provider therefore
+//! lets `async-nats` reconnect, repeats what was not answered, and reports only a longer outage to
+//! the application.
 
 mod connection;
 mod consumers;

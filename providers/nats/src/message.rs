@@ -18,7 +18,8 @@ use crate::endpoint::Endpoint;
 use crate::error::rejected;
 use crate::names;
 
-/// The prefix of the headers that instruct the server. They apply to one send, so a forwarded message must not keep them.
+/// The prefix of the headers that instruct the server. They apply to one send, so a forwarded
+/// message must not keep them.
 const SERVER_HEADER_PREFIX: &str = "Nats-";
 /// The prefix under which a dead letter keeps those headers.
 const SAVED_HEADER_PREFIX: &str = "dlq-";
@@ -42,7 +43,8 @@ pub(crate) struct Record {
     pub(crate) is_dead_letter: bool,
     /// The headers for a dead letter that is too large with those that describe its failure.
     fallback_headers: Option<HeaderMap>,
-    /// A wildcard whose one stream should store a dead letter, so that a listener does not create one for each subject.
+    /// A wildcard whose one stream should store a dead letter, so that a listener does not create
+    /// one for each subject.
     pub(crate) wildcard: Option<Destination>,
 }
 
@@ -159,7 +161,8 @@ impl Record {
         Ok(record)
     }
 
-    /// Removes the description of the failure from a dead letter. Returns `false` if there is nothing to remove.
+    /// Removes the description of the failure from a dead letter. Returns `false` if there is
+    /// nothing to remove.
     pub(crate) fn shrink(&mut self) -> bool {
         let Some(headers) = self.fallback_headers.take() else {
             return false;
@@ -230,7 +233,8 @@ fn encode_headers(message: &Message) -> HeaderMap {
     headers
 }
 
-/// Returns the headers for a message that has [kept its native record](Message::keep_native_record).
+/// Returns the headers for a message that has
+/// [kept its native record](Message::keep_native_record).
 fn kept_headers(destination: &Destination, message: &Message) -> Option<HeaderMap> {
     let mut raw = text_headers(message.native_record()?)?;
     raw.retain(|(name, _)| ![REPLY_SUBJECT, plain::DESTINATION].contains(name));
@@ -248,7 +252,8 @@ fn kept_headers(destination: &Destination, message: &Message) -> Option<HeaderMa
     Some(headers)
 }
 
-/// Returns the headers of `record`, unless it comes from another broker and has one that NATS cannot represent.
+/// Returns the headers of `record`, unless it comes from another broker and has one that NATS
+/// cannot represent.
 fn text_headers(record: &NativeRecord) -> Option<Vec<(&str, &str)>> {
     let headers = record.headers().map(|(name, value)| {
         let value = str::from_utf8(value?).ok()?;
@@ -346,7 +351,8 @@ pub(crate) struct Metadata {
 }
 
 impl Metadata {
-    /// Parses `$JS.ACK.[DOMAIN.ACCOUNT.]STREAM.CONSUMER.DELIVERIES.SEQUENCE.CONSUMER_SEQUENCE.TIME.PENDING`.
+    /// Parses
+    /// `$JS.ACK.[DOMAIN.ACCOUNT.]STREAM.CONSUMER.DELIVERIES.SEQUENCE.CONSUMER_SEQUENCE.TIME.PENDING`.
     pub(crate) fn parse(subject: &str) -> Option<Self> {
         let segments = Vec::from_iter(subject.strip_prefix("$JS.ACK.")?.split('.'));
         let ([_, _, deliveries, sequence, _, time, _]
@@ -361,8 +367,8 @@ impl Metadata {
         })
     }
 
-    /// Gives a message its native record. Another client's message also gets a timestamp and an id, which are the same in
-    /// each delivery.
+    /// Gives a message its native record. Another client's message also gets a timestamp and an id,
+    /// which are the same in each delivery.
     pub(crate) fn complete(
         &self,
         message: &mut Message,
@@ -379,7 +385,8 @@ impl Metadata {
         message.set_native_record(record);
         let headers = message.headers_mut();
         if headers.message_id.is_none() {
-            // The sequence starts again if the stream is recreated, so it does not suffice for an inbox.
+            // The sequence starts again if the stream is recreated, so it does not suffice for an
+            // inbox.
             let producer = format!("ID:NATS:{stream}-{}", self.stored_at_nanos).into();
             headers.message_id = Some(MessageId::new(producer, self.sequence));
         }

@@ -6,11 +6,13 @@ use corriere_core::schedule::MANAGEMENT_TOPIC;
 use corriere_provider_kit::invalid_destination;
 use ring::digest::{SHA256, digest};
 
-/// The start of every inbox. A request names its own reply subject, and this keeps it away from all other subjects.
+/// The start of every inbox. A request names its own reply subject, and this keeps it away from all
+/// other subjects.
 const INBOX: &str = "_INBOX";
 pub(crate) const DEFAULT_TOPIC_PREFIX: &str = "topic.";
 const QUEUE_PREFIX: &str = "corriere-queue-";
-/// The length above which a name ends in a hash. NATS allows 255 bytes, which must hold a prefix and two names.
+/// The length above which a name ends in a hash. NATS allows 255 bytes, which must hold a prefix
+/// and two names.
 const MAX_ESCAPED_BYTES: usize = 110;
 const MAX_NAME_BYTES: usize = 255;
 const HASH_BYTES: usize = 16;
@@ -18,8 +20,9 @@ const HASH_BYTES: usize = 16;
 /// The mapping between destinations and subjects.
 #[derive(Clone, Debug)]
 pub(crate) struct Subjects {
-    /// The start of every topic's subject, which is empty or ends with a dot. A wildcard subscription can read only
-    /// one stream, so the topics need a part of the subject space that no queue uses.
+    /// The start of every topic's subject, which is empty or ends with a dot. A wildcard
+    /// subscription can read only one stream, so the topics need a part of the subject space that
+    /// no queue uses.
     topic_prefix: String,
     /// The start of the subjects under which delayed messages wait, which ends with a dot.
     delay_prefix: String,
@@ -65,8 +68,8 @@ impl Subjects {
         subject.starts_with('$') || is_inbox(subject) || subject.starts_with(&self.delay_prefix)
     }
 
-    /// Rejects a destination that has no subject of its own. The name may be another client's reply address, which
-    /// must not reach the server's API.
+    /// Rejects a destination that has no subject of its own. The name may be another client's reply
+    /// address, which must not reach the server's API.
     pub(crate) fn check(&self, destination: &Destination) -> Result<(), ProviderError> {
         let subject = self.of(destination);
         let is_among_topics =
@@ -96,8 +99,8 @@ impl Subjects {
         }
     }
 
-    /// Returns the sorted filters of a consumer. Unlike in NATS, the topic `a.>` also matches `a`. A queue does not,
-    /// because `a` can be a queue with a stream of its own.
+    /// Returns the sorted filters of a consumer. Unlike in NATS, the topic `a.>` also matches `a`.
+    /// A queue does not, because `a` can be a queue with a stream of its own.
     pub(crate) fn filters(&self, destination: &Destination) -> Vec<String> {
         match destination.name().strip_suffix(".>") {
             Some(parent) if destination.is_topic() => {
@@ -114,7 +117,8 @@ impl Subjects {
         format!("{}>", self.topic_prefix)
     }
 
-    /// Returns the queue or topic of a message on `subject`, which a consumer of `subscribed` has received.
+    /// Returns the queue or topic of a message on `subject`, which a consumer of `subscribed` has
+    /// received.
     pub(crate) fn destination(&self, subscribed: &Destination, subject: &str) -> Destination {
         if !subscribed.is_wildcard() {
             return subscribed.clone();
@@ -132,7 +136,8 @@ impl Subjects {
         };
         match create(name) {
             Ok(found) if found.is_physical() && found.name() == name && is_plain(name) => found,
-            // A subject can contain characters that have a meaning in a destination, such as a comma.
+            // A subject can contain characters that have a meaning in a destination, such as a
+            // comma.
             _ => create(&escape(subject)).expect("an escaped name is a valid destination"),
         }
     }
@@ -141,8 +146,8 @@ impl Subjects {
         &self.inbox_prefix
     }
 
-    /// Returns the name for a new temporary destination. Other processes do not know this one's inbox prefix, so the name
-    /// must contain it.
+    /// Returns the name for a new temporary destination. Other processes do not know this one's
+    /// inbox prefix, so the name must contain it.
     pub(crate) fn temporary_name(&self, proposed: &str) -> String {
         if self.inbox_prefix == INBOX || is_inbox(proposed) {
             return proposed.to_owned();
@@ -155,7 +160,8 @@ impl Subjects {
         format!("{}.{stream}.{consumer}", self.inbox_prefix)
     }
 
-    /// Returns the subject under which a delayed message waits. NATS keeps one schedule for each subject.
+    /// Returns the subject under which a delayed message waits. NATS keeps one schedule for each
+    /// subject.
     pub(crate) fn delayed(&self, stream: &str, id: &str) -> String {
         format!("{}{stream}.{id}", self.delay_prefix)
     }
@@ -165,7 +171,8 @@ impl Subjects {
         escape(&self.delay_prefix.trim_end_matches('.').replace('.', "-"))
     }
 
-    /// Returns the name and the subject of the stream to create, or `None` if it would capture every subject.
+    /// Returns the name and the subject of the stream to create, or `None` if it would capture
+    /// every subject.
     pub(crate) fn new_stream(&self, destination: &Destination) -> Option<(String, String)> {
         if destination.is_topic() {
             let prefix = self.topic_prefix.strip_suffix('.')?;
@@ -260,7 +267,8 @@ fn is_well_formed(subject: &str) -> bool {
     !subject.contains(char::is_whitespace) && !subject.split('.').any(str::is_empty)
 }
 
-/// Turns `name` into one segment of a subject that is also a file name. Different names stay different.
+/// Turns `name` into one segment of a subject that is also a file name. Different names stay
+/// different.
 fn escape(name: &str) -> String {
     let mut escaped = String::new();
     for byte in name.bytes() {

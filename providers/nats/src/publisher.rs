@@ -29,10 +29,11 @@ pub(crate) struct Publisher {
     connection: Arc<Connection>,
     /// The destinations that are known to have a stream, each with the time of the last check.
     checked: Mutex<HashMap<Destination, Instant>>,
-    /// The streams that were recently prepared for delays. An entry expires, because a stream that has been recreated
-    /// could drop delayed messages silently.
+    /// The streams that were recently prepared for delays. An entry expires, because a stream that
+    /// has been recreated could drop delayed messages silently.
     delaying: Mutex<HashMap<Destination, (String, Instant)>>,
-    /// The destinations that recently could not get a stream, and why. Each attempt may disturb a core service.
+    /// The destinations that recently could not get a stream, and why. Each attempt may disturb a
+    /// core service.
     refused: Mutex<HashMap<Destination, (ProviderError, Instant)>>,
 }
 
@@ -75,7 +76,8 @@ impl Publisher {
         };
         Ok(Box::pin(async move {
             for mut record in records {
-                // If a transaction's records were in flight together, they could overtake one that must be repeated.
+                // If a transaction's records were in flight together, they could overtake one that
+                // must be repeated.
                 let reply = match first_reply.take() {
                     Some(reply) => reply,
                     None => self.send(&record).await?,
@@ -93,7 +95,8 @@ impl Publisher {
         }))
     }
 
-    /// Makes sure that a stream stores the record. Returns `false` if the record is an answer that nobody waits for.
+    /// Makes sure that a stream stores the record. Returns `false` if the record is an answer that
+    /// nobody waits for.
     async fn route(&self, record: &mut Record) -> Result<bool, Failure> {
         let destination = &record.destination;
         if record.is_delayed {
@@ -112,7 +115,8 @@ impl Publisher {
         Box::pin(self.check_stream(record)).await
     }
 
-    /// Finds or creates the stream of a record. Returns `false` if it has discarded the record instead.
+    /// Finds or creates the stream of a record. Returns `false` if it has discarded the record
+    /// instead.
     async fn check_stream(&self, record: &Record) -> Result<bool, Failure> {
         let destination = &record.destination;
         let context = &self.connection.context;
@@ -126,7 +130,8 @@ impl Publisher {
                 self.declare_unless_refused(record).await?;
             }
             Ok(_) => context.note_existing(destination),
-            // A user who may only publish cannot look up the stream. The confirmation shows whether there is one.
+            // A user who may only publish cannot look up the stream. The confirmation shows whether
+            // there is one.
             Err(failure) if failure.is_denied() => {}
             Err(failure) => return Err(failure),
         }
@@ -228,8 +233,8 @@ impl Publisher {
         }
     }
 
-    /// Returns `true` for one of the sends that wait for a destination, once in each [`RECHECK_INTERVAL`], and for all
-    /// of them once its stream has been found missing.
+    /// Returns `true` for one of the sends that wait for a destination, once in each
+    /// [`RECHECK_INTERVAL`], and for all of them once its stream has been found missing.
     fn claim_recheck(&self, destination: &Destination) -> bool {
         match self.checked.lock().get_mut(destination) {
             Some(time) if time.elapsed() >= RECHECK_INTERVAL => {
@@ -241,7 +246,8 @@ impl Publisher {
         }
     }
 
-    /// Waits until the server has passed the record to an inbox. The server replies only if it could not.
+    /// Waits until the server has passed the record to an inbox. The server replies only if it
+    /// could not.
     async fn confirm_forwarded(
         &self,
         record: &Record,

@@ -62,7 +62,8 @@ async fn find_or_create(
 ) -> Result<String, Failure> {
     let endpoint = &connection.endpoint;
     let subject = endpoint.subjects.of(destination);
-    // Decide this before the search, because a stream that another task creates after the search would look like a deleted one.
+    // Decide this before the search, because a stream that another task creates after the search
+    // would look like a deleted one.
     let may_create = match purpose {
         Purpose::Messages => connection.context.check_creation(destination),
         Purpose::DeadLetters => connection.context.check_own_creation(destination),
@@ -109,8 +110,8 @@ async fn find_or_create(
     Err(invalid_destination(destination, &reason).into())
 }
 
-/// Returns whether `stream` was created for a queue that is only a part of `destination`. The rest would go to further
-/// streams, which the wildcard's consumer does not read.
+/// Returns whether `stream` was created for a queue that is only a part of `destination`. The rest
+/// would go to further streams, which the wildcard's consumer does not read.
 async fn is_too_narrow(
     connection: &Connection,
     stream: &str,
@@ -167,8 +168,8 @@ enum Audience {
     Answering,
 }
 
-/// Fails if a core NATS service may be using the destination's subject. A stream would confirm each of its requests, and its
-/// callers would take that for the reply.
+/// Fails if a core NATS service may be using the destination's subject. A stream would confirm each
+/// of its requests, and its callers would take that for the reply.
 async fn check_unclaimed(
     connection: &Connection,
     destination: &Destination,
@@ -187,7 +188,8 @@ async fn check_unclaimed(
     });
     match probe(connection, Vec::from_iter(segments).join(".")).await? {
         Audience::Nobody => return Ok(()),
-        // A service can be slow, or ignore the probe. Only a tool that watches every subject explains the silence.
+        // A service can be slow, or ignore the probe. Only a tool that watches every subject
+        // explains the silence.
         Audience::Silent
             if matches!(
                 probe(connection, connection.client.new_inbox()).await,
@@ -229,7 +231,8 @@ async fn create(
     retention: RetentionPolicy,
 ) -> Result<(), Failure> {
     let replicas = connection.endpoint.replicas;
-    // Schedules require the policy that discards old messages at a limit, so the stream must have no limits.
+    // Schedules require the policy that discards old messages at a limit, so the stream must have
+    // no limits.
     let mut config = Config {
         name: name.to_owned(),
         subjects: vec![subject, connection.endpoint.subjects.delayed(name, "*")],
@@ -256,7 +259,8 @@ async fn create(
     }
 }
 
-/// Returns the name of the destination's stream, and makes sure that it keeps a delayed message until it is due.
+/// Returns the name of the destination's stream, and makes sure that it keeps a delayed message
+/// until it is due.
 pub(crate) async fn declare_for_delays(
     connection: &Connection,
     destination: &Destination,

@@ -1,4 +1,5 @@
-//! Tracks the rows that a connection has *claimed*, that is, marked in the database as belonging to one of its consumers.
+//! Tracks the rows that a connection has *claimed*, that is, marked in the database as belonging to
+//! one of its consumers.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -14,7 +14,8 @@ use crate::client::Client;
 use crate::failure::LEASE_ENDED;
 use crate::settings::Settings;
 
-/// The SQLSTATEs that `queue_enlist` raises when it refuses a transaction. It can also raise [`LEASE_ENDED`].
+/// The SQLSTATEs that `queue_enlist` raises when it refuses a transaction. It can also raise
+/// [`LEASE_ENDED`].
 const ALREADY_HANDLED: &str = "CQ003";
 const CANNOT_DELETE: &str = "CQ004";
 
@@ -68,7 +69,8 @@ impl Claimed {
 
     /// Returns whether the row of every message is known.
     ///
-    /// A retried dead letter has no known row. The row is also unknown if two subscriptions on one connection have received the same message, because the two copies cannot be told apart.
+    /// A retried dead letter has no known row. The row is also unknown if two subscriptions on one
+    /// connection have received the same message, because the two copies cannot be told apart.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_complete

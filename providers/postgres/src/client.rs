@@ -56,12 +56,14 @@ impl Client {
 
     /// Returns whether the client should keep retrying through an outage.
     ///
-    /// Retrying is worthwhile if the client would lose claimed messages or a subscription by ending its connection. A template's connection has neither.
+    /// Retrying is worthwhile if the client would lose claimed messages or a subscription by ending
+    /// its connection. A template's connection has neither.
     pub(crate) fn waits_out_outages(&self) -> bool {
         !self.claims.is_empty() || (self.is_listening() && !self.context.is_closing())
     }
 
-    /// Converts the failure of a statement that will not be retried into a provider error. If the failure is an outage, this method also ends the provider connection.
+    /// Converts the failure of a statement that will not be retried into a provider error. If the
+    /// failure is an outage, this method also ends the provider connection.
     pub(crate) fn error(&self, failure: impl Into<Failure>) -> ProviderError {
         let failure = failure.into();
         let reason = failure.to_string();

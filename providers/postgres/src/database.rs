@@ -22,7 +22,8 @@ const BACKGROUND_PATIENCE: Duration = Duration::from_millis(100);
 /// How long a statement may go unanswered before its connection counts as broken, even if the
 /// database answers on other connections.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// A connection that has been unused for this long is tested, because a firewall or the server may have closed it.
+/// A connection that has been unused for this long is tested, because a firewall or the server may
+/// have closed it.
 const MAX_UNTESTED_IDLE: Duration = Duration::from_secs(5);
 /// The time that a statement has left once its connection is likely to be dead.
 const STALE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -149,7 +150,8 @@ impl Database {
         }
     }
 
-    /// Runs a statement once. If the database connection fails, the statement may have committed, or may still do so.
+    /// Runs a statement once. If the database connection fails, the statement may have committed,
+    /// or may still do so.
     pub(crate) async fn fetch_within(
         self: &Arc<Self>,
         limit: Duration,

@@ -44,12 +44,13 @@ impl Failure {
             .is_some_and(|code| prefixes.iter().any(|prefix| code.starts_with(prefix)))
     }
 
-    /// Returns whether the database connection has become unusable. In that case, it is unknown whether the statement has taken effect.
+    /// Returns whether the database connection has become unusable. In that case, it is unknown
+    /// whether the statement has taken effect.
     pub(crate) fn ends_session(&self) -> bool {
         match self {
             Self::Sql(sqlx::Error::Encode(_)) => false,
-            // These SQLSTATE classes concern connections, logins, missing databases, shutdowns and prepared statements.
-            // 53300 is "too many connections".
+            // These SQLSTATE classes concern connections, logins, missing databases, shutdowns and
+            // prepared statements. 53300 is "too many connections".
             Self::Sql(sqlx::Error::Database(_)) => {
                 self.has_code(&["08", "28", "3D", "57P", "26", "42P05", "53300", READ_ONLY])
             }
@@ -57,7 +58,8 @@ impl Failure {
         }
     }
 
-    /// Returns whether the database may accept the same request later, without a change to the configuration.
+    /// Returns whether the database may accept the same request later, without a change to the
+    /// configuration.
     pub(crate) fn is_unavailable(&self) -> bool {
         match self {
             Self::Sql(error) => is_unavailable(error),
@@ -66,15 +68,20 @@ impl Failure {
         }
     }
 
-    /// Returns whether the database has confirmed that this client's lease has ended, or that the schema, a table or a function has been dropped. The client then no longer owns the messages that it had claimed.
+    /// Returns whether the database has confirmed that this client's lease has ended, or that the
+    /// schema, a table or a function has been dropped. The client then no longer owns the messages
+    /// that it had claimed.
     pub(crate) fn ends_lease(&self) -> bool {
         // The other codes mean that the schema, a table or a function has been dropped.
         self.has_code(&[LEASE_ENDED, "3F", "42P01", "42883"])
     }
 
-    /// Returns whether the database connection or the lease has ended. Neither is the fault of a message.
+    /// Returns whether the database connection or the lease has ended. Neither is the fault of a
+    /// message.
     ///
-    /// If only the database connection has ended, the caller can retry the statement on another connection of the pool. A caller that gives up instead must end the provider connection, so that the application reconnects. `Client::error` does this.
+    /// If only the database connection has ended, the caller can retry the statement on another
+    /// connection of the pool. A caller that gives up instead must end the provider connection, so
+    /// that the application reconnects. `Client::error` does this.
     pub(crate) fn is_outage(&self) -> bool {
         self.ends_session() || self.ends_lease()
     }
@@ -84,7 +91,8 @@ impl Failure {
         self.has_code(&["40001", "40P01"])
     }
 
-    /// Returns whether the statement was rolled back for lack of space or time, so that it may succeed later.
+    /// Returns whether the statement was rolled back for lack of space or time, so that it may
+    /// succeed later.
     pub(crate) fn is_back_pressure(&self) -> bool {
         self.is_conflict() || self.has_code(&["53", "55P03", "57014"])
     }

@@ -1,7 +1,7 @@
 //! The PostgreSQL provider for Corriere. It handles `postgres:` and `postgresql:` URLs.
 //!
-//! Applications enable the `postgres` feature of `corriere` instead of calling this crate. The chapter "Operating queues
-//! in PostgreSQL" of the user guide describes the behaviour.
+//! Applications enable the `postgres` feature of `corriere` instead of calling this crate. The
+//! chapter "Operating queues in PostgreSQL" of the user guide describes the behaviour.
 //!
 //! All queues share one table. The queueing logic is in the SQL functions in `sql/routines`, which
 //! are the place to start reading. The Rust code decides when to call those functions:

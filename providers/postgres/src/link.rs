@@ -105,7 +105,9 @@ impl Link for PostgresLink {
             && let Some(id) = identity::sender_key(&message)
             && message.properties().get(MESSAGE_KEY).is_none()
         {
-            // A resent message can get a second row, so an inbox needs a deduplication key for it. The inbox stores a key only if the key differs from the message id, which is why a prefix is added.
+            // A resent message can get a second row, so an inbox needs a deduplication key for it.
+            // The inbox stores a key only if the key differs from the message id, which is why a
+            // prefix is added.
             let key = format!("resendable {id}");
             message
                 .to_mut()
@@ -233,7 +235,8 @@ impl Link for PostgresLink {
     }
 
     async fn create_temporary(&self, proposed: Destination) -> Result<Destination, ProviderError> {
-        // A `failover:` connection recreates the destination, possibly before its previous client has ended.
+        // A `failover:` connection recreates the destination, possibly before its previous client
+        // has ended.
         let insert = "INSERT INTO corriere.queue_temporaries VALUES ($1, $2) \
                       ON CONFLICT (destination) DO UPDATE SET client = excluded.client RETURNING client";
         self.fetch_one(

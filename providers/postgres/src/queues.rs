@@ -47,7 +47,8 @@ impl<'a> From<&'a mut AnyConnection> for Connection<'a> {
     }
 }
 
-/// Runs a query for one row on either kind of connection. The generic driver binds only scalars, and no typed null.
+/// Runs a query for one row on either kind of connection. The generic driver binds only scalars,
+/// and no typed null.
 macro_rules! fetch_one {
     ($connection:expr, $row:ty, $sql:expr, [$($argument:expr),*]) => {
         match $connection {
@@ -88,7 +89,8 @@ struct Shared {
 }
 
 impl Queues {
-    /// Returns the queues of `factory`, or `None` if it has another provider or an invalid URL. Does not connect.
+    /// Returns the queues of `factory`, or `None` if it has another provider or an invalid URL.
+    /// Does not connect.
     #[must_use]
     pub fn of(factory: &ConnectionFactory) -> Option<Self> {
         let (scheme, address) = factory.provider_address();
@@ -149,7 +151,8 @@ impl Queues {
     /// or is read-only.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Self::migrate`], except for the cases in which this method waits.
+    /// Fails in the same cases as [`Self::migrate`], except for the cases in which this method
+    /// waits.
     pub async fn migrate_when_available(&self) -> Result<(), ProviderError> {
         let mut has_warned = false;
         loop {
@@ -231,7 +234,8 @@ impl Queues {
         Ok(())
     }
 
-    /// Wakes the consumers of `destination` a few times, for a send whose commit cannot be observed. Needs no runtime.
+    /// Wakes the consumers of `destination` a few times, for a send whose commit cannot be
+    /// observed. Needs no runtime.
     pub fn announce_unobserved(&self, destination: &Destination) {
         if let Some(instance) = &*self.0.instance.lock() {
             instance.announce_unobserved(destination);

@@ -44,9 +44,11 @@ use crate::record::{
 };
 
 const MAX_CLAIM_MESSAGES: usize = 1_000;
-/// The maximum number of messages of one group that a claim takes if there are several workers. Only one worker at a time can handle a group.
+/// The maximum number of messages of one group that a claim takes if there are several workers.
+/// Only one worker at a time can handle a group.
 const MAX_GROUP_MESSAGES: usize = 32;
-/// The maximum number of messages that a claim reads in addition to the number that it wants to take.
+/// The maximum number of messages that a claim reads in addition to the number that it wants to
+/// take.
 const MAX_LOOKAHEAD_MESSAGES: i32 = 2_000;
 /// If an exchange deletes at least this many messages and also asks for this many, the deletion
 /// runs as a second statement. Two server processes then share the work.
@@ -54,7 +56,8 @@ const MIN_PARALLEL_MESSAGES: usize = 100;
 /// How long to wait before checking again for a message whose delay is over, but whose row another
 /// transaction has locked.
 const OVERDUE_INTERVAL: Duration = Duration::from_millis(20);
-/// The maximum delay of a claim once a consumer has used half of its prefetch window. The delay lets one claim fetch messages for several consumers.
+/// The maximum delay of a claim once a consumer has used half of its prefetch window. The delay
+/// lets one claim fetch messages for several consumers.
 const URGENT_REFILL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum delay of a claim while every consumer's prefetch window is more than half full.
 const REFILL_INTERVAL: Duration = Duration::from_millis(250);
@@ -89,9 +92,11 @@ pub(crate) struct PostgresReceiver {
     is_rotation_due: bool,
     /// The group that the round-robin has visited last.
     rotation: i64,
-    /// Whether the next claim starts with the retries that are due. They take turns with the other messages.
+    /// Whether the next claim starts with the retries that are due. They take turns with the other
+    /// messages.
     is_retry_turn: bool,
-    /// Whether this receiver's first claim is still to come and must start with the retries, because it was their turn when the client's previous receiver ended.
+    /// Whether this receiver's first claim is still to come and must start with the retries,
+    /// because it was their turn when the client's previous receiver ended.
     has_inherited_turn: bool,
     /// Whether a claim has left due retries behind, and no retry has been handled since.
     has_passed_retries: bool,
@@ -302,7 +307,8 @@ impl PostgresReceiver {
         let per_group = demand.per_group;
         let wants_messages = demand.messages > 0;
         if wants_messages && take(&mut self.has_inherited_turn) {
-            // Claim only one retry, because this receiver may be closed after a single message. If it claimed several retries, the oldest retry would run every time.
+            // Claim only one retry, because this receiver may be closed after a single message. If
+            // it claimed several retries, the oldest retry would run every time.
             demand.messages = 1;
         }
 
@@ -332,7 +338,9 @@ impl PostgresReceiver {
 
     /// Decides whether the next claim starts with the retries that are due.
     ///
-    /// The retries get their turn once a claim has taken an ordinary message, or has found no more messages. A message that waits behind a retry in the same group does not count as an ordinary message, because it returns to the queue with that retry.
+    /// The retries get their turn once a claim has taken an ordinary message, or has found no more
+    /// messages. A message that waits behind a retry in the same group does not count as an
+    /// ordinary message, because it returns to the queue with that retry.
     fn pass_turn(&mut self, row: &PgRow, window: &Window<Tag>) -> sqlx::Result<()> {
         self.is_retry_turn = false;
         if !row.try_get::<bool, _>("has_due_retries")? {
@@ -702,7 +710,8 @@ impl Receiver for PostgresReceiver {
         tag: Tag,
         window: &mut Window<Tag>,
     ) -> Result<bool, ProviderError> {
-        // An ordinary acknowledgement is already durable. `adjust` stores it, and the kit confirms it only afterwards.
+        // An ordinary acknowledgement is already durable. `adjust` stores it, and the kit confirms
+        // it only afterwards.
         self.acknowledge(vec![tag], window).await?;
         Ok(true)
     }

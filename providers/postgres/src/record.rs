@@ -20,7 +20,8 @@ use crate::failure::rejected;
 const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
 const MAX_DUPLICATE_ID_BYTES: usize = 512;
 const MAX_ERROR_CHARS: usize = 1_000;
-/// The longest delay, a thousand years. The limit keeps a due time within the range of the database's timestamps.
+/// The longest delay, a thousand years. The limit keeps a due time within the range of the
+/// database's timestamps.
 const MAX_DELAY: Duration = Duration::from_hours(1_000 * 365 * 24);
 
 // The bits of the column `flags`.
@@ -29,7 +30,8 @@ pub(crate) const HAS_FAILED_CONVERSION: i16 = 2;
 pub(crate) const WAS_IN_CRASH: i16 = 4;
 pub(crate) const IS_RUNNING: i16 = 8;
 
-/// The values that decide when a message is delivered. A field is 0 or empty if the message does not use it.
+/// The values that decide when a message is delivered. A field is 0 or empty if the message does
+/// not use it.
 #[derive(Debug, Default)]
 pub struct Placement {
     /// The message's priority, from 0 to 9.
@@ -144,7 +146,8 @@ pub(crate) fn error_text(error: &str) -> Vec<u8> {
     .into_bytes()
 }
 
-/// Counts what `queue_send` has discarded. Fails if its `outcome` says that a temporary destination does not exist.
+/// Counts what `queue_send` has discarded. Fails if its `outcome` says that a temporary destination
+/// does not exist.
 pub(crate) fn report(to: &Destination, outcome: &str) -> Result<(), ProviderError> {
     match outcome {
         "replaced" => DiscardReason::Superseded.record(to, 1),

@@ -72,7 +72,8 @@ impl fmt::Display for RowId {
 pub struct Prefilter<'a> {
     /// A message id, a group, or a part of the payload.
     pub text: &'a str,
-    /// Whether any payload with JSON's `\u00` escapes also matches, because the payload could contain the search text in escaped form.
+    /// Whether any payload with JSON's `\u00` escapes also matches, because the payload could
+    /// contain the search text in escaped form.
     pub may_be_escaped: bool,
 }
 
@@ -149,7 +150,8 @@ impl Selection {
         self.fetch_all(statement.bind(positions), message_row).await
     }
 
-    /// Ends the delays of the messages among `ids` that are not about to run, and returns their number.
+    /// Ends the delays of the messages among `ids` that are not about to run, and returns their
+    /// number.
     pub async fn run_now(&self, ids: &[RowId]) -> Result<u64, ProviderError> {
         let count = self
             .change("SELECT corriere.queue_run_now($1, $2, $3, $4)", ids)
@@ -164,7 +166,8 @@ impl Selection {
             .change("SELECT corriere.queue_delete($1, $2, $3, $4)", ids)
             .await?;
         report_discarded(DiscardReason::Purged, &self.queue, count);
-        // Wake the receivers, because later messages of the same groups may have been waiting behind the deleted messages.
+        // Wake the receivers, because later messages of the same groups may have been waiting
+        // behind the deleted messages.
         self.queues.instance().announce_returns();
         Ok(count.unsigned_abs())
     }

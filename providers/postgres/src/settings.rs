@@ -34,7 +34,8 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Returns the settings of the part of a URL after `postgres://`. Equal addresses get the same value.
+    /// Returns the settings of the part of a URL after `postgres://`. Equal addresses get the same
+    /// value.
     pub(crate) fn of(address: &str) -> Result<Arc<Self>, ProviderError> {
         let mut parsed = PARSED.lock();
         if let Some((_, settings)) = parsed.iter().find(|(known, _)| known == address) {

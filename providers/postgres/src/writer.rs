@@ -67,7 +67,8 @@ struct Job {
 }
 
 impl Job {
-    /// Returns whether this job sends a dead letter, and `failure` says that the original message is no longer claimed.
+    /// Returns whether this job sends a dead letter, and `failure` says that the original message
+    /// is no longer claimed.
     ///
     /// An earlier commit that seemed to fail may have deleted the original. The same failure occurs
     /// if the lease has ended, but the receiver detects that case itself.

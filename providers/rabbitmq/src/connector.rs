@@ -45,8 +45,8 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Opens an AMQP connection. If it later fails, the whole provider connection fails. `role` becomes part
-    /// of the connection name that RabbitMQ displays.
+    /// Opens an AMQP connection. If it later fails, the whole provider connection fails. `role`
+    /// becomes part of the connection name that RabbitMQ displays.
     pub(crate) async fn connect(&self, role: &str) -> Result<Connection, ProviderError> {
         let connection = self.endpoint.open(self.context.options(), role).await?;
         let context = Arc::clone(&self.context);
@@ -56,7 +56,8 @@ impl Connector {
             let mut alarm = None;
             while let Some(event) = events.next().await {
                 match event {
-                    // A soft error closes only one channel, and the user of that channel handles it.
+                    // A soft error closes only one channel, and the user of that channel handles
+                    // it.
                     lapin::Event::Error(error)
                         if !error.is_amqp_soft_error() && !context.is_closing() =>
                     {
@@ -77,8 +78,8 @@ impl Connector {
         Ok(connection)
     }
 
-    /// Converts `error` to a `ProviderError`. Also closes the connection, unless RabbitMQ only rejected a
-    /// single request.
+    /// Converts `error` to a `ProviderError`. Also closes the connection, unless RabbitMQ only
+    /// rejected a single request.
     pub(crate) fn report(&self, error: &lapin::Error) -> ProviderError {
         let converted = error::convert(error);
         if converted.ends_connection() {

@@ -1,7 +1,8 @@
-//! Stands in for a temporary queue with RabbitMQ's direct reply-to, for a user who may not create one.
+//! Stands in for a temporary queue with RabbitMQ's direct reply-to, for a user who may not create
+//! one.
 //!
-//! RabbitMQ delivers a direct reply to the channel that has published the request. Any connection of the process can
-//! send one, so its publisher looks the queue up here and passes the replies on.
+//! RabbitMQ delivers a direct reply to the channel that has published the request. Any connection
+//! of the process can send one, so its publisher looks the queue up here and passes the replies on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,7 +42,8 @@ pub(crate) fn exists(queue: &Destination) -> bool {
             .is_some_and(|sender| !sender.is_closed())
 }
 
-/// Passes the replies that arrive on `channel` to `queue`, and closes the channel when the queue is deleted.
+/// Passes the replies that arrive on `channel` to `queue`, and closes the channel when the queue is
+/// deleted.
 pub(crate) async fn forward(
     context: &Arc<Context>,
     channel: Arc<Channel>,

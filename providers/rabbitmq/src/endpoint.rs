@@ -41,7 +41,8 @@ const TUNING_OPTIONS: [&str; 9] = [
     "stack_timeout",
 ];
 
-/// Readiness trusts an open connection. With RabbitMQ's own default, a silent one would stay open for two minutes.
+/// Readiness trusts an open connection. With RabbitMQ's own default, a silent one would stay open
+/// for two minutes.
 const DEFAULT_HEARTBEAT_SECONDS: u16 = 10;
 
 /// The address of a virtual host on a RabbitMQ node.
@@ -138,7 +139,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Opens a connection. `role` is part of the connection name that RabbitMQ's management tools show.
+    /// Opens a connection. `role` is part of the connection name that RabbitMQ's management tools
+    /// show.
     pub(crate) async fn open(
         &self,
         options: &ConnectOptions,
@@ -210,7 +212,8 @@ impl Endpoint {
                         None => Ok(stream),
                     }
                 };
-                // This closure runs on a thread of `lapin`, which the caller's timeout does not interrupt.
+                // This closure runs on a thread of `lapin`, which the caller's timeout does not
+                // interrupt.
                 let open = {
                     let _guard = tokio.enter();
                     tokio::time::timeout(CONNECT_TIMEOUT, open)

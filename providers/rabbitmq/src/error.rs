@@ -19,13 +19,14 @@ pub(crate) fn reply(error: &lapin::Error) -> Option<(u16, &str)> {
     }
 }
 
-/// Returns whether `error` reports a missing exchange, and not a queue whose node is down, which has the same reply code.
+/// Returns whether `error` reports a missing exchange, and not a queue whose node is down, which
+/// has the same reply code.
 pub(crate) fn is_missing_exchange(error: &lapin::Error) -> bool {
     matches!(reply(error), Some((NOT_FOUND, text)) if text.contains("no exchange"))
 }
 
-/// Converts `error`. A failure that reconnecting might fix, such as an unavailable cluster node, becomes
-/// [`ProviderError::ConnectionLost`].
+/// Converts `error`. A failure that reconnecting might fix, such as an unavailable cluster node,
+/// becomes [`ProviderError::ConnectionLost`].
 pub(crate) fn convert(error: &lapin::Error) -> ProviderError {
     match reply(error) {
         Some((ACCESS_REFUSED | NOT_ALLOWED, text)) => ProviderError::Security {

@@ -1,4 +1,5 @@
-//! Writes dead letters with all AMQP properties of their originals, and reads those that RabbitMQ has moved itself.
+//! Writes dead letters with all AMQP properties of their originals, and reads those that RabbitMQ
+//! has moved itself.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +17,12 @@ use crate::message::{
     PERSISTENT, as_text, decode_value,
 };
 
-/// The room for headers that RabbitMQ's default frame of 128 KiB leaves beside the other properties.
+/// The room for headers that RabbitMQ's default frame of 128 KiB leaves beside the other
+/// properties.
 const MAX_HEADER_BYTES: usize = 125 * 1024;
 
-/// Encodes a dead letter. Starts from the `original` AMQP properties, so that it retains what JMS cannot represent.
+/// Encodes a dead letter. Starts from the `original` AMQP properties, so that it retains what JMS
+/// cannot represent.
 pub(crate) fn encode(
     destination: &Destination,
     letter: &Message,
@@ -47,8 +50,8 @@ pub(crate) fn encode(
         .map(|name| message::property(letter, name).map(ShortString::truncated));
     let content_type = content_type.or_else(|| original.content_type().clone());
 
-    // The copy omits `expiration`, because dead letters do not expire, and `user_id`, which RabbitMQ accepts
-    // only from that user.
+    // The copy omits `expiration`, because dead letters do not expire, and `user_id`, which
+    // RabbitMQ accepts only from that user.
     let mut properties = BasicProperties::default()
         .with_delivery_mode(PERSISTENT)
         .with_headers(table.into());
@@ -99,8 +102,9 @@ pub(crate) fn encode(
     })
 }
 
-/// Omits the largest headers if the failure's description has made them too many for a frame. Such a letter would end the
-/// connection at every attempt, until its original and all that were prefetched with it reach their delivery limit.
+/// Omits the largest headers if the failure's description has made them too many for a frame. Such
+/// a letter would end the connection at every attempt, until its original and all that were
+/// prefetched with it reach their delivery limit.
 fn fit_into_frame(headers: &mut BTreeMap<ShortString, AMQPValue>, queue: &Destination) {
     let mut sizes = Vec::new();
     for (name, value) in &*headers {
@@ -135,7 +139,8 @@ pub(crate) fn is_in_its_queue(message: &Message) -> bool {
     message::property(message, dead_letter::QUEUE) == Some(queue.name())
 }
 
-/// Turns a message into a letter if RabbitMQ has dead-lettered it to `queue`, as its latest `x-death` entry describes.
+/// Turns a message into a letter if RabbitMQ has dead-lettered it to `queue`, as its latest
+/// `x-death` entry describes.
 pub(crate) fn describe_death(
     message: &mut Message,
     properties: &BasicProperties,
@@ -168,7 +173,8 @@ pub(crate) fn describe_death(
     }
 }
 
-/// Lets a received message carry its AMQP properties to its dead letter, also through a data source. A send clears them.
+/// Lets a received message carry its AMQP properties to its dead letter, also through a data
+/// source. A send clears them.
 pub(crate) fn attach_properties(message: &mut Message, properties: &BasicProperties) {
     // Encoding does not fail for properties that have been parsed.
     let Ok(encoded) = gen_properties(properties)(Vec::<u8>::new().into()) else {

@@ -1,11 +1,12 @@
-//! The RabbitMQ provider for Corriere. It handles `rabbitmq[+ssl]:` and `amqp[s]:` URLs and uses AMQP 0-9-1.
+//! The RabbitMQ provider for Corriere. It handles `rabbitmq[+ssl]:` and `amqp[s]:` URLs and uses
+//! AMQP 0-9-1.
 //!
-//! Applications do not call this crate. They enable the `rabbitmq` feature of `corriere` and change their
-//! connection URL. The "RabbitMQ" chapter of the user guide describes the behaviour.
+//! Applications do not call this crate. They enable the `rabbitmq` feature of `corriere` and change
+//! their connection URL. The "RabbitMQ" chapter of the user guide describes the behaviour.
 //!
-//! The provider kit applies credit, redelivery and transactions. This crate declares queues, publishes and receives.
-//! The publisher has its own AMQP connection, because RabbitMQ stops reading from publishing connections during a
-//! resource alarm, which would also block acks.
+//! The provider kit applies credit, redelivery and transactions. This crate declares queues,
+//! publishes and receives. The publisher has its own AMQP connection, because RabbitMQ stops
+//! reading from publishing connections during a resource alarm, which would also block acks.
 
 mod connector;
 mod declarations;
@@ -53,8 +54,8 @@ impl Driver for Endpoint {
         Capability::TemporaryDestinations,
         Capability::Wildcards,
     ];
-    /// Spring AMQP's default. A quorum queue replicates each ack before it refills the window, so a much smaller size
-    /// would limit the throughput of fast handlers.
+    /// Spring AMQP's default. A quorum queue replicates each ack before it refills the window, so a
+    /// much smaller size would limit the throughput of fast handlers.
     const PREFETCH: Option<u32> = Some(250);
     const LIMITS_RETURNS: bool = true;
     const HAS_DEAD_LETTER_EXCHANGES: bool = true;
@@ -103,8 +104,8 @@ impl Driver for Endpoint {
     }
 }
 
-/// Returns the sum of a message's delays, during which it stays unacknowledged. Endless retries exceed any timeout,
-/// which then only requeues the message, so their longest delay counts instead.
+/// Returns the sum of a message's delays, during which it stays unacknowledged. Endless retries
+/// exceed any timeout, which then only requeues the message, so their longest delay counts instead.
 fn longest_wait(policy: &RedeliveryPolicy) -> Duration {
     /// Bounds the work for a limit that stands for "endless".
     const MAX_SUMMED_DELAYS: u32 = 100_000;

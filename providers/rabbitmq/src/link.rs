@@ -36,7 +36,8 @@ pub(crate) struct RabbitLink {
     client_id_lock: Option<ShortString>,
     /// The temporary queues that the user may not create.
     direct_replies: parking_lot::Mutex<HashMap<Destination, Replies>>,
-    /// The settings that have been read for each queue. A template opens a consumer for every receive, which must not ask again.
+    /// The settings that have been read for each queue. A template opens a consumer for every
+    /// receive, which must not ask again.
     known_queues: parking_lot::Mutex<HashMap<Destination, QueueSettings>>,
 }
 
@@ -74,7 +75,8 @@ impl RabbitLink {
         })
     }
 
-    /// Returns the queue of a topic subscription. An unnamed subscription gets a new queue each time.
+    /// Returns the queue of a topic subscription. An unnamed subscription gets a new queue each
+    /// time.
     fn subscription_queue(&self, kind: &SubscriptionKind) -> Result<ShortString, ProviderError> {
         let client_id = self.connector.context.options().client_id.as_deref();
         let prefix = &self.connector.endpoint.queue_prefix;
@@ -201,7 +203,8 @@ impl RabbitLink {
             .map_err(report)
     }
 
-    /// Warns if a listener's failed messages would be stuck, because their dead-letter queue may not be created.
+    /// Warns if a listener's failed messages would be stuck, because their dead-letter queue may
+    /// not be created.
     async fn check_dead_letter_queue(&self, topology: &mut Topology, subscription: &Subscription) {
         let Subscription {
             destination,
@@ -373,7 +376,8 @@ impl Link for RabbitLink {
                     .insert(destination.clone(), direct_reply::create(&destination));
                 Ok(destination)
             }
-            // After a failover, the queue stays locked until RabbitMQ notices that the old connection is dead.
+            // After a failover, the queue stays locked until RabbitMQ notices that the old
+            // connection is dead.
             Err(error) if matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => {
                 self.connector.context.fail(&error.to_string());
                 Err(ProviderError::ConnectionLost)
@@ -401,15 +405,16 @@ impl Link for RabbitLink {
         self.publisher.close().await;
         let mut topology = self.topology.lock().await;
         if let Some(queue) = &self.client_id_lock {
-            // RabbitMQ also deletes the queue when the connection ends, but possibly after the client reconnects.
+            // RabbitMQ also deletes the queue when the connection ends, but possibly after the
+            // client reconnects.
             let _ = topology.delete(queue).await;
         }
         topology.close().await;
     }
 }
 
-/// Declares the queue of a topic subscription. Returns `false` if the subscription already exists for a different topic
-/// and cannot be replaced because it has consumers.
+/// Declares the queue of a topic subscription. Returns `false` if the subscription already exists
+/// for a different topic and cannot be replaced because it has consumers.
 async fn declare(
     topology: &mut Topology,
     queue: &ShortString,

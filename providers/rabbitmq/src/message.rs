@@ -18,7 +18,8 @@ use crate::direct_reply;
 use crate::error::rejected;
 use crate::names::{self, DIRECT_REPLY_TO, short};
 
-// The headers for JMS data that AMQP cannot represent. AMQP timestamps have a resolution of one second.
+// The headers for JMS data that AMQP cannot represent. AMQP timestamps have a resolution of one
+// second.
 const BODY_TYPE: &str = "x-jms-body";
 /// The header for the timestamp in milliseconds. RabbitMQ itself uses this name.
 const TIMESTAMP: &str = "timestamp_in_ms";
@@ -27,7 +28,8 @@ pub(crate) const EXPIRATION: &str = "x-jms-expiration";
 const DESTINATION: &str = "x-jms-destination";
 /// The header in which a quorum queue reports how often a message was requeued.
 pub(crate) const DELIVERY_COUNT: &str = "x-delivery-count";
-/// The header in which RabbitMQ 4.3 counts all requeues. Its `x-delivery-count` omits those of `basic.nack`.
+/// The header in which RabbitMQ 4.3 counts all requeues. Its `x-delivery-count` omits those of
+/// `basic.nack`.
 pub(crate) const ACQUIRED_COUNT: &str = "x-acquired-count";
 /// The headers that a handler does not see.
 pub(crate) const HIDDEN_HEADERS: [&str; 6] = [
@@ -42,14 +44,14 @@ pub(crate) const HIDDEN_HEADERS: [&str; 6] = [
 const DEATH_COUNT: &str = "x-death-count";
 pub(crate) const CONTENT_ENCODING: &str = "content_encoding";
 
-/// The `x-jms-body` header value for a text message that has no `content_type` property. Such a message is
-/// published as `text/plain`, and this value tells the receiver not to expose that content type as a
-/// property.
+/// The `x-jms-body` header value for a text message that has no `content_type` property. Such a
+/// message is published as `text/plain`, and this value tells the receiver not to expose that
+/// content type as a property.
 const PLAIN_TEXT: &str = "plain-text";
 const TRANSIENT: u8 = 1;
 pub(crate) const PERSISTENT: u8 = 2;
-/// The maximum total size of a message's properties. RabbitMQ closes the connection if the properties do not
-/// fit in one frame (128 KiB).
+/// The maximum total size of a message's properties. RabbitMQ closes the connection if the
+/// properties do not fit in one frame (128 KiB).
 const MAX_PROPERTY_BYTES: usize = 100 * 1024;
 /// The longest time to live that RabbitMQ accepts: ten years.
 const MAX_TIME_TO_LIVE_MILLIS: u128 = 315_360_000_000;
@@ -169,8 +171,8 @@ fn implied_body_type(content_type: Option<&str>) -> &'static str {
     }
 }
 
-/// Converts a received message, except for its [route](set_route) and its [id](identify). The conversion cannot fail,
-/// because a malformed body becomes a bytes body.
+/// Converts a received message, except for its [route](set_route) and its [id](identify). The
+/// conversion cannot fail, because a malformed body becomes a bytes body.
 pub(crate) fn decode(
     destination: Destination,
     properties: &BasicProperties,
@@ -219,7 +221,8 @@ pub(crate) fn decode(
     let seconds = properties.timestamp().unwrap_or(0);
     headers.timestamp =
         Timestamp(number(properties, TIMESTAMP).unwrap_or(seconds.saturating_mul(1_000)));
-    // RabbitMQ removes the `expiration` property, but not the header, when it dead-letters an expired message.
+    // RabbitMQ removes the `expiration` property, but not the header, when it dead-letters an
+    // expired message.
     headers.expiration = properties
         .expiration()
         .as_ref()
@@ -250,7 +253,8 @@ fn death_count(properties: &BasicProperties) -> Option<i64> {
         .max()
 }
 
-/// Records the exchange that `message` was sent to, unless that is the default one, and its routing key.
+/// Records the exchange that `message` was sent to, unless that is the default one, and its routing
+/// key.
 pub(crate) fn set_route(message: &mut Message, exchange: &str, key: &str) {
     for (name, value) in [(RECEIVED_EXCHANGE, exchange), (RECEIVED_ROUTING_KEY, key)] {
         if exchange.is_empty() {
@@ -263,14 +267,16 @@ pub(crate) fn set_route(message: &mut Message, exchange: &str, key: &str) {
     }
 }
 
-/// Gives a received message its sender's id, or a new one if it has none that was written for this destination or route.
+/// Gives a received message its sender's id, or a new one if it has none that was written for this
+/// destination or route.
 pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
     if let Some(id) = text(properties.message_id()).filter(|id| !id.is_empty()) {
         let headers = message.headers_mut();
         headers.message_id = id.parse().ok();
         if headers.message_id.is_none() {
             headers.message_id = Some(MessageId::new(format!("ID:AMQP:{id}").into(), 1));
-            // A requester without a correlation id expects its message id back as the correlation id.
+            // A requester without a correlation id expects its message id back as the correlation
+            // id.
             headers.preserved_id = Some(id.into());
         }
     }
@@ -286,8 +292,8 @@ pub(crate) fn identify(message: &mut Message, properties: &BasicProperties) {
     message.headers_mut().message_id.get_or_insert_with(new_id);
 }
 
-/// Returns how many times RabbitMQ has requeued a redelivered message. Only quorum queues report this count.
-/// For other queue types, the result is 1.
+/// Returns how many times RabbitMQ has requeued a redelivered message. Only quorum queues report
+/// this count. For other queue types, the result is 1.
 pub(crate) fn requeue_count(properties: &BasicProperties) -> u32 {
     let count = number(properties, DELIVERY_COUNT).max(number(properties, ACQUIRED_COUNT));
     count

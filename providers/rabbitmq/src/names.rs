@@ -10,10 +10,11 @@ use crate::error::rejected;
 
 /// The exchange for topics that name none. RabbitMQ's STOMP and MQTT plugins use the same exchange.
 const TOPIC_EXCHANGE: &str = "amq.topic";
-/// The pseudo-queue for direct reply-to, and the prefix of the addresses that RabbitMQ puts in its place.
+/// The pseudo-queue for direct reply-to, and the prefix of the addresses that RabbitMQ puts in its
+/// place.
 pub(crate) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
-/// The maximum length of a destination name: AMQP's limit of 255 bytes, minus space for the prefix of a
-/// dead-letter queue or a topic address.
+/// The maximum length of a destination name: AMQP's limit of 255 bytes, minus space for the prefix
+/// of a dead-letter queue or a topic address.
 const MAX_NAME_BYTES: usize = 245;
 
 /// Rejects a destination whose name or options request a feature that RabbitMQ lacks.
@@ -94,7 +95,8 @@ pub(crate) fn internal_queue(
     client_id: Option<&str>,
     name: &str,
 ) -> Result<ShortString, ProviderError> {
-    // Without escaping, client `a.b` with name `c` and client `a` with name `b.c` would share a queue.
+    // Without escaping, client `a.b` with name `c` and client `a` with name `b.c` would share a
+    // queue.
     let scope = client_id
         .map(|id| id.replace('%', "%25").replace('.', "%2E") + ".")
         .unwrap_or_default();
@@ -125,7 +127,8 @@ pub(crate) fn parse_reply_address(address: &str) -> Option<Destination> {
         Some(_) => return Destination::topic(address).ok(),
         None => (DestinationKind::Queue, address),
     };
-    // Corriere generates the names that start with `ID:`, and RabbitMQ generates those that start with `amq.`.
+    // Corriere generates the names that start with `ID:`, and RabbitMQ generates those that start
+    // with `amq.`.
     let is_temporary = name.starts_with("ID:") || name.starts_with("amq.");
     if is_temporary {
         Destination::temporary(kind, name)

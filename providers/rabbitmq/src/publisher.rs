@@ -1,6 +1,8 @@
-//! Publishes messages in order and waits for their confirms. Any number of messages can await confirms at once.
+//! Publishes messages in order and waits for their confirms. Any number of messages can await
+//! confirms at once.
 //!
-//! Each exchange and each named queue has a task and a channel of its own, so that a blocked one delays no other.
+//! Each exchange and each named queue has a task and a channel of its own, so that a blocked one
+//! delays no other.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -28,13 +30,14 @@ use crate::names::{DIRECT_REPLY_TO, exchange, routing_key};
 use crate::topology::Topology;
 
 const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The delays between retries when RabbitMQ rejects the first message published to a queue. Their sum is long
-/// enough for a quorum queue to elect a leader.
+/// The delays between retries when RabbitMQ rejects the first message published to a queue. Their
+/// sum is long enough for a quorum queue to elect a leader.
 const RETRY_DELAYS_MILLIS: [u64; 7] = [100, 200, 400, 800, 1_600, 3_200, 6_400];
 /// The maximum number of queues that the publisher remembers having published to. Without a limit,
 /// `used_queues` would grow with every new reply address.
 const MAX_USED_QUEUES: usize = 10_000;
-/// The maximum number of routes that have a channel of their own. Further routes share the channel of [`Route::Other`].
+/// The maximum number of routes that have a channel of their own. Further routes share the channel
+/// of [`Route::Other`].
 const MAX_ROUTES: usize = 64;
 
 /// RabbitMQ's response to a published message, or `None` if the timeout elapsed.
@@ -157,7 +160,8 @@ struct Task {
     connector: Arc<Connector>,
     connection: SharedConnection,
     channel: Option<Arc<Channel>>,
-    /// The unconfirmed messages. `lapin` queues a message when its future is first polled, which happens in order.
+    /// The unconfirmed messages. `lapin` queues a message when its future is first polled, which
+    /// happens in order.
     in_flight: FuturesOrdered<BoxFuture<'static, Outcome>>,
     /// The channel for the requests of each queue that gets direct replies.
     request_channels: HashMap<Destination, Arc<Channel>>,
@@ -165,8 +169,9 @@ struct Task {
     used_queues: HashSet<Destination>,
     /// The exchanges that have accepted a message.
     used_exchanges: HashSet<String>,
-    /// The routing key and id of each message that RabbitMQ returned as unroutable, kept until its confirm is
-    /// processed. `lapin` reports a return with the next confirm, which can belong to an earlier message.
+    /// The routing key and id of each message that RabbitMQ returned as unroutable, kept until its
+    /// confirm is processed. `lapin` reports a return with the next confirm, which can belong to an
+    /// earlier message.
     returned: Vec<(ShortString, Option<ShortString>)>,
     /// The first error in the batch whose confirms are being processed.
     failure: Option<ProviderError>,
@@ -246,12 +251,13 @@ impl Task {
         is_new_exchange || is_new_queue
     }
 
-    /// Publishes the first message to an exchange, to a queue or on a channel, while no other is in flight. A missing or
-    /// forbidden exchange closes the channel, which would fail the others too.
+    /// Publishes the first message to an exchange, to a queue or on a channel, while no other is in
+    /// flight. A missing or forbidden exchange closes the channel, which would fail the others too.
     ///
-    /// Retries if RabbitMQ rejects it. While a queue elects a leader, which is likely after a failover, RabbitMQ 3 rejects
-    /// a publisher's first message. Later messages need no retry, because RabbitMQ holds them instead. An exchange gets
-    /// no retry, which would delay its other keys, and repeat the message in the queues that have accepted it.
+    /// Retries if RabbitMQ rejects it. While a queue elects a leader, which is likely after a
+    /// failover, RabbitMQ 3 rejects a publisher's first message. Later messages need no retry,
+    /// because RabbitMQ holds them instead. An exchange gets no retry, which would delay its other
+    /// keys, and repeat the message in the queues that have accepted it.
     async fn publish_first(&mut self, message: Outgoing, deadline: Instant) -> Confirm {
         let mut delays = RETRY_DELAYS_MILLIS.map(Duration::from_millis).into_iter();
         loop {
@@ -302,8 +308,8 @@ impl Task {
         Ok(channel)
     }
 
-    /// Connects if necessary, waits for any RabbitMQ resource alarm to clear, and finds or creates the queues that
-    /// `messages` are addressed to.
+    /// Connects if necessary, waits for any RabbitMQ resource alarm to clear, and finds or creates
+    /// the queues that `messages` are addressed to.
     async fn prepare(
         &mut self,
         messages: &[Outgoing],
@@ -349,7 +355,8 @@ impl Task {
                 ProviderError::ConnectionLost
             })?;
         let prepare = async {
-            // During an alarm, published messages would accumulate in memory and arrive after their sends failed.
+            // During an alarm, published messages would accumulate in memory and arrive after their
+            // sends failed.
             while connection.status().blocked() {
                 tokio::time::sleep(ALARM_POLL_INTERVAL).await;
             }
@@ -410,7 +417,8 @@ impl Task {
         }: Outcome,
     ) -> Result<(), ProviderError> {
         let Some(confirm) = confirm else {
-            // In a partition, a channel of RabbitMQ 3 can keep waiting for the queue's former leader.
+            // In a partition, a channel of RabbitMQ 3 can keep waiting for the queue's former
+            // leader.
             self.channel = None;
             let reason = "RabbitMQ did not confirm the message within the send timeout, but may still deliver it";
             return Err(unconfirmed(&destination, id.as_ref(), reason));
@@ -427,7 +435,8 @@ impl Task {
             ));
         }
         if !is_accepted {
-            // A channel that first used a queue during an election keeps rejecting that queue's messages.
+            // A channel that first used a queue during an election keeps rejecting that queue's
+            // messages.
             self.channel = None;
             return Err(unconfirmed(
                 &destination,
@@ -512,7 +521,8 @@ impl Task {
     }
 }
 
-/// Returns whether `destination` is a queue that the application has named, rather than a caller's reply address.
+/// Returns whether `destination` is a queue that the application has named, rather than a caller's
+/// reply address.
 fn is_named_queue(destination: &Destination) -> bool {
     !destination.is_topic() && !destination.is_temporary() && !destination.is_reply_address()
 }

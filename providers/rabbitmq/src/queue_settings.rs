@@ -1,7 +1,8 @@
 //! Finds out how an existing queue was declared.
 //!
-//! AMQP cannot query that. But RabbitMQ refuses a declaration that differs, and names one setting with its current value.
-//! Correcting the declaration until it is accepted reveals them all, and changes nothing. Policies stay invisible.
+//! AMQP cannot query that. But RabbitMQ refuses a declaration that differs, and names one setting
+//! with its current value. Correcting the declaration until it is accepted reveals them all, and
+//! changes nothing. Policies stay invisible.
 
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
@@ -12,13 +13,15 @@ use crate::message::as_text;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Provider,
-    /// The queue has other arguments, or the user may not declare it. It can have any delivery limit.
+    /// The queue has other arguments, or the user may not declare it. It can have any delivery
+    /// limit.
     Foreign,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A quorum queue counts returns, and delivers the returned messages first, in the order of their return.
+    /// A quorum queue counts returns, and delivers the returned messages first, in the order of
+    /// their return.
     Quorum,
     Classic {
         /// Whether the queue may end with its last consumer.
@@ -44,14 +47,16 @@ impl Kind {
 pub(crate) struct QueueSettings {
     pub(crate) origin: Origin,
     pub(crate) kind: Kind,
-    /// Whether the queue has a single active consumer, or `None` if the queue's arguments could not be read.
+    /// Whether the queue has a single active consumer, or `None` if the queue's arguments could not
+    /// be read.
     pub(crate) is_single_active: Option<bool>,
     pub(crate) delivery_limit: Option<u32>,
     pub(crate) has_dead_letter_exchange: bool,
 }
 
 impl QueueSettings {
-    /// Describes a queue whose arguments have not been read. The provider declares no such queue with a single active consumer.
+    /// Describes a queue whose arguments have not been read. The provider declares no such queue
+    /// with a single active consumer.
     pub(crate) fn unread(origin: Origin, kind: Kind) -> Self {
         let is_single_active = (origin == Origin::Provider).then_some(false);
         Self {
@@ -129,7 +134,8 @@ impl TrialDeclaration {
     }
 }
 
-/// Parses `inequivalent arg 'NAME' … but current is`, followed by `none`, `'VALUE'` or `the value 'VALUE' of type 'TYPE'`.
+/// Parses `inequivalent arg 'NAME' … but current is`, followed by `none`, `'VALUE'` or
+/// `the value 'VALUE' of type 'TYPE'`.
 fn parse_refusal(text: &str) -> Option<(&str, Option<AMQPValue>)> {
     let (name, rest) = text.split_once("inequivalent arg '")?.1.split_once('\'')?;
     let (_, current) = rest.rsplit_once(" but current is ")?;

@@ -27,8 +27,8 @@ use crate::queue_settings::{Kind, Origin, QueueSettings, TrialDeclaration};
 
 /// The time after which RabbitMQ deletes a shared, non-durable subscription that has no consumers.
 const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
-/// How long to wait for another connection in this process to finish declaring the same queue. The wait is
-/// limited because a RabbitMQ resource alarm can block that connection.
+/// How long to wait for another connection in this process to finish declaring the same queue. The
+/// wait is limited because a RabbitMQ resource alarm can block that connection.
 const DECLARATION_WAIT: Duration = Duration::from_secs(10);
 /// The first delay before refused declarations are repeated. It doubles, because RabbitMQ logs
 /// every refusal.
@@ -37,16 +37,18 @@ const MAX_REDECLARATION_DELAY: Duration = Duration::from_mins(1);
 /// How many times `delete_if_unused` checks a queue's consumer count before it gives up.
 const CONSUMER_CHECKS: u32 = 100;
 const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The queue argument that stores a subscription's topic. It is used to detect a change of topic, because
-/// AMQP cannot list a queue's bindings. RabbitMQ rejects an attempt to redeclare the queue with a different
-/// value.
+/// The queue argument that stores a subscription's topic. It is used to detect a change of topic,
+/// because AMQP cannot list a queue's bindings. RabbitMQ rejects an attempt to redeclare the queue
+/// with a different value.
 const TOPIC_ARGUMENT: &str = "x-dead-letter-routing-key";
-/// The maximum number of trial declarations, which is more than the number of settings that RabbitMQ compares in a declaration.
+/// The maximum number of trial declarations, which is more than the number of settings that
+/// RabbitMQ compares in a declaration.
 const MAX_TRIAL_DECLARATIONS: usize = 20;
 
 type Outcome = std::result::Result<(), ProviderError>;
 
-/// An AMQP connection with a separate channel for declarations, because a failed declaration closes its channel.
+/// An AMQP connection with a separate channel for declarations, because a failed declaration closes
+/// its channel.
 #[derive(Debug)]
 pub(crate) struct Topology {
     pub(crate) connection: Arc<Connection>,
@@ -61,7 +63,8 @@ impl Topology {
         }
     }
 
-    /// Declares what the configuration lists. Every connection does this, because RabbitMQ may have come back empty.
+    /// Declares what the configuration lists. Every connection does this, because RabbitMQ may have
+    /// come back empty.
     ///
     /// A refusal must not stop the work on other queues, so it only degrades health.
     pub(crate) async fn declare_configured(&mut self, connector: &Arc<Connector>) -> Outcome {
@@ -163,8 +166,9 @@ impl Topology {
         Ok(refusal)
     }
 
-    /// Declares a configured queue. Adds no argument but the type, so that another client's declaration of the same queue agrees.
-    /// Adds the exchange of each refused binding to `unbound`.
+    /// Declares a configured queue. Adds no argument but the type, so that another client's
+    /// declaration of the same queue agrees. Adds the exchange of each refused binding to
+    /// `unbound`.
     async fn declare_queue(
         &mut self,
         declared: &Declaration,
@@ -205,7 +209,8 @@ impl Topology {
         result
     }
 
-    /// Creates the queue if it is missing, and the configuration lists it or `may_create` agrees. An existing queue is only looked up.
+    /// Creates the queue if it is missing, and the configuration lists it or `may_create` agrees.
+    /// An existing queue is only looked up.
     pub(crate) async fn ensure_queue(
         &mut self,
         connector: &Connector,
@@ -254,7 +259,8 @@ impl Topology {
         }
     }
 
-    /// Finds out how an existing queue was declared. RabbitMQ logs each difference from the provider's own queues.
+    /// Finds out how an existing queue was declared. RabbitMQ logs each difference from the
+    /// provider's own queues.
     pub(crate) async fn read_settings(
         &mut self,
         destination: &Destination,
@@ -284,9 +290,9 @@ impl Topology {
         ))
     }
 
-    /// Finds out the kind of a queue. This needs only the read permission: a queue names its type when it refuses an
-    /// argument for streams. A stream refuses the consumer too, because it has no prefetch count. A text that RabbitMQ has
-    /// truncated leaves the most restrictive kind.
+    /// Finds out the kind of a queue. This needs only the read permission: a queue names its type
+    /// when it refuses an argument for streams. A stream refuses the consumer too, because it has
+    /// no prefetch count. A text that RabbitMQ has truncated leaves the most restrictive kind.
     pub(crate) async fn read_kind(&mut self, queue: ShortString) -> Result<Kind> {
         let mut arguments = FieldTable::default();
         arguments.insert(
@@ -315,13 +321,15 @@ impl Topology {
         })
     }
 
-    /// Returns whether a queue whose settings cannot be read is a quorum queue with a single active consumer.
+    /// Returns whether a queue whose settings cannot be read is a quorum queue with a single active
+    /// consumer.
     pub(crate) async fn has_single_active_consumer(
         &mut self,
         url: &str,
         queue: &Destination,
     ) -> Result<bool> {
-        /// The queues that have answered with a message. Asking again would use up its delivery limit.
+        /// The queues that have answered with a message. Asking again would use up its delivery
+        /// limit.
         static ORDINARY: Mutex<BTreeSet<(String, Destination)>> = Mutex::new(BTreeSet::new());
         let key = (url.to_owned(), queue.clone());
         if ORDINARY.lock().contains(&key) {
@@ -359,8 +367,8 @@ impl Topology {
             .map(drop)
     }
 
-    /// Creates the queue of a named subscription. Returns `false` if the queue already exists but was created
-    /// for a different topic.
+    /// Creates the queue of a named subscription. Returns `false` if the queue already exists but
+    /// was created for a different topic.
     pub(crate) async fn declare_subscription(
         &mut self,
         queue: &ShortString,
@@ -427,9 +435,9 @@ impl Topology {
         }
     }
 
-    /// Deletes `queue` and returns the number of messages that it held, or `None` if it has consumers. The
-    /// consumer count is checked several times, because RabbitMQ still counts a cancelled consumer until its
-    /// last ack has been replicated.
+    /// Deletes `queue` and returns the number of messages that it held, or `None` if it has
+    /// consumers. The consumer count is checked several times, because RabbitMQ still counts a
+    /// cancelled consumer until its last ack has been replicated.
     pub(crate) async fn delete_if_unused(&mut self, queue: &ShortString) -> Result<Option<u32>> {
         for _ in 0..CONSUMER_CHECKS {
             if self.consumer_count(queue).await?.unwrap_or(0) == 0 {
@@ -514,16 +522,18 @@ fn quorum_arguments(mut arguments: FieldTable) -> FieldTable {
         "x-queue-type".into(),
         AMQPValue::LongString("quorum".into()),
     );
-    // Without a limit, RabbitMQ 3 requeues a message at the back of the queue, and RabbitMQ 4 discards the
-    // message after 20 deliveries.
+    // Without a limit, RabbitMQ 3 requeues a message at the back of the queue, and RabbitMQ 4
+    // discards the message after 20 deliveries.
     arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
     arguments
 }
 
-/// Acquires a process-wide lock for declaring `queue`. Returns `None` if waiting for the lock times out.
+/// Acquires a process-wide lock for declaring `queue`. Returns `None` if waiting for the lock times
+/// out.
 ///
-/// Concurrent declarations are unsafe. While RabbitMQ is still creating a quorum queue, it confirms a second
-/// declaration immediately, but closes the second connection if that connection then uses the queue.
+/// Concurrent declarations are unsafe. While RabbitMQ is still creating a quorum queue, it confirms
+/// a second declaration immediately, but closes the second connection if that connection then uses
+/// the queue.
 async fn lock_declaration(queue: &ShortString) -> Option<OwnedMutexGuard<()>> {
     static LOCKS: Mutex<BTreeMap<ShortString, Arc<AsyncMutex<()>>>> = Mutex::new(BTreeMap::new());
     let lock = {
@@ -536,7 +546,8 @@ async fn lock_declaration(queue: &ShortString) -> Option<OwnedMutexGuard<()>> {
         .ok()
 }
 
-/// Returns the message and consumer counts of `queue`. RabbitMQ closes `channel` if the queue does not exist.
+/// Returns the message and consumer counts of `queue`. RabbitMQ closes `channel` if the queue does
+/// not exist.
 pub(crate) async fn inspect(channel: &Channel, queue: &ShortString) -> Result<lapin::Queue> {
     let options = QueueDeclareOptions {
         passive: true,

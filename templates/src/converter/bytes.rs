@@ -6,7 +6,8 @@ use super::read_value::read_value;
 use super::write_value::to_value;
 use super::{ConversionError, MessageConverter, Visit};
 
-/// Converts byte sequences (`Vec<u8>`, `bytes::Bytes`, slices and arrays) to and from bytes messages.
+/// Converts byte sequences (`Vec<u8>`, `bytes::Bytes`, slices and arrays) to and from bytes
+/// messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BytesConverter;
 

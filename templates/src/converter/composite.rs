@@ -8,9 +8,10 @@ use super::{ConversionError, JsonConverter, MessageConverter, SchemaSource, Type
 
 /// A converter that delegates each message to one of several converters.
 ///
-/// For an incoming message, it uses the first converter that [matches the message's content
-/// type](MessageConverter::matches_content_type). If none matches, it tries all converters in order. For an
-/// outgoing value, it uses the first converter that can serialise the value.
+/// For an incoming message, it uses the first converter that
+/// [matches the message's content type](MessageConverter::matches_content_type). If none matches,
+/// it tries all converters in order. For an outgoing value, it uses the first converter that can
+/// serialise the value.
 #[derive(Clone, Debug)]
 pub struct CompositeConverter {
     converters: Vec<Arc<dyn MessageConverter>>,
@@ -25,8 +26,8 @@ impl CompositeConverter {
 }
 
 impl Default for CompositeConverter {
-    /// Creates a composite converter that supports JSON, plus XML and MessagePack if the `xml` and `msgpack`
-    /// features are enabled.
+    /// Creates a composite converter that supports JSON, plus XML and MessagePack if the `xml` and
+    /// `msgpack` features are enabled.
     fn default() -> Self {
         Self::new(vec![
             Arc::new(JsonConverter::new()),
@@ -46,7 +47,9 @@ impl MessageConverter for CompositeConverter {
         for converter in &self.converters {
             match converter.to_message(value) {
                 Ok(message) => return Ok(message),
-                // A converter with schemas can fail because its registry is down, or because the value violates its schema. Do not fall back to the next converter, which would put a different format on the topic.
+                // A converter with schemas can fail because its registry is down, or because the
+                // value violates its schema. Do not fall back to the next converter, which would
+                // put a different format on the topic.
                 Err(error) if converter.schemas().is_some() => return Err(error),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
@@ -95,7 +98,8 @@ impl MessageConverter for CompositeConverter {
     }
 
     fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
-        // Use only a converter that matches the request's content type. The sender would mistake a failure reply in any other format for a result.
+        // Use only a converter that matches the request's content type. The sender would mistake a
+        // failure reply in any other format for a result.
         let converter = self
             .converters
             .iter()

@@ -2,9 +2,9 @@
 
 use corriere_core::{Message, Properties, Value};
 
-/// Returns `true` if `format` is the subtype or the suffix of the message's content type. For example, `xml`
-/// matches both `text/xml` and `application/soap+xml`. The comparison ignores case and parameters such as
-/// `charset`.
+/// Returns `true` if `format` is the subtype or the suffix of the message's content type. For
+/// example, `xml` matches both `text/xml` and `application/soap+xml`. The comparison ignores case
+/// and parameters such as `charset`.
 pub(super) fn declares_format(message: &Message, format: &str) -> bool {
     let content_type = message
         .properties()

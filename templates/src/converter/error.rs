@@ -56,7 +56,8 @@ pub enum ConversionError {
         /// The requested Rust type, if known.
         target: Option<&'static str>,
     },
-    /// The converter has an allow-list, and the message's type id is missing or is not on that list.
+    /// The converter has an allow-list, and the message's type id is missing or is not on that
+    /// list.
     #[error("{message} has {} in property `{property}`; expected one of `allowed_type_ids`", describe_id(.found))]
     #[non_exhaustive]
     TypeNotAllowed {
@@ -84,7 +85,8 @@ pub enum ConversionError {
     },
     /// The converter cannot currently get a schema from its schema registry.
     ///
-    /// This error does not mean that the message or the value is invalid. In a listener, the failure does not count as a delivery attempt of the message.
+    /// This error does not mean that the message or the value is invalid. In a listener, the
+    /// failure does not count as a delivery attempt of the message.
     #[error("the conversion must wait: {reason}")]
     #[non_exhaustive]
     Unavailable {
@@ -104,7 +106,8 @@ pub struct MessageContext {
 }
 
 impl ConversionError {
-    /// Creates an error that reports that the converter cannot reach a service it needs, such as a schema registry.
+    /// Creates an error that reports that the converter cannot reach a service it needs, such as a
+    /// schema registry.
     #[must_use]
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable {
@@ -133,7 +136,8 @@ impl ConversionError {
 
     /// Creates a deserialisation error.
     ///
-    /// Serde's errors can quote the offending value. The value may be a secret, and the error appears in the log and the console. The quoted value is therefore removed from `reason`.
+    /// Serde's errors can quote the offending value. The value may be a secret, and the error
+    /// appears in the log and the console. The quoted value is therefore removed from `reason`.
     pub fn read(message: &Message, reason: impl fmt::Display) -> Self {
         Self::Read {
             message: message_context(message),
@@ -215,7 +219,8 @@ fn without_value(reason: &str) -> String {
         return reason.to_owned();
     };
 
-    // The quoted value can itself contain ", expected ", so search for the last occurrence, which the deserializer wrote.
+    // The quoted value can itself contain ", expected ", so search for the last occurrence, which
+    // the deserializer wrote.
     let end = reason
         .rfind(", expected ")
         .filter(|end| *end > start)

@@ -22,8 +22,8 @@ thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// The initial properties of every outgoing JSON message. They are shared between messages and copied on
-/// write.
+/// The initial properties of every outgoing JSON message. They are shared between messages and
+/// copied on write.
 static PROPERTIES: LazyLock<Properties> = LazyLock::new(|| {
     let mut properties = Properties::default();
     properties.set_unchecked(Properties::CONTENT_TYPE, APPLICATION_JSON.into());
@@ -34,12 +34,14 @@ static PROPERTIES: LazyLock<Properties> = LazyLock::new(|| {
 ///
 /// Outgoing messages have `content_type` set to `application/json`.
 ///
-/// When you read a message as a `String`, its text is returned verbatim instead of being parsed in two cases:
+/// When you read a message as a `String`, its text is returned verbatim instead of being parsed in
+/// two cases:
 ///
 /// - The message is a text message without a JSON content type.
 /// - The message is a bytes message without any content type, and does not start with a quote.
 ///
-/// To write and check type ids, wrap this converter in a [`TypeIdConverter`](super::TypeIdConverter).
+/// To write and check type ids, wrap this converter in a
+/// [`TypeIdConverter`](super::TypeIdConverter).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct JsonConverter;

@@ -22,9 +22,9 @@ pub(super) struct JsonBody<'de> {
 #[derive(Clone, Copy, Debug)]
 enum Shape<'de> {
     Json,
-    /// Text without a JSON content type. If the caller requests a string, the text is returned verbatim,
-    /// because most producers set no content type on plain text. For any other target type, the text is
-    /// parsed as JSON.
+    /// Text without a JSON content type. If the caller requests a string, the text is returned
+    /// verbatim, because most producers set no content type on plain text. For any other target
+    /// type, the text is parsed as JSON.
     Undeclared(&'de str),
     Empty,
     Absent,
@@ -75,7 +75,8 @@ impl<'de> JsonBody<'de> {
         }
     }
 
-    /// Calls `read` to deserialise one JSON value. Fails if the body has trailing data after that value.
+    /// Calls `read` to deserialise one JSON value. Fails if the body has trailing data after that
+    /// value.
     pub(super) fn read_all<R>(
         self,
         read: impl FnOnce(JsonDeserializer<'_, 'de>) -> Result<R, Error>,
@@ -104,14 +105,14 @@ pub(super) struct JsonDeserializer<'a, 'de> {
 }
 
 impl<'a, 'de> JsonDeserializer<'a, 'de> {
-    /// Returns `true` if the body is the text `null` and has no JSON content type. Such a body is read as
-    /// `None`, even for `Option<String>`.
+    /// Returns `true` if the body is the text `null` and has no JSON content type. Such a body is
+    /// read as `None`, even for `Option<String>`.
     fn is_null(&self) -> bool {
         matches!(self.shape, Shape::Undeclared(text) if text.trim() == "null")
     }
 
-    /// Returns the underlying `serde_json` deserializer, so that the body is parsed as JSON regardless of its
-    /// content type. Fails if the message has no body.
+    /// Returns the underlying `serde_json` deserializer, so that the body is parsed as JSON
+    /// regardless of its content type. Fails if the message has no body.
     fn json(self) -> Result<&'a mut serde_json::Deserializer<SliceRead<'de>>, Error> {
         if matches!(self.shape, Shape::Absent) {
             return Err(Error::custom(
@@ -204,8 +205,8 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
     }
 }
 
-/// Returns the path of the field that failed to deserialise. The path is found by running `read` again with
-/// path tracking, because tracking is too slow to enable for every message.
+/// Returns the path of the field that failed to deserialise. The path is found by running `read`
+/// again with path tracking, because tracking is too slow to enable for every message.
 pub(super) fn error_path<'de>(
     body: JsonBody<'de>,
     read: impl FnOnce(

@@ -18,10 +18,10 @@ use super::{ConversionError, MessageConverter, Visit};
 
 /// Converts flat structs and string-keyed maps to and from map messages.
 ///
-/// A field may be a boolean, number, character, string, byte sequence or unit enum variant, optionally
-/// wrapped in an `Option`. Each field is stored as the matching JMS type, such as `int` for `i32`. JMS has no
-/// unsigned types, so unsigned integers are widened: `u32` becomes `long`. Nested structs and lists are
-/// rejected with an error that names the field.
+/// A field may be a boolean, number, character, string, byte sequence or unit enum variant,
+/// optionally wrapped in an `Option`. Each field is stored as the matching JMS type, such as `int`
+/// for `i32`. JMS has no unsigned types, so unsigned integers are widened: `u32` becomes `long`.
+/// Nested structs and lists are rejected with an error that names the field.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MapConverter;
 

@@ -11,9 +11,11 @@
 //! | `SoapConverter` (feature `xml`) | a SOAP envelope in a bytes message | SOAP in a text or bytes message |
 //! | `MessagePackConverter` (feature `msgpack`) | MessagePack in a bytes message | a bytes message |
 //!
-//! [`CompositeConverter`] selects a converter by content type, and [`TypeIdConverter`] adds type ids.
+//! [`CompositeConverter`] selects a converter by content type, and [`TypeIdConverter`] adds type
+//! ids.
 //!
-//! A missing body converts only to `None` or `()`. An empty text body converts to an empty `String`.
+//! A missing body converts only to `None` or `()`. An empty text body converts to an empty
+//! `String`.
 
 mod bytes;
 mod composite;
@@ -68,15 +70,16 @@ pub use self::type_name::serialized_name;
 #[cfg(feature = "xml")]
 pub use self::xml::XmlConverter;
 
-/// A callback that deserialises the target type. [`MessageConverter::read`] calls it with a deserializer for
-/// the message body.
+/// A callback that deserialises the target type. [`MessageConverter::read`] calls it with a
+/// deserializer for the message body.
 pub type Visit<'a> =
     &'a mut dyn FnMut(&mut dyn erased_serde::Deserializer<'_>) -> Result<(), erased_serde::Error>;
 
 /// Converts values to and from messages, like Spring's `MessageConverter`.
 ///
 /// Callers use [`encode`](trait@MessageConverter#method.encode) and
-/// [`decode`](trait@MessageConverter#method.decode). An implementation typically wraps a serde format:
+/// [`decode`](trait@MessageConverter#method.decode). An implementation typically wraps a serde
+/// format:
 ///
 /// ```
 /// // Needs the crate `serde_json`.
@@ -123,8 +126,8 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
     /// Fails if the converter cannot represent the value.
     fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError>;
 
-    /// Calls `visit` with a deserializer for the body of `message`. If `visit` fails, the converter may call
-    /// it again with a fresh deserializer to locate the error.
+    /// Calls `visit` with a deserializer for the body of `message`. If `visit` fails, the converter
+    /// may call it again with a fresh deserializer to locate the error.
     ///
     /// # Errors
     /// Fails if the converter does not support the body type, or if `visit` fails.
@@ -136,20 +139,24 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
         false
     }
 
-    /// Returns this converter's type id settings, or `None` if it does not use type ids. The default
-    /// implementation returns `None`.
+    /// Returns this converter's type id settings, or `None` if it does not use type ids. The
+    /// default implementation returns `None`.
     fn type_ids(&self) -> Option<&TypeIds> {
         None
     }
 
     /// Adjusts a listener's `reply` to match its `request`.
     ///
-    /// Implement this method if the format of a reply depends on the request, as it does in SOAP. The default implementation does nothing.
+    /// Implement this method if the format of a reply depends on the request, as it does in SOAP.
+    /// The default implementation does nothing.
     fn adapt_reply(&self, _request: &Message, _reply: &mut Message) {}
 
-    /// Returns a reply that tells the sender of `request` that the listener has given up on the request.
+    /// Returns a reply that tells the sender of `request` that the listener has given up on the
+    /// request.
     ///
-    /// Implement this method if your format has error replies, such as SOAP faults. `reason` is safe to reveal to the sender. `is_invalid` is `true` if the sender is at fault. The default implementation returns `None`.
+    /// Implement this method if your format has error replies, such as SOAP faults. `reason` is
+    /// safe to reveal to the sender. `is_invalid` is `true` if the sender is at fault. The default
+    /// implementation returns `None`.
     fn failure_reply(
         &self,
         _request: &Message,
@@ -166,8 +173,8 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
     }
 }
 
-/// Runs `visit` on `deserializer` while tracking the current field path, so that an error can name the field
-/// that failed to deserialise.
+/// Runs `visit` on `deserializer` while tracking the current field path, so that an error can name
+/// the field that failed to deserialise.
 #[cfg(any(feature = "xml", feature = "msgpack"))]
 fn read_tracked<'de>(
     message: &Message,
@@ -199,7 +206,8 @@ impl dyn MessageConverter {
         };
         let mut message = encoded.map_err(|error| error.with_source_type(type_name::<T>()))?;
 
-        // Serde reports no type name for a struct with a flattened field, and the converter does not know `T`. The type id of such a struct is therefore set here.
+        // Serde reports no type name for a struct with a flattened field, and the converter does
+        // not know `T`. The type id of such a struct is therefore set here.
         let ids = self.type_ids();
         if (ids.is_some() || matches!(message.body(), Body::Object(_)))
             && let Some(name) = type_name::flattened_name(value)
@@ -324,8 +332,8 @@ impl ConverterType {
         inventory::iter::<Self>.into_iter()
     }
 
-    /// Returns all converter types registered under `name`. More than one result indicates a name conflict,
-    /// which the application reports as an error.
+    /// Returns all converter types registered under `name`. More than one result indicates a name
+    /// conflict, which the application reports as an error.
     pub fn named(name: &str) -> impl Iterator<Item = &'static Self> {
         Self::all().filter(move |converter| converter.name == name)
     }

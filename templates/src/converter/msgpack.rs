@@ -7,13 +7,14 @@ use super::content_type::declares_format;
 use super::read_value::read_null;
 use super::{ConversionError, MessageConverter, Visit, read_tracked};
 
-/// The maximum nesting depth of a MessagePack value. The JSON and XML converters have the same limit.
+/// The maximum nesting depth of a MessagePack value. The JSON and XML converters have the same
+/// limit.
 const MAX_DEPTH: usize = 128;
 
 /// Converts values to and from bytes messages that contain MessagePack.
 ///
-/// Outgoing messages have `content_type` set to `application/vnd.msgpack`. Structs are written as maps with
-/// field names, so that the reader does not depend on the order of the fields.
+/// Outgoing messages have `content_type` set to `application/vnd.msgpack`. Structs are written as
+/// maps with field names, so that the reader does not depend on the order of the fields.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MessagePackConverter;
 
@@ -37,8 +38,8 @@ impl MessageConverter for MessagePackConverter {
             }
         };
 
-        // The structure is checked in a separate pass, because `rmp_serde` does not apply its depth limit to
-        // enums. A deeply nested value of a recursive enum would overflow the stack.
+        // The structure is checked in a separate pass, because `rmp_serde` does not apply its depth
+        // limit to enums. A deeply nested value of a recursive enum would overflow the stack.
         let mut structure = rmp_serde::Deserializer::new(bytes);
         structure.set_max_depth(MAX_DEPTH);
         IgnoredAny::deserialize(&mut structure)

@@ -9,11 +9,11 @@ use super::read_value::read_null;
 use super::type_name::serialized_name;
 use super::{ConversionError, MessageConverter, Visit};
 
-/// Serialises values as JSON in object messages. Sets `content_type` to `application/json` and `_type` to the
-/// serde type name, if there is one.
+/// Serialises values as JSON in object messages. Sets `content_type` to `application/json` and
+/// `_type` to the serde type name, if there is one.
 ///
-/// Reads object and bytes messages that have a JSON content type. Java-serialised objects are rejected. The
-/// caller always chooses the target type; it is never taken from `_type`.
+/// Reads object and bytes messages that have a JSON content type. Java-serialised objects are
+/// rejected. The caller always chooses the target type; it is never taken from `_type`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ObjectConverter;

@@ -1,7 +1,8 @@
 //! Protobuf payloads.
 //!
-//! Templates, listeners and sagas take serde types, so [`Proto`] presents itself to serde as a newtype struct of bytes.
-//! The name of that struct tells `encode` and `decode` to call this module instead of the converter.
+//! Templates, listeners and sagas take serde types, so [`Proto`] presents itself to serde as a
+//! newtype struct of bytes. The name of that struct tells `encode` and `decode` to call this module
+//! instead of the converter.
 
 use std::any::TypeId;
 use std::collections::HashMap;
@@ -27,7 +28,8 @@ pub const PROTOBUF_CONTENT_TYPE: &str = "application/x-protobuf";
 
 /// A payload that is sent and received as Protobuf, whichever converter is configured.
 ///
-/// The message has a bytes body, and its type id is the full Protobuf name of `T`. Receiving fails with a [`ConversionError`] if the body is invalid or the message has a different type id.
+/// The message has a bytes body, and its type id is the full Protobuf name of `T`. Receiving fails
+/// with a [`ConversionError`] if the body is invalid or the message has a different type id.
 ///
 /// ```
 /// // Needs Corriere's `protobuf` feature.
@@ -69,7 +71,8 @@ impl<T: prost::Name + 'static> Serialize for Proto<T> {
     }
 }
 
-/// Encodes a Protobuf message only when its bytes are serialised. A serializer that only looks for the type name therefore skips the encoding.
+/// Encodes a Protobuf message only when its bytes are serialised. A serializer that only looks for
+/// the type name therefore skips the encoding.
 struct LazyBytes<'a, T>(&'a T);
 
 impl<T: prost::Message> Serialize for LazyBytes<'_, T> {
@@ -103,8 +106,8 @@ impl<'de, T: prost::Message + Default> Visitor<'de> for ProtoVisitor<T> {
     }
 }
 
-/// Returns the serde name of `Proto<T>`. Serde needs a static string and `prost` builds the full name at run time, so
-/// one string is leaked per type.
+/// Returns the serde name of `Proto<T>`. Serde needs a static string and `prost` builds the full
+/// name at run time, so one string is leaked per type.
 fn serde_name<T: prost::Name + 'static>() -> &'static str {
     static NAMES: LazyLock<RwLock<HashMap<TypeId, &'static str>>> = LazyLock::new(RwLock::default);
     if let Some(&name) = NAMES.read().get(&TypeId::of::<T>()) {
@@ -163,7 +166,8 @@ fn checked_body(
         ids.check_allowed(message)?;
     }
 
-    // The bytes of one Protobuf type often decode as another type without an error. The type id is therefore checked even if no mapping is configured.
+    // The bytes of one Protobuf type often decode as another type without an error. The type id is
+    // therefore checked even if no mapping is configured.
     let expected = mapped_id(converter, full_name);
     if let Some(found) = converter.message_type_id(message)
         && found != expected
@@ -185,7 +189,8 @@ fn checked_body(
         Body::Bytes(body) => Ok(body.as_bytes().clone()),
         // Protobuf encodes a message as zero bytes if all of its fields have their default values.
         Body::Empty => Ok(Bytes::new()),
-        // The payload of a saga's timeout is always JSON, without a content type. The Protobuf bytes then arrive as a JSON array of numbers.
+        // The payload of a saga's timeout is always JSON, without a content type. The Protobuf
+        // bytes then arrive as a JSON array of numbers.
         Body::Text(Some(text)) if message.properties().get(Properties::CONTENT_TYPE).is_none() => {
             serde_json::from_str::<Vec<u8>>(text)
                 .map(Bytes::from)

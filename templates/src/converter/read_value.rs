@@ -25,9 +25,9 @@ pub(super) fn read_null(message: &Message, visit: Visit<'_>) -> Result<(), Conve
     read_value(message, &Value::Null, visit)
 }
 
-/// A serde deserializer for a single JMS [`Value`]. It follows the conversion rules of Jakarta Messaging 3.1,
-/// section 3.5.4: a string can be read as a number or boolean, a scalar can be read as a string, and bytes
-/// can be read only as bytes.
+/// A serde deserializer for a single JMS [`Value`]. It follows the conversion rules of Jakarta
+/// Messaging 3.1, section 3.5.4: a string can be read as a number or boolean, a scalar can be read
+/// as a string, and bytes can be read only as bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ValueDeserializer<'de>(pub(super) &'de Value);
 

@@ -12,12 +12,14 @@ pub type SchemaFetch<'a> = Pin<Box<dyn Future<Output = Result<(), ConversionErro
 
 /// The source of a converter's schemas.
 ///
-/// A conversion is synchronous, so it cannot wait for a server. Listeners and templates therefore call these methods before they convert a message.
+/// A conversion is synchronous, so it cannot wait for a server. Listeners and templates therefore
+/// call these methods before they convert a message.
 pub trait SchemaSource: Send + Sync {
     /// Looks up the schema that is needed to read `message`. This method is cancel safe.
     ///
     /// # Errors
-    /// Fails only with [`ConversionError::Unavailable`]. If the message itself is invalid, the conversion reports the problem later.
+    /// Fails only with [`ConversionError::Unavailable`]. If the message itself is invalid, the
+    /// conversion reports the problem later.
     fn fetch<'a>(&'a self, message: &'a Message) -> SchemaFetch<'a>;
 
     /// Checks that the converter has the schemas that it needs to write messages.
@@ -29,6 +31,7 @@ pub trait SchemaSource: Send + Sync {
     /// Returns the Protobuf message in the body of `message`, without its framing.
     ///
     /// # Errors
-    /// Fails if the framing is invalid. Also fails if the message's schema is unknown, is unavailable or is not a Protobuf schema.
+    /// Fails if the framing is invalid. Also fails if the message's schema is unknown, is
+    /// unavailable or is not a Protobuf schema.
     fn protobuf_body(&self, message: &Message) -> Result<Bytes, ConversionError>;
 }

@@ -17,9 +17,12 @@ const IS_FAULT: &str = "SOAPJMS_isFault";
 
 /// Converts a struct or an enum to and from the element in the body of a SOAP envelope.
 ///
-/// The converter reads SOAP 1.1 and 1.2 from text and bytes messages. It writes bytes messages with the W3C `SOAPJMS_*` properties.
+/// The converter reads SOAP 1.1 and 1.2 from text and bytes messages. It writes bytes messages with
+/// the W3C `SOAPJMS_*` properties.
 ///
-/// A listener's reply has the same SOAP version and message type (text or bytes) as the request. If the listener gives up on the request, it replies with a SOAP fault. Reading a fault returns an error that contains the fault's code and reason.
+/// A listener's reply has the same SOAP version and message type (text or bytes) as the request. If
+/// the listener gives up on the request, it replies with a SOAP fault. Reading a fault returns an
+/// error that contains the fault's code and reason.
 ///
 /// ```
 /// // Needs Corriere's `xml` feature, and the crate `serde` with `derive`.
@@ -125,7 +128,8 @@ impl MessageConverter for SoapConverter {
     }
 
     fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
-        // If the envelope itself is invalid, report that fault instead of `reason`. Its fault code is more precise, and its description reveals nothing about the handler.
+        // If the envelope itself is invalid, report that fault instead of `reason`. Its fault code
+        // is more precise, and its description reveals nothing about the handler.
         let (version, defect) = match open(request, 1) {
             Ok(envelope) => (envelope.version, envelope.payload(&[]).err()),
             Err(fault) => (self.0, Some(fault)),
@@ -157,7 +161,8 @@ fn text_property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
     message.properties().get(name)?.as_str()
 }
 
-/// Parses the envelope of `message`. The binding's properties are optional, because Axis 1 predates them.
+/// Parses the envelope of `message`. The binding's properties are optional, because Axis 1 predates
+/// them.
 fn open(message: &Message, levels: usize) -> Result<Envelope<'_>, Fault> {
     let unsupported = |reason: &str| Err(Fault::new(FaultCode::Sender, reason));
     if text_property(message, BINDING_VERSION).is_some_and(|version| version != "1.0") {
@@ -184,7 +189,8 @@ fn set_binding(message: &mut Message, version: Version) {
     properties.set_unchecked(Properties::CONTENT_TYPE, version.content_type().into());
 }
 
-/// Creates a reply that contains `envelope`. The SOAP over JMS binding requires the reply to have the same message type and request URI as `request`.
+/// Creates a reply that contains `envelope`. The SOAP over JMS binding requires the reply to have
+/// the same message type and request URI as `request`.
 fn reply_to(request: &Message, version: Version, envelope: String) -> Message {
     let mut reply = match request.body() {
         Body::Text(_) => Message::from_text(envelope),

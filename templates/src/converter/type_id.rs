@@ -17,13 +17,15 @@ pub struct TypeIds {
     pub property: String,
     /// A map from serde type name to type id.
     ///
-    /// A type that is not in the map uses its serde type name as its type id. The serde type name is the name of the struct or enum, unless `#[serde(rename)]` overrides it. A struct with a `#[serde(flatten)]` field cannot be renamed in this way.
+    /// A type that is not in the map uses its serde type name as its type id. The serde type name
+    /// is the name of the struct or enum, unless `#[serde(rename)]` overrides it. A struct with a
+    /// `#[serde(flatten)]` field cannot be renamed in this way.
     pub mappings: BTreeMap<String, String>,
-    /// The type id to write for values that have no serde type name, such as strings, lists and maps. By
-    /// default, such values are sent without a type id.
+    /// The type id to write for values that have no serde type name, such as strings, lists and
+    /// maps. By default, such values are sent without a type id.
     pub fallback: Option<String>,
-    /// An allow-list of type ids for incoming messages. The ids in `mappings` are always allowed. A trailing
-    /// `*` matches any suffix.
+    /// An allow-list of type ids for incoming messages. The ids in `mappings` are always allowed. A
+    /// trailing `*` matches any suffix.
     ///
     /// The default, `None`, disables the check, so a message may have any type id or no type id.
     pub allowed: Option<Vec<String>>,
@@ -79,11 +81,12 @@ impl TypeIds {
     }
 }
 
-/// A converter that wraps another converter and adds a type id property to each message. The property is
-/// compatible with Spring's `MappingJackson2MessageConverter`.
+/// A converter that wraps another converter and adds a type id property to each message. The
+/// property is compatible with Spring's `MappingJackson2MessageConverter`.
 ///
-/// On receipt, the caller chooses the Rust type to deserialise, and the type id serves only as a check. If
-/// `TypeIds::mappings` has an id for the chosen type, the converter rejects messages with a different id.
+/// On receipt, the caller chooses the Rust type to deserialise, and the type id serves only as a
+/// check. If `TypeIds::mappings` has an id for the chosen type, the converter rejects messages with
+/// a different id.
 ///
 /// ```
 /// // Needs the crate `serde` with `derive`.
@@ -114,8 +117,8 @@ pub struct TypeIdConverter {
 }
 
 impl TypeIdConverter {
-    /// Creates a converter that handles type ids according to `ids` and uses `inner` to convert the message
-    /// body.
+    /// Creates a converter that handles type ids according to `ids` and uses `inner` to convert the
+    /// message body.
     #[must_use]
     pub fn new(inner: Arc<dyn MessageConverter>, ids: TypeIds) -> Self {
         Self { inner, ids }
@@ -188,8 +191,9 @@ impl dyn MessageConverter {
             .and_then(Value::as_str)
     }
 
-    /// Returns the type id that is configured for `T`, which defaults to the serde type name of `T`. If `T`
-    /// has no serde type name, returns the [fallback id](TypeIds::fallback), if one is set.
+    /// Returns the type id that is configured for `T`, which defaults to the serde type name of
+    /// `T`. If `T` has no serde type name, returns the [fallback id](TypeIds::fallback), if one is
+    /// set.
     #[must_use]
     pub fn type_id_of<T: DeserializeOwned>(&self) -> Option<&str> {
         let name = target_name::<T>();

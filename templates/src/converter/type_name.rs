@@ -1,9 +1,9 @@
-//! Finds a type's serde name: the struct or enum name, or its `#[serde(rename)]` value. The name is captured
-//! by running a stub serializer or deserializer. Unlike `std::any::type_name`, the serde name is stable
-//! across compiler versions, so it is safe to put in messages.
+//! Finds a type's serde name: the struct or enum name, or its `#[serde(rename)]` value. The name is
+//! captured by running a stub serializer or deserializer. Unlike `std::any::type_name`, the serde
+//! name is stable across compiler versions, so it is safe to put in messages.
 //!
-//! Serde presents a struct that has a `#[serde(flatten)]` field as a map, without its name. Such a struct goes by the
-//! name in its Rust declaration.
+//! Serde presents a struct that has a `#[serde(flatten)]` field as a map, without its name. Such a
+//! struct goes by the name in its Rust declaration.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -50,7 +50,8 @@ fn shape_of<T: Serialize + ?Sized>(value: &T) -> Shape {
     shape.get()
 }
 
-/// Returns the name in the declaration of `T`, looking through references and wrappers such as `Box` and `Option`.
+/// Returns the name in the declaration of `T`, looking through references and wrappers such as
+/// `Box` and `Option`.
 fn declared_name<T: ?Sized>() -> &'static str {
     let paths = type_name::<T>().split(['<', '>', ',', '&', ' ']);
     let mut own = paths.filter(|path| {
@@ -61,8 +62,8 @@ fn declared_name<T: ?Sized>() -> &'static str {
         .unwrap_or_default()
 }
 
-/// Calls `visit` with a stub deserializer (`Probe`), and returns the first serde type name that the stub
-/// sees, if any.
+/// Calls `visit` with a stub deserializer (`Probe`), and returns the first serde type name that the
+/// stub sees, if any.
 pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<&'static str> {
     let shape = Cell::new(Shape::Unnamed);
     visit(Probe(&shape));
@@ -92,8 +93,8 @@ enum Shape {
     Unnamed,
 }
 
-/// A stub serializer and deserializer that records the first type name it sees. It then returns an error to
-/// stop the traversal.
+/// A stub serializer and deserializer that records the first type name it sees. It then returns an
+/// error to stop the traversal.
 #[derive(Clone, Copy)]
 pub(super) struct Probe<'a>(&'a Cell<Shape>);
 
@@ -282,7 +283,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
-        // The visitor of a real map expects "a map". The visitor of a struct with a flattened field expects "struct NAME".
+        // The visitor of a real map expects "a map". The visitor of a struct with a flattened field
+        // expects "struct NAME".
         if (&visitor as &dyn de::Expected)
             .to_string()
             .starts_with("struct ")

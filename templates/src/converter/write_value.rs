@@ -26,8 +26,8 @@ impl ser::Error for NotAScalar {
 
 /// Converts a boolean, number, character, string, byte sequence, `None` or `()` to a [`Value`].
 ///
-/// Java has no unsigned types, so `u8` becomes `short`, `u16` becomes `int`, and `u32` and `u64` become
-/// `long`.
+/// Java has no unsigned types, so `u8` becomes `short`, `u16` becomes `int`, and `u32` and `u64`
+/// become `long`.
 pub(super) fn to_value<T: Serialize + ?Sized>(value: &T) -> Result<Value, NotAScalar> {
     value.serialize(ValueSerializer)
 }
@@ -108,8 +108,8 @@ impl Serializer for ValueSerializer {
     }
 }
 
-/// Collects serialised `u8` elements into a byte array. This is needed because serde serialises `Vec<u8>` and
-/// `[u8; N]` element by element.
+/// Collects serialised `u8` elements into a byte array. This is needed because serde serialises
+/// `Vec<u8>` and `[u8; N]` element by element.
 pub(super) struct Octets(Vec<u8>);
 
 impl Octets {

@@ -6,11 +6,12 @@ use super::content_type::declares_format;
 use super::read_value::read_null;
 use super::{ConversionError, MessageConverter, Visit, read_tracked};
 
-/// Serialises structs and enums as XML text messages, and reads UTF-8 XML from text or bytes messages.
+/// Serialises structs and enums as XML text messages, and reads UTF-8 XML from text or bytes
+/// messages.
 ///
-/// Outgoing messages have `content_type` set to `application/xml`. The root element is named after the serde
-/// type name. To write a field as an XML attribute, use `#[serde(rename = "@name")]`. Entities declared in a
-/// DTD are never expanded.
+/// Outgoing messages have `content_type` set to `application/xml`. The root element is named after
+/// the serde type name. To write a field as an XML attribute, use `#[serde(rename = "@name")]`.
+/// Entities declared in a DTD are never expanded.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct XmlConverter;
 

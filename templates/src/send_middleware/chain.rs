@@ -40,15 +40,18 @@ impl fmt::Debug for SendLayer {
 
 /// An observer that is told the destination of each message that an application sends.
 ///
-/// Unlike middleware, an observer does not see any messages. A handler's incoming message therefore does not have to be copied for it.
+/// Unlike middleware, an observer does not see any messages. A handler's incoming message therefore
+/// does not have to be copied for it.
 pub trait SendObserver: fmt::Debug + Send + Sync {
-    /// Called in the sender's task for each message that is about to be sent. It must not block or panic.
+    /// Called in the sender's task for each message that is about to be sent. It must not block or
+    /// panic.
     fn on_send(&self, destination: &Destination);
 }
 
 /// The send middleware of an application.
 ///
-/// Every chain begins with the tracing middleware, even the default chain. A chain is cheap to clone.
+/// Every chain begins with the tracing middleware, even the default chain. A chain is cheap to
+/// clone.
 #[derive(Clone, Debug, Default)]
 pub struct SendChain {
     layers: Arc<[SendLayer]>,
@@ -65,12 +68,14 @@ impl SendChain {
         }
     }
 
-    /// Reports all future sends of this chain and its clones to `observer`. Does nothing if the chain already has an observer.
+    /// Reports all future sends of this chain and its clones to `observer`. Does nothing if the
+    /// chain already has an observer.
     pub fn observe(&self, observer: Arc<dyn SendObserver>) {
         self.observer.get_or_init(|| observer);
     }
 
-    /// Returns the messages of `deliveries` as the inputs of a handler call. The messages are copied only if there is middleware to read them.
+    /// Returns the messages of `deliveries` as the inputs of a handler call. The messages are
+    /// copied only if there is middleware to read them.
     #[must_use]
     #[inline]
     pub fn inputs(&self, deliveries: &[Delivery]) -> Inputs {
@@ -81,10 +86,12 @@ impl SendChain {
         }
     }
 
-    /// Passes `message` through the middleware, and returns the span of its send. Call this once per message.
+    /// Passes `message` through the middleware, and returns the span of its send. Call this once
+    /// per message.
     ///
     /// # Errors
-    /// Fails if a middleware rejects the message or panics. After an error, the caller must not send the message.
+    /// Fails if a middleware rejects the message or panics. After an error, the caller must not
+    /// send the message.
     pub fn run(
         &self,
         destination: &Destination,
@@ -100,7 +107,8 @@ impl SendChain {
             inputs: &[],
             span: Span::none(),
         };
-        // Tracing is not in `layers`, so that a send without other middleware makes no dynamic call.
+        // Tracing is not in `layers`, so that a send without other middleware makes no dynamic
+        // call.
         Trace
             .on_send(&mut outgoing)
             .map_err(|reason| reject(&outgoing, type_name::<Trace>(), reason))?;
@@ -113,7 +121,8 @@ impl SendChain {
             inputs: inputs.messages(),
             ..outgoing
         };
-        // Remove the previous sender's message key before the message becomes writable. After that point, an inherited key could not be told apart from a key that the application has set.
+        // Remove the previous sender's message key before the message becomes writable. After that
+        // point, an inherited key could not be told apart from a key that the application has set.
         identity::renew_if_forwarded(outgoing.message, destination);
         make_writable(outgoing.message);
 
@@ -147,7 +156,8 @@ fn reject(
     }
 }
 
-/// Lets middleware change a forwarded message. In JMS, a received message is read-only until it is cleared.
+/// Lets middleware change a forwarded message. In JMS, a received message is read-only until it is
+/// cleared.
 fn make_writable(message: &mut Message) {
     if message.body_mut().is_err() {
         let body = message.body().clone();

@@ -8,7 +8,8 @@ tokio::task_local! {
     static CURRENT: Inputs;
 }
 
-/// Copies of the incoming messages that one handler call is processing. Unlike deliveries, the copies do not keep the session alive.
+/// Copies of the incoming messages that one handler call is processing. Unlike deliveries, the
+/// copies do not keep the session alive.
 #[derive(Clone, Debug, Default)]
 pub struct Inputs(Option<Arc<[Message]>>);
 
@@ -34,7 +35,8 @@ impl Inputs {
         self.messages().is_empty()
     }
 
-    /// Wraps `future`, so that send middleware sees these inputs whenever the future sends a message.
+    /// Wraps `future`, so that send middleware sees these inputs whenever the future sends a
+    /// message.
     pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, future)
     }
@@ -51,7 +53,9 @@ impl Inputs {
 
 /// Makes the message that the calling handler is processing available inside `future`.
 ///
-/// Use this function when a handler spawns a task that sends messages. `propagate_headers` and send middleware can then read the handler's incoming message from that task. Outside a handler, the function has no effect.
+/// Use this function when a handler spawns a task that sends messages. `propagate_headers` and send
+/// middleware can then read the handler's incoming message from that task. Outside a handler, the
+/// function has no effect.
 ///
 /// ```
 /// // Needs the crate `tokio`.

@@ -17,7 +17,8 @@ pub use self::propagate_headers::PropagateHeaders;
 /// The reason why a [`SendMiddleware`] rejects a message. Any error or string converts into it.
 pub type SendRejection = Box<dyn StdError + Send + Sync>;
 
-/// Code that can change or reject each message that an application's templates, listeners and sagas send.
+/// Code that can change or reject each message that an application's templates, listeners and sagas
+/// send.
 ///
 /// ```
 /// use corriere::middleware::{Outgoing, SendMiddleware, SendRejection};
@@ -45,10 +46,12 @@ pub type SendRejection = Box<dyn StdError + Send + Sync>;
 pub trait SendMiddleware: Send + Sync + 'static {
     /// Inspects or changes an outgoing message.
     ///
-    /// This method is called once per message, before the message reaches the broker or the outbox. It runs in the sender's task, and must not block.
+    /// This method is called once per message, before the message reaches the broker or the outbox.
+    /// It runs in the sender's task, and must not block.
     ///
     /// # Errors
-    /// An error or a panic fails the send with a [`SendMiddlewareError`], and later middleware does not run.
+    /// An error or a panic fails the send with a [`SendMiddlewareError`], and later middleware does
+    /// not run.
     fn on_send(&self, outgoing: &mut Outgoing<'_>) -> Result<(), SendRejection>;
 }
 
@@ -68,22 +71,26 @@ impl<'a> Outgoing<'a> {
         self.destination
     }
 
-    /// Returns the converted message. The message id and the other headers that the send assigns are not set yet.
+    /// Returns the converted message. The message id and the other headers that the send assigns
+    /// are not set yet.
     #[must_use]
     pub fn message(&self) -> &Message {
         self.message
     }
 
-    /// Returns a mutable reference to the message. The message is writable even if it is a copy of a received message.
+    /// Returns a mutable reference to the message. The message is writable even if it is a copy of
+    /// a received message.
     ///
-    /// After the middleware has run, the send overwrites the message's destination, id, timestamp, priority, delivery mode and expiration.
+    /// After the middleware has run, the send overwrites the message's destination, id, timestamp,
+    /// priority, delivery mode and expiration.
     pub fn message_mut(&mut self) -> &mut Message {
         self.message
     }
 
     /// Returns the incoming message that the sending handler is processing.
     ///
-    /// Returns `None` if the sender is not a handler, or if the handler is processing a batch of several messages.
+    /// Returns `None` if the sender is not a handler, or if the handler is processing a batch of
+    /// several messages.
     #[must_use]
     pub fn input(&self) -> Option<&'a Message> {
         match self.inputs {
@@ -92,7 +99,8 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Returns all messages that the sending handler is processing. Only a batch listener has more than one.
+    /// Returns all messages that the sending handler is processing. Only a batch listener has more
+    /// than one.
     #[must_use]
     pub fn inputs(&self) -> &'a [Message] {
         self.inputs

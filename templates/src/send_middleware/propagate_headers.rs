@@ -12,7 +12,8 @@ use crate::requests::CORRELATION_PREFIX;
 
 const CORRELATION_ID: &str = "JMSCorrelationID";
 
-/// The headers that must not be propagated, because they describe one particular message. Copying them could make an outgoing message unreadable, delay it, or mark it as a duplicate.
+/// The headers that must not be propagated, because they describe one particular message. Copying
+/// them could make an outgoing message unreadable, delay it, or mark it as a duplicate.
 const RESERVED_NAMES: [&str; 4] = [
     Properties::CONTENT_TYPE,
     Properties::TYPE_NAME,
@@ -21,7 +22,8 @@ const RESERVED_NAMES: [&str; 4] = [
 ];
 const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ_", "ActiveMQ.", "corriere", "$corriere"];
 
-/// Copies headers from a handler's incoming message to the messages that the handler sends. A header that the outgoing message already has is left unchanged.
+/// Copies headers from a handler's incoming message to the messages that the handler sends. A
+/// header that the outgoing message already has is left unchanged.
 #[derive(Debug)]
 pub struct PropagateHeaders {
     names: Vec<Arc<str>>,
@@ -36,8 +38,8 @@ impl PropagateHeaders {
         }
     }
 
-    /// Checks that the header `name` can be copied. It need not be a JMS identifier, because clients of other protocols
-    /// send names such as `x-request-id`.
+    /// Checks that the header `name` can be copied. It need not be a JMS identifier, because
+    /// clients of other protocols send names such as `x-request-id`.
     ///
     /// # Errors
     /// Returns a description of what is expected instead.
@@ -87,7 +89,8 @@ fn copy_correlation_id(inputs: &[Message], output: &mut Message) {
     let Some(id) = common_value(inputs, |input| input.headers().correlation_id.as_ref()) else {
         return;
     };
-    // Do not copy a correlation id that a template generated for a request. The outgoing message would be mistaken for that request.
+    // Do not copy a correlation id that a template generated for a request. The outgoing message
+    // would be mistaken for that request.
     if output.headers().correlation_id.is_none() && !id.starts_with(CORRELATION_PREFIX) {
         output.headers_mut().correlation_id = Some(Arc::clone(id));
     }
@@ -95,7 +98,8 @@ fn copy_correlation_id(inputs: &[Message], output: &mut Message) {
 
 /// Returns the value of a header only if it is the same in all `inputs`.
 ///
-/// If the values in a batch differ, it would be unsafe to take the first value. For example, an outgoing message could get the id of the wrong tenant.
+/// If the values in a batch differ, it would be unsafe to take the first value. For example, an
+/// outgoing message could get the id of the wrong tenant.
 fn common_value<'a, T: PartialEq>(
     inputs: &'a [Message],
     read: impl Fn(&'a Message) -> Option<&'a T>,

@@ -9,8 +9,9 @@ use corriere_core::Destination;
 use metrics::{Counter, Histogram, IntoF64, Label, counter, histogram};
 use parking_lot::RwLock;
 
-/// The maximum number of destinations that get their own `destination` label value. Metrics recorders never
-/// remove a time series, so dynamically generated destination names could otherwise exhaust memory.
+/// The maximum number of destinations that get their own `destination` label value. Metrics
+/// recorders never remove a time series, so dynamically generated destination names could otherwise
+/// exhaust memory.
 const MAX_LABELLED_DESTINATIONS: usize = 1000;
 
 const KINDS: [&str; 2] = ["queue", "topic"];
@@ -18,7 +19,8 @@ const KINDS: [&str; 2] = ["queue", "topic"];
 static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
 
 thread_local! {
-    /// The metric series of this thread's latest send. It is cached so that consecutive sends to the same destination search the registry only once.
+    /// The metric series of this thread's latest send. It is cached so that consecutive sends to
+    /// the same destination search the registry only once.
     static LATEST: RefCell<Option<(Destination, Arc<Series>)>> = const { RefCell::new(None) };
 }
 
@@ -28,7 +30,8 @@ pub fn destination_labels(destination: &Destination) -> Vec<Label> {
     REGISTRY.series(destination).labels.clone()
 }
 
-/// A histogram value that measures the seconds since an instant. The clock is read only if a metrics recorder uses the value.
+/// A histogram value that measures the seconds since an instant. The clock is read only if a
+/// metrics recorder uses the value.
 #[derive(Clone, Copy, Debug)]
 pub struct SecondsSince(pub Instant);
 
@@ -38,14 +41,14 @@ impl IntoF64 for SecondsSince {
     }
 }
 
-/// A per-destination cache of metric handles. The cache avoids building labels and looking up metrics on
-/// every send.
+/// A per-destination cache of metric handles. The cache avoids building labels and looking up
+/// metrics on every send.
 struct Registry {
     named: RwLock<HashMap<Destination, Arc<Series>>>,
     /// One metric series for all temporary queues, and one for all temporary topics.
     temporary: [Arc<Series>; 2],
-    /// Catch-all metric series for new destinations once `MAX_LABELLED_DESTINATIONS` is reached: one for
-    /// queues and one for topics.
+    /// Catch-all metric series for new destinations once `MAX_LABELLED_DESTINATIONS` is reached:
+    /// one for queues and one for topics.
     overflow: [Arc<Series>; 2],
 }
 
@@ -82,8 +85,8 @@ impl Registry {
     }
 }
 
-/// The send metrics for one value of the `destination` label. They are registered with the recorder lazily,
-/// on the first send.
+/// The send metrics for one value of the `destination` label. They are registered with the recorder
+/// lazily, on the first send.
 #[derive(Debug)]
 struct Series {
     labels: Vec<Label>,

@@ -1,5 +1,5 @@
-//! Tracing and metrics for outgoing messages, used by both templates and listener containers. This module is
-//! not part of the public API.
+//! Tracing and metrics for outgoing messages, used by both templates and listener containers. This
+//! module is not part of the public API.
 
 #[cfg(feature = "metrics")]
 pub mod metrics;
@@ -15,8 +15,8 @@ use tracing::{Span, info_span};
 /// The `tracing` target of the spans for sending and processing messages.
 pub const SPAN_TARGET: &str = "corriere::messaging";
 
-/// The placeholder for a temporary destination's name in span names and metric labels. The real names are
-/// unique, so using them would cause unbounded cardinality.
+/// The placeholder for a temporary destination's name in span names and metric labels. The real
+/// names are unique, so using them would cause unbounded cardinality.
 const TEMPORARY: &str = "(temporary)";
 
 /// Returns the destination name to use in span names. Returns a fixed placeholder for a temporary
@@ -30,7 +30,8 @@ pub fn span_destination(destination: &Destination) -> &str {
     }
 }
 
-/// Returns the id of the trace in which `message` was sent, if it has a valid `traceparent` property.
+/// Returns the id of the trace in which `message` was sent, if it has a valid `traceparent`
+/// property.
 #[must_use]
 pub fn trace_id_of(message: &Message) -> Option<&str> {
     trace_id_in(message.properties().get("traceparent")?.as_str()?)
@@ -43,8 +44,8 @@ pub fn trace_id_in(traceparent: &str) -> Option<&str> {
     (id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())).then_some(id)
 }
 
-/// The tracing span and metrics timer for one send. If the send is cancelled, the span ends without a result
-/// and no metric is recorded.
+/// The tracing span and metrics timer for one send. If the send is cancelled, the span ends without
+/// a result and no metric is recorded.
 #[derive(Debug)]
 pub struct SendObservation {
     span: Span,
@@ -90,7 +91,8 @@ impl SendObservation {
 
 /// Starts a span that follows the OpenTelemetry messaging conventions.
 pub(crate) fn send_span(destination: &Destination) -> Span {
-    // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even without a subscriber.
+    // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even
+    // without a subscriber.
     if LevelFilter::current() < LevelFilter::INFO {
         return Span::none();
     }

@@ -9,11 +9,12 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// Continues a distributed trace by setting the parent of `span` from the W3C headers `traceparent` and
-/// `tracestate`. The `header` closure looks up a header by name, for example in an incoming HTTP request.
+/// Continues a distributed trace by setting the parent of `span` from the W3C headers `traceparent`
+/// and `tracestate`. The `header` closure looks up a header by name, for example in an incoming
+/// HTTP request.
 ///
-/// Call `continue_trace` before `span` is first entered. The call has no effect if `traceparent` is missing
-/// or invalid, or if traces are not being exported.
+/// Call `continue_trace` before `span` is first entered. The call has no effect if `traceparent` is
+/// missing or invalid, or if traces are not being exported.
 pub fn continue_trace<'a>(span: &Span, header: impl Fn(&str) -> Option<&'a str>) {
     if let Some(context) = extract(header) {
         // This fails if the subscriber has no OpenTelemetry layer, which is a valid setup.
@@ -42,7 +43,8 @@ pub(crate) fn inject(span: &Span, message: &mut Message) {
     TraceContextPropagator::new().inject_context(&span.context(), &mut PropertyInjector(message));
 }
 
-/// Returns the `traceparent` that makes other spans children of `span`, or `None` if traces are not exported.
+/// Returns the `traceparent` that makes other spans children of `span`, or `None` if traces are not
+/// exported.
 #[must_use]
 pub fn traceparent(span: &Span) -> Option<String> {
     let mut carrier = std::collections::HashMap::<String, String>::new();
@@ -77,7 +79,8 @@ struct PropertyInjector<'a>(&'a mut Message);
 
 impl Injector for PropertyInjector<'_> {
     fn set(&mut self, key: &str, value: String) {
-        // The properties of a received message are read-only, but forwarding it must update its context.
+        // The properties of a received message are read-only, but forwarding it must update its
+        // context.
         let properties = self.0.properties_mut_unchecked();
         if value.is_empty() {
             properties.remove(key);

@@ -11,8 +11,8 @@ use super::error::TemplateError;
 
 /// A destination, or a name for the template's [`DestinationResolver`] to resolve.
 ///
-/// Template methods take `impl Into<DestinationRef>`, so they accept a [`Destination`] or a string such as
-/// `orders`, `queue://shop.orders` or `topic://prices`.
+/// Template methods take `impl Into<DestinationRef>`, so they accept a [`Destination`] or a string
+/// such as `orders`, `queue://shop.orders` or `topic://prices`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DestinationRef {
@@ -20,8 +20,8 @@ pub enum DestinationRef {
     Destination(Destination),
     /// A destination name that has not been resolved to a queue or topic yet.
     Name(Arc<str>),
-    /// The kind and name of a typed [`Queue`](super::Queue) or [`Topic`](super::Topic). Resolution fails if
-    /// the name refers to a destination of a different kind.
+    /// The kind and name of a typed [`Queue`](super::Queue) or [`Topic`](super::Topic). Resolution
+    /// fails if the name refers to a destination of a different kind.
     Typed(DestinationKind, &'static str),
 }
 
@@ -31,8 +31,8 @@ pub impl DestinationRef {
     /// Resolves this reference to a destination. Names are looked up with `resolver`.
     ///
     /// # Errors
-    /// Returns [`TemplateError::Destination`] if the name is unknown, or if a typed queue resolves to a topic
-    /// or vice versa.
+    /// Returns [`TemplateError::Destination`] if the name is unknown, or if a typed queue resolves
+    /// to a topic or vice versa.
     fn resolve(&self, resolver: &dyn DestinationResolver) -> Result<Destination, TemplateError> {
         let resolved = match self {
             Self::Destination(destination) => Ok(destination.clone()),
@@ -59,9 +59,11 @@ pub trait DestinationResolver: Debug + Send + Sync {
     /// Fails if the name is unknown. The error should list the valid names.
     fn resolve(&self, name: &str) -> Result<Destination, Box<dyn Error + Send + Sync>>;
 
-    /// Resolves a name for which the caller expects a specific kind of destination (queue or topic).
+    /// Resolves a name for which the caller expects a specific kind of destination (queue or
+    /// topic).
     ///
-    /// The template reports an error if the returned destination is of a different kind. The default implementation calls [`resolve`](Self::resolve).
+    /// The template reports an error if the returned destination is of a different kind. The
+    /// default implementation calls [`resolve`](Self::resolve).
     ///
     /// # Errors
     /// Fails if the name is unknown.
@@ -74,7 +76,8 @@ pub trait DestinationResolver: Debug + Send + Sync {
     }
 }
 
-/// The default resolver. Parses `queue://NAME` and `topic://NAME`, and treats a bare name as a queue.
+/// The default resolver. Parses `queue://NAME` and `topic://NAME`, and treats a bare name as a
+/// queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DynamicDestinationResolver;
 

@@ -47,7 +47,8 @@ pub enum TemplateError {
     Middleware(#[from] SendMiddlewareError),
     /// No reply arrived before the reply timeout.
     ///
-    /// The responder may still carry out the request. Unless the request has a time to live, this can happen at any later time.
+    /// The responder may still carry out the request. Unless the request has a time to live, this
+    /// can happen at any later time.
     #[error("no reply from {destination} within {timeout:?} (`reply_timeout`){}", timeout_cause(*.was_accepted, *.has_open_inbox))]
     #[non_exhaustive]
     ReplyTimeout {
@@ -57,9 +58,12 @@ pub enum TemplateError {
         timeout: Duration,
         /// Whether the broker had accepted the request.
         ///
-        /// If this is `false`, the destination is full or the broker is unavailable. When a listener fails for this reason, the failure does not count as a delivery attempt of the listener's message.
+        /// If this is `false`, the destination is full or the broker is unavailable. When a
+        /// listener fails for this reason, the failure does not count as a delivery attempt of the
+        /// listener's message.
         was_accepted: bool,
-        /// Whether the caller is a handler with an open `Inbox` transaction. If so, the responder may have been waiting for a database lock that this transaction holds.
+        /// Whether the caller is a handler with an open `Inbox` transaction. If so, the responder
+        /// may have been waiting for a database lock that this transaction holds.
         has_open_inbox: bool,
     },
     /// The listener that received the request has failed permanently, and will not reply.
@@ -68,15 +72,17 @@ pub enum TemplateError {
     ResponderFailed {
         /// The destination of the request.
         destination: Destination,
-        /// The text that the responder passed to `ListenerError::reject`. If the responder failed with any other error, the reason is a fixed text that reveals nothing about the responder.
+        /// The text that the responder passed to `ListenerError::reject`. If the responder failed
+        /// with any other error, the reason is a fixed text that reveals nothing about the
+        /// responder.
         reason: String,
     },
-    /// The temporary reply queue was lost after the request was sent. The responder may still process the
-    /// request. The next request creates a new queue.
+    /// The temporary reply queue was lost after the request was sent. The responder may still
+    /// process the request. The next request creates a new queue.
     #[error("the temporary reply queue was lost before the reply arrived")]
     ReplyQueueLost(#[source] JmsError),
-    /// The caller combined `reply_to` with `send_and_receive`. This is not allowed, because the template must
-    /// direct the reply to its own reply queue.
+    /// The caller combined `reply_to` with `send_and_receive`. This is not allowed, because the
+    /// template must direct the reply to its own reply queue.
     #[error(
         "`send_and_receive` does not accept `reply_to`; remove the `reply_to` call, and set \
          `reply_destination` on the template if replies must go to a specific queue"
@@ -91,7 +97,8 @@ pub enum TemplateError {
         /// The first failure.
         r#source: Box<JmsError>,
     },
-    /// The database rejected the outbox row of a transactional send, or the cancellation of such a send.
+    /// The database rejected the outbox row of a transactional send, or the cancellation of such a
+    /// send.
     #[error("cannot write to the outbox")]
     Outbox(#[source] Box<dyn StdError + Send + Sync>),
     /// The client or the broker reported an error.

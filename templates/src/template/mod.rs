@@ -40,13 +40,20 @@ use crate::converter::MessageConverter;
 
 /// Sends and receives messages, managing the connection, sessions, conversion and transactions.
 ///
-/// A template is the application's client for a broker. The name comes from Spring, and has nothing to do with rendering text. Get a template from `Application::template`, or add a `Bean<JmsTemplate>` argument to a listener.
+/// A template is the application's client for a broker. The name comes from Spring, and has nothing
+/// to do with rendering text. Get a template from `Application::template`, or add a
+/// `Bean<JmsTemplate>` argument to a listener.
 ///
-/// A template is cheap to clone. All clones share one connection, which is opened on first use and reopened if it is lost. They also share a pool of [sessions](Session) on that connection. Each concurrent call uses its own session.
+/// A template is cheap to clone. All clones share one connection, which is opened on first use and
+/// reopened if it is lost. They also share a pool of [sessions](Session) on that connection. Each
+/// concurrent call uses its own session.
 ///
-/// Methods with `convert` in their name take or return your own types, which are encoded as JSON by default. The other methods work with a [`Message`]. To set options such as a priority or a selector (a message filter), start a builder with [`to`](Self::to) or [`from`](Self::from).
+/// Methods with `convert` in their name take or return your own types, which are encoded as JSON by
+/// default. The other methods work with a [`Message`]. To set options such as a priority or a
+/// selector (a message filter), start a builder with [`to`](Self::to) or [`from`](Self::from).
 ///
-/// A template has the following defaults, which you can change in the configuration's `[templates.NAME]` table:
+/// A template has the following defaults, which you can change in the configuration's
+/// `[templates.NAME]` table:
 ///
 /// - A message is persistent, has priority 4 and never expires.
 /// - A receive waits until there is a message (`receive_timeout`).
@@ -82,13 +89,19 @@ use crate::converter::MessageConverter;
 ///
 /// # Transactions
 ///
-/// When a transacted listener uses a template, the template **joins** the listener's transaction. The template's sends and receives then commit or roll back with that transaction. To opt out, use [`JmsTemplate::detached`].
+/// When a transacted listener uses a template, the template **joins** the listener's transaction.
+/// The template's sends and receives then commit or roll back with that transaction. To opt out,
+/// use [`JmsTemplate::detached`].
 ///
-/// The template and the listener must use the same connection factory. A template with a different factory does not join the transaction, and reports the mismatch in the log once.
+/// The template and the listener must use the same connection factory. A template with a different
+/// factory does not join the transaction, and reports the mismatch in the log once.
 ///
-/// A task that a listener spawns joins the transaction only if you wrap the task in [`with_session`](corriere_core::with_session). A template that was injected into a transacted listener logs a warning if it is used outside the transaction.
+/// A task that a listener spawns joins the transaction only if you wrap the task in
+/// [`with_session`](corriere_core::with_session). A template that was injected into a transacted
+/// listener logs a warning if it is used outside the transaction.
 ///
-/// Calls that do not join a transaction are independent of each other. If the template is [transacted](JmsTemplateBuilder::transacted), each of these calls runs in its own transaction.
+/// Calls that do not join a transaction are independent of each other. If the template is
+/// [transacted](JmsTemplateBuilder::transacted), each of these calls runs in its own transaction.
 #[derive(Clone, Debug)]
 pub struct JmsTemplate {
     sessions: Arc<SessionPool>,
@@ -193,16 +206,20 @@ impl JmsTemplate {
         SendBuilder::new(self, Some(destination.into()))
     }
 
-    /// Returns a builder for receiving from `destination` or browsing it. [`ReceiveBuilder`] has an example.
+    /// Returns a builder for receiving from `destination` or browsing it. [`ReceiveBuilder`] has an
+    /// example.
     pub fn from<D: Into<DestinationRef>>(&self, destination: D) -> ReceiveBuilder<'_, D> {
         ReceiveBuilder::new(self, Some(destination.into()))
     }
 
     /// Sends a copy of `message` to the default destination and returns the assigned message id.
     ///
-    /// If the message is persistent and is sent outside a transaction, the call waits until the broker has stored the message.
+    /// If the message is persistent and is sent outside a transaction, the call waits until the
+    /// broker has stored the message.
     ///
-    /// If the future is dropped, the message may or may not be sent. If the template has joined a transaction, dropping the future therefore marks the transaction as rollback-only, so that it can no longer commit.
+    /// If the future is dropped, the message may or may not be sent. If the template has joined a
+    /// transaction, dropping the future therefore marks the transaction as rollback-only, so that
+    /// it can no longer commit.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -221,7 +238,8 @@ impl JmsTemplate {
     /// ```
     ///
     /// # Errors
-    /// Fails if there is no default destination, or if the broker is unreachable or rejects the message.
+    /// Fails if there is no default destination, or if the broker is unreachable or rejects the
+    /// message.
     pub async fn send(&self, message: &Message) -> Result<MessageId, TemplateError> {
         self.send_builder().send(message).await
     }
@@ -288,30 +306,37 @@ impl JmsTemplate {
 
     /// Closes the template's connection.
     ///
-    /// The call first waits until the broker has accepted all pending asynchronous sends. Dropping the future does not discard the pending sends.
+    /// The call first waits until the broker has accepted all pending asynchronous sends. Dropping
+    /// the future does not discard the pending sends.
     ///
-    /// Clones share the connection, so any calls that are in progress on a clone fail. The template remains
-    /// usable: the next call opens a new connection. An application closes its templates automatically when
-    /// it stops.
+    /// Clones share the connection, so any calls that are in progress on a clone fail. The template
+    /// remains usable: the next call opens a new connection. An application closes its templates
+    /// automatically when it stops.
     ///
     /// # Errors
     /// Fails if the broker rejects the close request.
     ///
-    /// This method does not return the errors of pending sends. A failed send reports its error through its `SendCompletion`. A send without a `SendCompletion` reports its error to the [exception listener](corriere_core::ConnectionFactory::set_exception_listener).
+    /// This method does not return the errors of pending sends. A failed send reports its error
+    /// through its `SendCompletion`. A send without a `SendCompletion` reports its error to the
+    /// [exception listener](corriere_core::ConnectionFactory::set_exception_listener).
     pub async fn close(&self) -> Result<(), TemplateError> {
         self.replies.close();
         Ok(self.sessions.close().await?)
     }
 
-    /// Receives a message from the default destination. Returns `None` if the receive timeout elapses.
+    /// Receives a message from the default destination. Returns `None` if the receive timeout
+    /// elapses.
     ///
-    /// This call acknowledges the message, so that the broker does not deliver it again. If the template has joined a transaction, the message is instead acknowledged when the transaction commits.
+    /// This call acknowledges the message, so that the broker does not deliver it again. If the
+    /// template has joined a transaction, the message is instead acknowledged when the transaction
+    /// commits.
     ///
-    /// The template never prefetches messages. On a topic, it sees only the messages that are published during the call.
+    /// The template never prefetches messages. On a topic, it sees only the messages that are
+    /// published during the call.
     ///
     /// This method is cancel safe on a non-transacted template. A
-    /// [transacted](JmsTemplateBuilder::transacted) template commits before returning the message, so
-    /// dropping the future during that commit can lose the message.
+    /// [transacted](JmsTemplateBuilder::transacted) template commits before returning the message,
+    /// so dropping the future during that commit can lose the message.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -333,14 +358,18 @@ impl JmsTemplate {
     /// ```
     ///
     /// # Errors
-    /// Fails if there is no default destination, or if the broker is unreachable or rejects the request.
+    /// Fails if there is no default destination, or if the broker is unreachable or rejects the
+    /// request.
     pub async fn receive(&self) -> Result<Option<Message>, TemplateError> {
         self.receive_builder().receive().await
     }
 
     /// Receives a message like [`JmsTemplate::receive`] and converts it to `T`.
     ///
-    /// The message is acknowledged only if the conversion succeeds. Otherwise the message returns to its queue. Once it exceeds the redelivery limit, it moves to the dead-letter queue. Outside a transaction, the first conversion failure does not increment the message's delivery count.
+    /// The message is acknowledged only if the conversion succeeds. Otherwise the message returns
+    /// to its queue. Once it exceeds the redelivery limit, it moves to the dead-letter queue.
+    /// Outside a transaction, the first conversion failure does not increment the message's
+    /// delivery count.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -395,7 +424,8 @@ impl JmsTemplate {
 
     /// Returns a browser that reads the messages in `queue` without consuming them.
     ///
-    /// The browser has its own session, which closes when the browser is dropped. This method is cancel safe.
+    /// The browser has its own session, which closes when the browser is dropped. This method is
+    /// cancel safe.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -424,9 +454,11 @@ impl JmsTemplate {
         self.from(queue).browse().await
     }
 
-    /// Calls `work` with a session and a producer for `destination`, like Spring's `ProducerCallback`.
+    /// Calls `work` with a session and a producer for `destination`, like Spring's
+    /// `ProducerCallback`.
     ///
-    /// The producer uses the template's send options. Transactions work as in [`JmsTemplate::execute`].
+    /// The producer uses the template's send options. Transactions work as in
+    /// [`JmsTemplate::execute`].
     ///
     /// # Errors
     /// See [`JmsTemplate::execute`]. Also fails if the destination cannot be resolved.
@@ -454,11 +486,11 @@ impl JmsTemplate {
 
     /// Calls `work` with a session, like Spring's `SessionCallback`.
     ///
-    /// If the template joins the caller's transaction, `work` gets the caller's session. Otherwise `work`
-    /// gets a dedicated session, which is closed after the call.
+    /// If the template joins the caller's transaction, `work` gets the caller's session. Otherwise
+    /// `work` gets a dedicated session, which is closed after the call.
     ///
-    /// A [transacted](JmsTemplateBuilder::transacted) template commits the dedicated session if `work`
-    /// returns `Ok`. It rolls back if `work` fails or the future is dropped.
+    /// A [transacted](JmsTemplateBuilder::transacted) template commits the dedicated session if
+    /// `work` returns `Ok`. It rolls back if `work` fails or the future is dropped.
     ///
     /// ```
     /// use corriere::core::{Destination, SendOptions};
@@ -483,8 +515,8 @@ impl JmsTemplate {
     /// ```
     ///
     /// # Errors
-    /// Returns any error from `work`, or [`TemplateError::Client`] if opening the session or committing
-    /// fails.
+    /// Returns any error from `work`, or [`TemplateError::Client`] if opening the session or
+    /// committing fails.
     pub async fn execute<F, R, T>(&self, work: F) -> Result<T, TemplateError>
     where
         F: FnOnce(Session) -> R,
@@ -512,8 +544,8 @@ impl JmsTemplate {
 /// The methods of [`JmsTemplate`] that only Corriere's own crates call.
 #[ext(JmsTemplateInternals)]
 pub impl JmsTemplate {
-    /// Returns a clone for injection into a transacted listener. The clone logs a warning the first time it
-    /// is used outside a transaction, for example in a task spawned without
+    /// Returns a clone for injection into a transacted listener. The clone logs a warning the first
+    /// time it is used outside a transaction, for example in a task spawned without
     /// [`with_session`](corriere_core::with_session).
     fn for_transaction(&self) -> Self {
         match self.propagation {

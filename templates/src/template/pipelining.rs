@@ -1,5 +1,5 @@
-//! Batch sends and asynchronous sends. Both are pipelined: the template submits each message without waiting
-//! for the broker to confirm the previous message.
+//! Batch sends and asynchronous sends. Both are pipelined: the template submits each message
+//! without waiting for the broker to confirm the previous message.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,18 +17,21 @@ use super::{Carries, SendBuilder, TemplateError};
 /// A future for the result of an [asynchronous send](SendBuilder::send_async), like a JMS
 /// `CompletionListener`.
 ///
-/// Dropping this future does not cancel the send. If the send fails and the future is never awaited, the
-/// error is logged.
+/// Dropping this future does not cancel the send. If the send fails and the future is never
+/// awaited, the error is logged.
 #[derive(Debug)]
 #[must_use = "await the completion to learn whether the broker accepted the message"]
 pub struct SendCompletion(oneshot::Receiver<Result<MessageId, JmsError>>);
 
 impl<D> SendBuilder<'_, D> {
-    /// Sends copies of `messages` in order and returns their ids. The builder's settings apply to each message.
+    /// Sends copies of `messages` in order and returns their ids. The builder's settings apply to
+    /// each message.
     ///
     /// Up to 1,000 messages are in flight at a time, so they share network round trips and fsyncs.
     ///
-    /// The batch is atomic if the template is [transacted](super::JmsTemplateBuilder::transacted) or joins a transaction. Without a transaction, dropping the future can leave the batch partly sent.
+    /// The batch is atomic if the template is [transacted](super::JmsTemplateBuilder::transacted)
+    /// or joins a transaction. Without a transaction, dropping the future can leave the batch
+    /// partly sent.
     ///
     /// # Errors
     /// Returns [`TemplateError::Batch`] if a send fails outside a transaction. See also
@@ -75,20 +78,22 @@ impl<D> SendBuilder<'_, D> {
 
     /// Submits a copy of `message` without waiting for the broker's confirmation.
     ///
-    /// Await the returned `SendCompletion` to get the same result and guarantees as from [`SendBuilder::send`]. Successive asynchronous sends to one destination reach the broker in order.
+    /// Await the returned `SendCompletion` to get the same result and guarantees as from
+    /// [`SendBuilder::send`]. Successive asynchronous sends to one destination reach the broker in
+    /// order.
     ///
     /// This method waits in two cases:
     ///
-    /// - If the template already has 1,000 unconfirmed asynchronous sends, it waits until one of them
-    ///   completes.
-    /// - Inside a listener, it waits for the broker's confirmation. Otherwise, the incoming message could be
-    ///   acknowledged before the send has succeeded.
+    /// - If the template already has 1,000 unconfirmed asynchronous sends, it waits until one of
+    ///   them completes.
+    /// - Inside a listener, it waits for the broker's confirmation. Otherwise, the incoming message
+    ///   could be acknowledged before the send has succeeded.
     ///
     /// If the call is cancelled, the message may or may not be sent.
     ///
     /// # Errors
-    /// See [`JmsTemplate::send`](super::JmsTemplate::send). The `SendCompletion` reports any error that
-    /// occurs after this call has returned.
+    /// See [`JmsTemplate::send`](super::JmsTemplate::send). The `SendCompletion` reports any error
+    /// that occurs after this call has returned.
     pub async fn send_async(self, message: &Message) -> Result<SendCompletion, TemplateError> {
         self.submit(message.clone()).await
     }
@@ -136,7 +141,9 @@ impl<D> SendBuilder<'_, D> {
             .sessions
             .lease(purpose, self.template.propagation)
             .await?;
-        // To keep the batch in order, each send must submit its message on its first poll. Inside a listener, a send may have to wait for the listener's earlier messages, so do that waiting here, before the first send.
+        // To keep the batch in order, each send must submit its message on its first poll. Inside a
+        // listener, a send may have to wait for the listener's earlier messages, so do that waiting
+        // here, before the first send.
         if !messages.is_empty() {
             lease.session().take_turn().await?;
         }
@@ -235,8 +242,8 @@ enum StartedFuture<F: Future> {
     Pending(Pin<Box<F>>),
 }
 
-/// Starts the `send` future by polling it once. The first poll submits the message, so messages are sent in
-/// the order of the calls to this function.
+/// Starts the `send` future by polling it once. The first poll submits the message, so messages are
+/// sent in the order of the calls to this function.
 async fn start<F: Future>(send: F) -> StartedFuture<F> {
     let mut send = Box::pin(send);
     match poll_fn(|context| Poll::Ready(send.as_mut().poll(context))).await {

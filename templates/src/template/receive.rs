@@ -21,7 +21,8 @@ use super::session_pool::{Lease, Purpose, Settlement};
 use super::{Carries, JmsTemplate, ReceiveTimeout};
 use crate::converter::ConversionError;
 
-/// A builder for one receive or browse, created by [`JmsTemplate::from`] or [`JmsTemplate::receive_builder`].
+/// A builder for one receive or browse, created by [`JmsTemplate::from`] or
+/// [`JmsTemplate::receive_builder`].
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -52,8 +53,8 @@ use crate::converter::ConversionError;
 /// }
 /// ```
 ///
-/// The type parameter `D` is the destination's type. A typed destination such as `Queue<T>` [restricts the
-/// payload type](Carries) at compile time.
+/// The type parameter `D` is the destination's type. A typed destination such as `Queue<T>`
+/// [restricts the payload type](Carries) at compile time.
 #[must_use = "nothing is received until `receive`, `receive_and_convert` or `browse` is awaited"]
 pub struct ReceiveBuilder<'a, D = DestinationRef> {
     template: &'a JmsTemplate,
@@ -74,7 +75,9 @@ impl<'a, D> ReceiveBuilder<'a, D> {
 
     /// Receives only the messages that match a [selector](Selector), such as `region = 'eu'`.
     ///
-    /// Messages that do not match stay in the queue. The broker scans the whole backlog before it reports that no message matches. A receive with a selector can therefore take longer than the receive timeout.
+    /// Messages that do not match stay in the queue. The broker scans the whole backlog before it
+    /// reports that no message matches. A receive with a selector can therefore take longer than
+    /// the receive timeout.
     pub fn selector(mut self, selector: &'a str) -> Self {
         self.selector = selector;
         self
@@ -83,7 +86,8 @@ impl<'a, D> ReceiveBuilder<'a, D> {
     /// Receives a message. Returns `None` if the receive timeout elapses.
     ///
     /// # Errors
-    /// See [`JmsTemplate::receive`]. Also fails if the destination cannot be resolved or the selector is invalid.
+    /// See [`JmsTemplate::receive`]. Also fails if the destination cannot be resolved or the
+    /// selector is invalid.
     pub async fn receive(self) -> Result<Option<Message>, TemplateError> {
         self.template
             .receive_message(self.target, self.selector)
@@ -217,8 +221,8 @@ impl JmsTemplate {
     }
 }
 
-/// Submits the ack without waiting for the broker's response. Waiting would not be cancel safe: a caller
-/// cancelled during the wait would never see a message that was already acknowledged.
+/// Submits the ack without waiting for the broker's response. Waiting would not be cancel safe: a
+/// caller cancelled during the wait would never see a message that was already acknowledged.
 async fn acknowledge(delivery: &Delivery) -> Result<(), JmsError> {
     let mut acknowledgement = pin!(delivery.acknowledge());
     match poll_fn(|context| Poll::Ready(acknowledgement.as_mut().poll(context))).await {
@@ -227,8 +231,9 @@ async fn acknowledge(delivery: &Delivery) -> Result<(), JmsError> {
     }
 }
 
-/// Requeues a message whose conversion failed, and returns the conversion error. If the template has joined a
-/// transaction, the message is not requeued, because the handler decides whether to roll back.
+/// Requeues a message whose conversion failed, and returns the conversion error. If the template
+/// has joined a transaction, the message is not requeued, because the handler decides whether to
+/// roll back.
 async fn release_unconverted(
     lease: &Lease<'_>,
     delivery: &Delivery,

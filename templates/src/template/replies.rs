@@ -20,11 +20,11 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 /// Routes each reply to the caller that sent the request.
 ///
 /// A caller first [registers](Self::register) to get a correlation id and obtains the reply
-/// [consumer](Self::consumer). The caller then sends the request and waits until the reply arrives or the
-/// reply queue is [lost](Self::lost).
+/// [consumer](Self::consumer). The caller then sends the request and waits until the reply arrives
+/// or the reply queue is [lost](Self::lost).
 ///
-/// A background task creates and runs the consumer, so cancelling a request cannot leak a temporary queue.
-/// The task exits when its connection is lost or the router is dropped.
+/// A background task creates and runs the consumer, so cancelling a request cannot leak a temporary
+/// queue. The task exits when its connection is lost or the router is dropped.
 pub(super) struct ReplyRouter {
     sessions: Arc<SessionPool>,
     /// The fixed reply queue or topic, or `None` to use a temporary queue.
@@ -64,15 +64,15 @@ impl ReplyRouter {
         self.waiters.pending()
     }
 
-    /// Fails all requests that are waiting for a reply. Without this, requests that use a fixed reply queue
-    /// would reopen the connection after the template is closed.
+    /// Fails all requests that are waiting for a reply. Without this, requests that use a fixed
+    /// reply queue would reopen the connection after the template is closed.
     pub(super) fn close(&self) {
         *self.consumer.lock() = None;
         self.closing.notify_waiters();
     }
 
-    /// Returns a future that completes when [`close`](Self::close) is next called. The future also detects a
-    /// call that happens before its first poll.
+    /// Returns a future that completes when [`close`](Self::close) is next called. The future also
+    /// detects a call that happens before its first poll.
     pub(super) fn closed(&self) -> impl Future<Output = JmsError> {
         let notified = self.closing.notified();
         async move {
@@ -107,10 +107,12 @@ impl ReplyRouter {
         current.insert(ReplyConsumer(receiver)).clone()
     }
 
-    /// Waits until the temporary reply queue of `consumer` is lost, and returns the error that caused the
-    /// loss.
+    /// Waits until the temporary reply queue of `consumer` is lost, and returns the error that
+    /// caused the loss.
     ///
-    /// A fixed reply queue survives connection failures. With a fixed queue, this method therefore reconnects after each failure and never returns. A fixed reply topic does not keep the replies that arrive during a failure, so it counts as lost, like a temporary queue.
+    /// A fixed reply queue survives connection failures. With a fixed queue, this method therefore
+    /// reconnects after each failure and never returns. A fixed reply topic does not keep the
+    /// replies that arrive during a failure, so it counts as lost, like a temporary queue.
     pub(super) async fn lost(&self, mut consumer: ReplyConsumer) -> JmsError {
         loop {
             let error = consumer.failure().await;
@@ -184,7 +186,8 @@ impl ConsumerTask {
     ) -> Result<(), JmsError> {
         let session = sessions.dedicated_session().await?;
         if let Some(queue) = fixed_queue {
-            // With this selector, the template receives only its own replies. The replies for other templates and application instances stay in the queue.
+            // With this selector, the template receives only its own replies. The replies for other
+            // templates and application instances stay in the queue.
             return self
                 .consume(&session, &queue, &selector(&self.waiters.prefix))
                 .await;
@@ -209,7 +212,8 @@ impl ConsumerTask {
         self.status
             .send_replace(Status::Consuming(queue.clone(), session.connection()));
 
-        // Take the buffered replies together, because `receive` would need an acknowledgement and a response from the broker for each reply.
+        // Take the buffered replies together, because `receive` would need an acknowledgement and a
+        // response from the broker for each reply.
         while let Some(replies) = consumer.receive_buffered().await? {
             for reply in replies {
                 self.waiters.route(reply.into_message());
@@ -226,7 +230,9 @@ fn selector(prefix: &str) -> String {
 
 /// Returns a reply destination that several templates can share.
 ///
-/// Each template uses a selector to receive only its own replies. Some brokers can apply that selector to a topic, but not to `queue`. On such a broker, the result is the topic of the same name. Otherwise the result is `queue`.
+/// Each template uses a selector to receive only its own replies. Some brokers can apply that
+/// selector to a topic, but not to `queue`. On such a broker, the result is the topic of the same
+/// name. Otherwise the result is `queue`.
 fn shareable(factory: &ConnectionFactory, queue: Destination) -> Destination {
     let (Ok(provider), Ok(selector)) = (factory.provider(), Selector::parse(&selector("prefix")))
     else {

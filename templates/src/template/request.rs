@@ -20,21 +20,29 @@ const SCHEMA_RETRY_DELAY: Duration = Duration::from_secs(1);
 impl JmsTemplate {
     /// Sends a copy of `request` to the default destination and waits for the reply.
     ///
-    /// A template receives the replies to all of its requests with one consumer. The replies arrive on a temporary queue, unless you set a [fixed reply queue](super::JmsTemplateBuilder::reply_destination).
+    /// A template receives the replies to all of its requests with one consumer. The replies arrive
+    /// on a temporary queue, unless you set a
+    /// [fixed reply queue](super::JmsTemplateBuilder::reply_destination).
     ///
-    /// The template overwrites two headers of the request. `JMSReplyTo` tells the responder where to send the reply. `JMSCorrelationID` identifies the request, and the responder must copy this correlation id to its reply. With a temporary queue, the responder may use the request's message id as the correlation id instead.
+    /// The template overwrites two headers of the request. `JMSReplyTo` tells the responder where
+    /// to send the reply. `JMSCorrelationID` identifies the request, and the responder must copy
+    /// this correlation id to its reply. With a temporary queue, the responder may use the
+    /// request's message id as the correlation id instead.
     ///
-    /// If you set your own correlation id on the request, the template restores your id on the reply that it returns.
+    /// If you set your own correlation id on the request, the template restores your id on the
+    /// reply that it returns.
     ///
-    /// The request never joins the caller's transaction, because the responder could not see the request
-    /// before the commit.
+    /// The request never joins the caller's transaction, because the responder could not see the
+    /// request before the commit.
     ///
-    /// Dropping the future leaks nothing, and a reply that arrives later is discarded. The responder may still
-    /// process the request after a cancellation or an error.
+    /// Dropping the future leaks nothing, and a reply that arrives later is discarded. The
+    /// responder may still process the request after a cancellation or an error.
     ///
     /// # Errors
-    /// - [`TemplateError::ReplyTimeout`] if the [reply timeout](super::JmsTemplateBuilder::reply_timeout) elapses.
-    /// - [`TemplateError::ReplyQueueLost`] if the connection that owns the temporary reply queue is lost.
+    /// - [`TemplateError::ReplyTimeout`] if the
+    ///   [reply timeout](super::JmsTemplateBuilder::reply_timeout) elapses.
+    /// - [`TemplateError::ReplyQueueLost`] if the connection that owns the temporary reply queue is
+    ///   lost.
     /// - [`TemplateError::ResponderFailed`] if a Corriere listener gives up on the request.
     ///
     /// See also [`JmsTemplate::send`].
@@ -45,7 +53,8 @@ impl JmsTemplate {
     /// Converts `request`, sends it to the default destination, and converts the reply to `R`.
     ///
     /// # Errors
-    /// See [`JmsTemplate::send_and_receive`]. Also fails if the request or the reply cannot be converted.
+    /// See [`JmsTemplate::send_and_receive`]. Also fails if the request or the reply cannot be
+    /// converted.
     pub async fn convert_send_and_receive<T: Serialize + ?Sized, R: DeserializeOwned>(
         &self,
         request: &T,
@@ -67,7 +76,8 @@ impl<D> SendBuilder<'_, D> {
     /// Sends a copy of `request` and waits for the reply.
     ///
     /// # Errors
-    /// See [`JmsTemplate::send_and_receive`]. Also fails if [`reply_to`](Self::reply_to) was called.
+    /// See [`JmsTemplate::send_and_receive`]. Also fails if [`reply_to`](Self::reply_to) was
+    /// called.
     pub async fn send_and_receive(self, request: &Message) -> Result<Message, TemplateError> {
         self.request(Arc::new(request.clone())).await
     }
@@ -96,7 +106,8 @@ impl<D> SendBuilder<'_, D> {
     /// ```
     ///
     /// # Errors
-    /// See [`SendBuilder::send_and_receive`]. Also fails if the request or the reply cannot be converted.
+    /// See [`SendBuilder::send_and_receive`]. Also fails if the request or the reply cannot be
+    /// converted.
     pub async fn convert_send_and_receive<T: Serialize + ?Sized, R: DeserializeOwned>(
         self,
         request: &T,
@@ -109,7 +120,8 @@ impl<D> SendBuilder<'_, D> {
         let request = Arc::new(converter.encode(request)?);
         let reply = self.request(request).await?;
 
-        // The responder has already done its work. If the reply's schema is unavailable, retry the lookup instead of discarding the reply immediately.
+        // The responder has already done its work. If the reply's schema is unavailable, retry the
+        // lookup instead of discarding the reply immediately.
         let start = Instant::now();
         while let Err(error) = template.fetch_schema(&reply).await {
             if start.elapsed() >= template.settings.reply_timeout {
@@ -127,7 +139,8 @@ impl<D> SendBuilder<'_, D> {
         }
 
         let (destination, options) = self.resolve()?;
-        // A rejected request must fail the call instead of leaving it to wait for the reply timeout.
+        // A rejected request must fail the call instead of leaving it to wait for the reply
+        // timeout.
         let mut options = options.with_synchronous(true);
         let mut request = self.prepare(&destination, request)?;
 
@@ -145,10 +158,13 @@ impl<D> SendBuilder<'_, D> {
             has_open_inbox: Session::current().is_some_and(|session| session.is_capturing()),
         };
 
-        // Wait for the listener's earlier messages before the reply timeout starts. Otherwise, the send would wait for them while the timeout is running. A blocked send of an earlier message could then use up the whole timeout.
+        // Wait for the listener's earlier messages before the reply timeout starts. Otherwise, the
+        // send would wait for them while the timeout is running. A blocked send of an earlier
+        // message could then use up the whole timeout.
         Session::wait_for_earlier_messages().await?;
 
-        // The reply timeout uses the connection's clock, which is not available until the connection is open. The time to connect is therefore measured with `Instant`.
+        // The reply timeout uses the connection's clock, which is not available until the
+        // connection is open. The time to connect is therefore measured with `Instant`.
         let start = Instant::now();
         let closed = replies.closed();
         let mut consumer = replies.consumer();

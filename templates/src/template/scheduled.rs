@@ -32,7 +32,8 @@ pub struct ScheduledMessage {
 impl JmsTemplate {
     /// Returns the messages that are scheduled for `destination`, earliest first.
     ///
-    /// This method loads the whole list into memory. To page through a large number of messages, use the admin API instead.
+    /// This method loads the whole list into memory. To page through a large number of messages,
+    /// use the admin API instead.
     ///
     /// If the future is dropped, a temporary queue remains until the template's connection closes.
     ///
@@ -89,16 +90,21 @@ impl JmsTemplate {
 
     /// Cancels the future deliveries of a message that is scheduled for `destination`.
     ///
-    /// `id` is the message id that the send returned. Each delivery of the message also carries this id in the property `scheduledJobId`.
+    /// `id` is the message id that the send returned. Each delivery of the message also carries
+    /// this id in the property `scheduledJobId`.
     ///
-    /// You can also cancel a message that was sent through an outbox, including a message that is still waiting in an outbox of this process.
+    /// You can also cancel a message that was sent through an outbox, including a message that is
+    /// still waiting in an outbox of this process.
     ///
-    /// Returns `false` if there was nothing to cancel: the message has been delivered or cancelled, its
-    /// transaction has not committed, or the id is unknown.
+    /// Returns `false` if there was nothing to cancel: the message has been delivered or cancelled,
+    /// its transaction has not committed, or the id is unknown.
     ///
-    /// ActiveMQ does not report whether it found the message, so on ActiveMQ the result is always `true`. ActiveMQ also generates its own job ids, so on ActiveMQ, never use the id that the send returned. Take `id` from [`JmsTemplate::scheduled`] or from a delivery instead.
+    /// ActiveMQ does not report whether it found the message, so on ActiveMQ the result is always
+    /// `true`. ActiveMQ also generates its own job ids, so on ActiveMQ, never use the id that the
+    /// send returned. Take `id` from [`JmsTemplate::scheduled`] or from a delivery instead.
     ///
-    /// The cancellation never joins a transaction. If the future is dropped, the cancellation may still happen.
+    /// The cancellation never joins a transaction. If the future is dropped, the cancellation may
+    /// still happen.
     ///
     /// ```
     /// use std::time::Duration;
@@ -145,7 +151,8 @@ impl JmsTemplate {
                 .map_err(TemplateError::Outbox)?;
         }
 
-        // The outbox relay publishes a row before deleting it. The broker may therefore have the message even if it was still in an outbox.
+        // The outbox relay publishes a row before deleting it. The broker may therefore have the
+        // message even if it was still in an outbox.
         let session = self.sessions.dedicated_session().await?;
         match submit(&session, SchedulerAction::Remove(id), &destination).await {
             Ok(()) => Ok(true),
@@ -161,7 +168,8 @@ impl JmsTemplate {
 /// The methods of [`JmsTemplate`] that only Corriere's own crates call.
 #[ext(JmsTemplateScheduledInternals)]
 pub impl JmsTemplate {
-    /// Like [`JmsTemplate::scheduled`], but keeps only the first `limit` messages of the broker or of each outbox.
+    /// Like [`JmsTemplate::scheduled`], but keeps only the first `limit` messages of the broker or
+    /// of each outbox.
     async fn scheduled_up_to(
         &self,
         destination: DestinationRef,
@@ -185,7 +193,8 @@ pub impl JmsTemplate {
             &destination,
         )
         .await?;
-        // The protocol does not mark the end of a listing, so send an end marker after the broker's replies. The marker is a message without a job id.
+        // The protocol does not mark the end of a listing, so send an end marker after the broker's
+        // replies. The marker is a message without a job id.
         let last = request_options().with_priority(Priority::new(0)?);
         session
             .send(&replies, &Message::new(Body::Empty), &last)

@@ -1,6 +1,8 @@
-//! The template's send path, and the builder that sets the headers, properties and delivery options of a message.
+//! The template's send path, and the builder that sets the headers, properties and delivery options
+//! of a message.
 //!
-//! A send converts the value to a message, applies the builder's settings and runs the send middleware. It then borrows a session, which passes the message to the broker's provider.
+//! A send converts the value to a message, applies the builder's settings and runs the send
+//! middleware. It then borrows a session, which passes the message to the broker's provider.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -29,7 +31,8 @@ type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError
 
 /// A message that has passed the send middleware.
 pub(super) struct Prepared {
-    /// The message to send. It is kept on the heap, because each nested future would otherwise store a copy of it.
+    /// The message to send. It is kept on the heap, because each nested future would otherwise
+    /// store a copy of it.
     pub(super) message: Arc<Message>,
     span: Span,
 }
@@ -59,8 +62,8 @@ pub(super) struct Prepared {
 ///
 /// Invalid settings, such as a priority of 10, cause an error when the message is sent.
 ///
-/// The type parameter `D` is the destination's type. A typed destination such as `Queue<T>` [restricts the
-/// payload type](Carries) at compile time.
+/// The type parameter `D` is the destination's type. A typed destination such as `Queue<T>`
+/// [restricts the payload type](Carries) at compile time.
 #[must_use = "nothing is sent until one of the `send` methods is awaited"]
 pub struct SendBuilder<'a, D = DestinationRef> {
     pub(super) template: &'a JmsTemplate,
@@ -97,7 +100,8 @@ impl<'a, D> SendBuilder<'a, D> {
 
     /// Sets how long the send may block while the broker is at its memory limit.
     ///
-    /// If all of the template's sessions are in use, the time spent waiting for a free session also counts towards this timeout.
+    /// If all of the template's sessions are in use, the time spent waiting for a free session also
+    /// counts towards this timeout.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.options.timeout = Some(timeout);
         self
@@ -105,7 +109,8 @@ impl<'a, D> SendBuilder<'a, D> {
 
     /// Sets a callback that can modify or replace the message just before it is sent.
     ///
-    /// The callback receives the converted message, with the builder's properties already applied. Send middleware runs after the callback.
+    /// The callback receives the converted message, with the builder's properties already applied.
+    /// Send middleware runs after the callback.
     pub fn post_process(
         mut self,
         process: impl FnMut(Message) -> Result<Message, TemplateError> + Send + 'a,
@@ -139,7 +144,8 @@ impl<'a, D> SendBuilder<'a, D> {
 
     /// Prepares `message` and sends it on a borrowed session.
     ///
-    /// `Lease::settle` ends the loan of the session. If the template runs the send in a transaction of its own, `settle` also commits that transaction.
+    /// `Lease::settle` ends the loan of the session. If the template runs the send in a transaction
+    /// of its own, `settle` also commits that transaction.
     pub(super) async fn send_owned(
         &mut self,
         message: Arc<Message>,
@@ -170,7 +176,8 @@ impl<'a, D> SendBuilder<'a, D> {
         ))
     }
 
-    /// Applies the builder's properties, headers and post-processor to the message, and then runs the send middleware.
+    /// Applies the builder's properties, headers and post-processor to the message, and then runs
+    /// the send middleware.
     pub(super) fn prepare(
         &mut self,
         destination: &Destination,
@@ -207,8 +214,8 @@ pub impl<'a, D> SendBuilder<'a, D> {
         self.template
     }
 
-    /// Builds the complete message, including its id and trace context, without sending it. The caller stores
-    /// the message in an outbox.
+    /// Builds the complete message, including its id and trace context, without sending it. The
+    /// caller stores the message in an outbox.
     fn stage(
         mut self,
         create: impl FnOnce(&(dyn MessageConverter + 'static)) -> Result<Message, ConversionError>,
@@ -243,8 +250,8 @@ impl<D> fmt::Debug for SendBuilder<'_, D> {
 
 /// Sends a fully prepared message through the session. All template sends go through this function.
 ///
-/// This function must submit the message on its first poll, because batch sends and asynchronous sends rely
-/// on that to preserve message order.
+/// This function must submit the message on its first poll, because batch sends and asynchronous
+/// sends rely on that to preserve message order.
 pub(super) async fn transmit(
     session: &Session,
     destination: &Destination,

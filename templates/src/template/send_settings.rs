@@ -1,4 +1,5 @@
-//! The options for sending one message. Templates, listener replies and sagas all offer these same options.
+//! The options for sending one message. Templates, listener replies and sagas all offer these same
+//! options.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use super::destination::{DestinationRef, DestinationResolver};
 use super::error::TemplateError;
 use crate::internal::DestinationRefInternals;
 
-/// The settings collected by the builder methods that [`send_option_methods!`](crate::send_option_methods) defines.
+/// The settings collected by the builder methods that
+/// [`send_option_methods!`](crate::send_option_methods) defines.
 ///
 /// The settings are not validated until the message is sent.
 #[derive(Clone, Debug, Default)]
@@ -65,9 +67,12 @@ impl SendSettings<'_> {
         }
     }
 
-    /// Writes the properties, the schedule and the headers to `message`, except for `JMSReplyTo`, which needs a resolver.
+    /// Writes the properties, the schedule and the headers to `message`, except for `JMSReplyTo`,
+    /// which needs a resolver.
     ///
-    /// If a property breaks the rules of JMS, it is written anyway, and the method returns `Ok(Some(reason))`. The caller treats this as an error only if the broker restricts property names.
+    /// If a property breaks the rules of JMS, it is written anyway, and the method returns
+    /// `Ok(Some(reason))`. The caller treats this as an error only if the broker restricts property
+    /// names.
     ///
     /// # Errors
     /// Fails if a property is invalid on every broker.
@@ -129,7 +134,8 @@ impl SendSettings<'_> {
 
 /// Defines the methods that set send options on a builder.
 ///
-/// The builder must have the field `settings: SendSettings<$name>`. This is a macro rather than a trait, so that users can call the methods without an import.
+/// The builder must have the field `settings: SendSettings<$name>`. This is a macro rather than a
+/// trait, so that users can call the methods without an import.
 #[macro_export]
 macro_rules! send_option_methods {
     ($name:lifetime) => {
@@ -153,7 +159,9 @@ macro_rules! send_option_methods {
 
         /// Sets a property of the message, which is a custom header.
         ///
-        /// On the Corriere broker and ActiveMQ, the name must be a JMS identifier, such as `request_id`. The other brokers accept any header name, such as `X-Request-ID`, and also accept bytes as the value.
+        /// On the Corriere broker and ActiveMQ, the name must be a JMS identifier, such as
+        /// `request_id`. The other brokers accept any header name, such as `X-Request-ID`, and also
+        /// accept bytes as the value.
         pub fn property(
             mut self,
             name: impl Into<::std::borrow::Cow<$name, str>>,
@@ -177,20 +185,22 @@ macro_rules! send_option_methods {
             self.group(::corriere_core::message::group_of_key(key.as_ref()))
         }
 
-        /// Marks the message as the last of its [group](Self::group). Once the message is acknowledged, the
-        /// broker unassigns the group from its consumer.
+        /// Marks the message as the last of its [group](Self::group). Once the message is
+        /// acknowledged, the broker unassigns the group from its consumer.
         pub fn close_group(self) -> Self {
             self.property(::corriere_core::message::GROUP_SEQUENCE, -1)
         }
 
-        /// Makes the broker deliver the message after `delay`. This is shorthand for `Schedule::after`.
+        /// Makes the broker deliver the message after `delay`. This is shorthand for
+        /// `Schedule::after`.
         pub fn delay(self, delay: ::std::time::Duration) -> Self {
             self.schedule(::corriere_core::Schedule::after(delay))
         }
 
         /// Makes the broker deliver the message according to `schedule`.
         ///
-        /// The schedule overrides a configured delivery delay. The send fails if the schedule is invalid. To stop the deliveries, call `JmsTemplate::cancel_scheduled`.
+        /// The schedule overrides a configured delivery delay. The send fails if the schedule is
+        /// invalid. To stop the deliveries, call `JmsTemplate::cancel_scheduled`.
         pub fn schedule(mut self, schedule: ::corriere_core::Schedule) -> Self {
             self.settings.schedule = Some(Box::new(schedule));
             self.settings.options.delivery_delay = Some(::std::time::Duration::ZERO);
@@ -200,16 +210,19 @@ macro_rules! send_option_methods {
 
         /// Sets a deduplication id, which makes the send safe to repeat.
         ///
-        /// The id must be 1 to 512 bytes long. If the destination has recently received a message with the same id, the send succeeds but the broker drops the new message.
+        /// The id must be 1 to 512 bytes long. If the destination has recently received a message
+        /// with the same id, the send succeeds but the broker drops the new message.
         ///
         /// On Kafka, RabbitMQ and ActiveMQ Classic, a send with a deduplication id fails.
         pub fn duplicate_id(self, id: impl AsRef<str>) -> Self {
             self.property(::corriere_core::message::DUPLICATE_ID, id.as_ref())
         }
 
-        /// Makes this message replace an earlier message that has the same `key` and is still waiting in the queue.
+        /// Makes this message replace an earlier message that has the same `key` and is still
+        /// waiting in the queue.
         ///
-        /// It does not matter whether either message is delayed. A message that a consumer already has is not replaced. To debounce a job, combine the key with a [delay](Self::delay).
+        /// It does not matter whether either message is delayed. A message that a consumer already
+        /// has is not replaced. To debounce a job, combine the key with a [delay](Self::delay).
         ///
         /// The send fails unless all of these conditions are met:
         ///
@@ -222,7 +235,9 @@ macro_rules! send_option_methods {
 
         /// Sets the routing key for a send to a RabbitMQ exchange.
         ///
-        /// An exchange is addressed as a topic named `EXCHANGE/KEY` or `EXCHANGE/`, and this method replaces the `KEY` part. The send fails for any other destination. It also fails if `key` would not be valid in a topic's name.
+        /// An exchange is addressed as a topic named `EXCHANGE/KEY` or `EXCHANGE/`, and this method
+        /// replaces the `KEY` part. The send fails for any other destination. It also fails if
+        /// `key` would not be valid in a topic's name.
         pub fn routing_key(mut self, key: impl AsRef<str>) -> Self {
             self.settings.routing_key = Some(key.as_ref().into());
             self

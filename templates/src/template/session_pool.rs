@@ -17,29 +17,30 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use super::Propagation;
 use super::error::TemplateError;
 
-/// The maximum number of sends that may await the broker's confirmation. The limit applies separately to each
-/// batch and to a template's asynchronous sends as a whole.
+/// The maximum number of sends that may await the broker's confirmation. The limit applies
+/// separately to each batch and to a template's asynchronous sends as a whole.
 pub(super) const MAX_UNCONFIRMED_SENDS: usize = 1_000;
 /// How long a send may wait for a session before it logs a warning.
 const LONG_WAIT: Duration = Duration::from_secs(5);
 /// The minimum time between two warnings from the same pool about a long wait for a session.
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
-/// The minimum timeout that a send keeps after it has waited for a session. It is above zero, because a broker may interpret zero as no timeout.
+/// The minimum timeout that a send keeps after it has waited for a session. It is above zero,
+/// because a broker may interpret zero as no timeout.
 const MIN_REMAINING_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// A pool of sessions that share one connection. The connection is opened lazily and reopened after a
-/// failure.
+/// A pool of sessions that share one connection. The connection is opened lazily and reopened after
+/// a failure.
 ///
-/// Each template call leases its own session, so calls can run concurrently. A session is discarded after any
-/// error, so that uncommitted sends cannot leak into the next call.
+/// Each template call leases its own session, so calls can run concurrently. A session is discarded
+/// after any error, so that uncommitted sends cannot leak into the next call.
 pub(super) struct SessionPool {
     factory: ConnectionFactory,
     mode: AcknowledgeMode,
     limit: usize,
     send_permits: Semaphore,
     async_permits: Arc<Semaphore>,
-    /// The session that all asynchronous sends share. A single session is used because brokers preserve
-    /// message order only within a session.
+    /// The session that all asynchronous sends share. A single session is used because brokers
+    /// preserve message order only within a session.
     async_session: tokio::sync::Mutex<Option<Session>>,
     /// Serialises connection attempts. Holds the end time and the error of the last failed attempt.
     connect_lock: tokio::sync::Mutex<Option<(Instant, JmsError)>>,
@@ -48,8 +49,8 @@ pub(super) struct SessionPool {
     warned_no_transaction: AtomicBool,
 }
 
-/// A connection tagged with a generation number, so that the pool can recognize stale sessions after a
-/// reconnect.
+/// A connection tagged with a generation number, so that the pool can recognize stale sessions
+/// after a reconnect.
 #[derive(Clone)]
 struct PoolConnection {
     generation: u64,
@@ -69,19 +70,20 @@ struct State {
 /// The kind of operation for which a session is borrowed from the pool.
 #[derive(Debug)]
 pub(super) enum Purpose<'a> {
-    /// A single send. Outside message handlers, the pool size limits the number of concurrent sends.
-    /// The pool subtracts the wait for a session from the timeout in the options.
+    /// A single send. Outside message handlers, the pool size limits the number of concurrent
+    /// sends. The pool subtracts the wait for a session from the timeout in the options.
     Send(&'a Destination, &'a mut SendOptions),
     /// A receive. It is exempt from the pool size limit, because it may wait indefinitely.
     Receive,
-    /// A user callback. It is exempt from the pool size limit, because it may make nested template calls.
+    /// A user callback. It is exempt from the pool size limit, because it may make nested template
+    /// calls.
     Callback,
 }
 
 /// A session leased for one template call.
 ///
-/// Dropping the lease without calling [`Lease::settle`] closes a pooled session, which rolls back any
-/// uncommitted work. A session borrowed from the caller's transaction stays open.
+/// Dropping the lease without calling [`Lease::settle`] closes a pooled session, which rolls back
+/// any uncommitted work. A session borrowed from the caller's transaction stays open.
 pub(super) struct Lease<'a> {
     session: Session,
     slot: Option<PoolSlot<'a>>,
@@ -129,7 +131,8 @@ impl SessionPool {
         &self.factory
     }
 
-    /// Leases the caller's transacted session if the template can join it, or else a pooled session.
+    /// Leases the caller's transacted session if the template can join it, or else a pooled
+    /// session.
     pub(super) async fn lease(
         &self,
         purpose: Purpose<'_>,
@@ -148,7 +151,8 @@ impl SessionPool {
                         slot: None,
                     });
                 }
-                // A handler is exempt from the pool size limit, because it must not wait for sessions that are held by blocked producers.
+                // A handler is exempt from the pool size limit, because it must not wait for
+                // sessions that are held by blocked producers.
                 false
             }
             None => is_send,
@@ -188,7 +192,8 @@ impl SessionPool {
     }
 
     pub(super) async fn close(&self) -> Result<(), JmsError> {
-        // Closing the connection would fail the pending asynchronous sends. Each of these sends holds a semaphore permit, so acquiring all permits waits until they have completed.
+        // Closing the connection would fail the pending asynchronous sends. Each of these sends
+        // holds a semaphore permit, so acquiring all permits waits until they have completed.
         let all_permits = u32::try_from(MAX_UNCONFIRMED_SENDS).unwrap_or(u32::MAX);
         let _permits = self.async_permits.acquire_many(all_permits).await;
 
@@ -202,7 +207,8 @@ impl SessionPool {
         current.connection.close().await
     }
 
-    /// Opens a non-transacted session on the pool's connection. The session does not return to the pool.
+    /// Opens a non-transacted session on the pool's connection. The session does not return to the
+    /// pool.
     pub(super) async fn dedicated_session(&self) -> Result<Session, JmsError> {
         let (current, idle) = self.checkout().await?;
         if let Some(idle) = idle {
@@ -215,8 +221,8 @@ impl SessionPool {
         session.inspect_err(|error| self.discard_if_lost(current.generation, error))
     }
 
-    /// Returns the shared session for asynchronous sends, and a permit that limits the number of sends in
-    /// flight. The caller must hold the permit until the broker confirms the send.
+    /// Returns the shared session for asynchronous sends, and a permit that limits the number of
+    /// sends in flight. The caller must hold the permit until the broker confirms the send.
     pub(super) async fn async_session(
         &self,
         propagation: Propagation,
@@ -282,7 +288,8 @@ impl SessionPool {
     }
 
     async fn wait_for_permit(&self, destination: &Destination) -> SemaphorePermit<'_> {
-        // Reuse one `acquire` future across the warnings, so that the send keeps its place in the semaphore's queue.
+        // Reuse one `acquire` future across the warnings, so that the send keeps its place in the
+        // semaphore's queue.
         let mut permit = pin!(self.send_permits.acquire());
         loop {
             match tokio::time::timeout(LONG_WAIT, &mut permit).await {
@@ -346,9 +353,9 @@ impl SessionPool {
         })
     }
 
-    /// Returns whether the session of the running message handler can be used for a non-transacted send. The
-    /// broker gives sends on that session some headroom above its limits, because a blocked handler could never
-    /// acknowledge its message and free space.
+    /// Returns whether the session of the running message handler can be used for a non-transacted
+    /// send. The broker gives sends on that session some headroom above its limits, because a
+    /// blocked handler could never acknowledge its message and free space.
     fn can_send_on(&self, session: &Session) -> bool {
         self.mode == AcknowledgeMode::Auto
             && !session.is_transacted()
@@ -359,7 +366,9 @@ impl SessionPool {
 
     /// Returns whether the template can join the transaction of the calling task's current session.
     ///
-    /// The session must come from this pool's connection factory. Any operation can join such a session if it is transacted. Operations other than a receive can also join a session that is collecting sends for a transactional outbox.
+    /// The session must come from this pool's connection factory. Any operation can join such a
+    /// session if it is transacted. Operations other than a receive can also join a session that is
+    /// collecting sends for a transactional outbox.
     fn can_join(&self, session: &Session, purpose: &Purpose<'_>) -> bool {
         let has_transaction = session.is_transacted()
             || (!matches!(purpose, Purpose::Receive) && session.is_capturing());
@@ -392,7 +401,9 @@ impl SessionPool {
         if let Some(ready) = self.try_checkout() {
             return Ok(ready);
         }
-        // If a connection attempt failed while this call waited for the lock, return the same error. Otherwise, each call would have to wait for all the calls before it to time out in turn.
+        // If a connection attempt failed while this call waited for the lock, return the same
+        // error. Otherwise, each call would have to wait for all the calls before it to time out in
+        // turn.
         if let Some((_, error)) = last_failure.as_ref().filter(|(time, _)| *time > start) {
             return Err(error.clone());
         }
@@ -423,7 +434,8 @@ impl SessionPool {
         Ok((current, None))
     }
 
-    /// Returns the current connection and an idle session, if any. Returns `None` if no connection is open.
+    /// Returns the current connection and an idle session, if any. Returns `None` if no connection
+    /// is open.
     fn try_checkout(&self) -> Option<(PoolConnection, Option<Session>)> {
         let mut state = self.state.lock();
         let current = state
@@ -434,8 +446,8 @@ impl SessionPool {
         Some((current, session))
     }
 
-    /// Puts `session` back in the pool. Drops the session instead if the pool is full or has reconnected
-    /// since the session was opened.
+    /// Puts `session` back in the pool. Drops the session instead if the pool is full or has
+    /// reconnected since the session was opened.
     fn recycle(&self, session: Session, generation: u64) {
         let mut state = self.state.lock();
         if state.idle.len() < self.limit
@@ -448,9 +460,9 @@ impl SessionPool {
         }
     }
 
-    /// Discards the pool's connection if `error` shows that the connection was lost, which `is_open` may not
-    /// reflect yet. Does nothing if the connection identified by `generation` has already been replaced.
-    /// Calls in progress keep their existing sessions.
+    /// Discards the pool's connection if `error` shows that the connection was lost, which
+    /// `is_open` may not reflect yet. Does nothing if the connection identified by `generation` has
+    /// already been replaced. Calls in progress keep their existing sessions.
     fn discard_if_lost(&self, generation: u64, error: &JmsError) {
         let mut state = self.state.lock();
         if matches!(error, JmsError::Provider(error) if error.ends_connection())
@@ -479,8 +491,8 @@ impl Lease<'_> {
         }
     }
 
-    /// Returns the session to pass to a user callback. The session is never reused, because the callback may
-    /// keep a clone.
+    /// Returns the session to pass to a user callback. The session is never reused, because the
+    /// callback may keep a clone.
     pub(super) fn lend(&mut self) -> Session {
         if let Some(slot) = &mut self.slot {
             slot.lent_out = true;
@@ -488,8 +500,8 @@ impl Lease<'_> {
         self.session.clone()
     }
 
-    /// Ends the lease. If `outcome` is `Ok`, the session's transaction, if any, is committed and the session
-    /// goes back to the pool. If `outcome` is `Err`, the session is closed.
+    /// Ends the lease. If `outcome` is `Ok`, the session's transaction, if any, is committed and
+    /// the session goes back to the pool. If `outcome` is `Err`, the session is closed.
     ///
     /// A session borrowed from the caller's transaction is neither committed nor closed.
     pub(super) async fn settle<R>(

@@ -50,7 +50,8 @@ impl Settings {
         target.resolve(&*self.resolver)
     }
 
-    /// Resolves `target` to a destination. Falls back to the default destination if `target` is `None`.
+    /// Resolves `target` to a destination. Falls back to the default destination if `target` is
+    /// `None`.
     pub(super) fn destination(
         &self,
         target: Option<&DestinationRef>,
@@ -109,25 +110,31 @@ impl JmsTemplateBuilder {
         self
     }
 
-    /// Sets how long [`JmsTemplate::send_and_receive`] may take, including connecting and sending. Default: 30 s.
+    /// Sets how long [`JmsTemplate::send_and_receive`] may take, including connecting and sending.
+    /// Default: 30 s.
     pub fn reply_timeout(mut self, timeout: Duration) -> Self {
         self.settings.reply_timeout = timeout;
         self
     }
 
-    /// Sets a fixed queue for the replies to [`JmsTemplate::send_and_receive`]. Default: a temporary queue.
+    /// Sets a fixed queue for the replies to [`JmsTemplate::send_and_receive`]. Default: a
+    /// temporary queue.
     ///
-    /// A fixed queue survives a connection failure, so pending requests keep waiting for their replies while
-    /// the template reconnects. Any number of templates and application instances can share the queue.
+    /// A fixed queue survives a connection failure, so pending requests keep waiting for their
+    /// replies while the template reconnects. Any number of templates and application instances can
+    /// share the queue.
     ///
-    /// Some brokers, such as Kafka and NATS, cannot filter a queue. On these brokers, the replies go to the topic of the same name instead. Each template reads all replies from the topic, and keeps only the replies to its own requests. With a topic, pending requests fail if the connection fails.
+    /// Some brokers, such as Kafka and NATS, cannot filter a queue. On these brokers, the replies
+    /// go to the topic of the same name instead. Each template reads all replies from the topic,
+    /// and keeps only the replies to its own requests. With a topic, pending requests fail if the
+    /// connection fails.
     pub fn reply_destination(mut self, destination: impl Into<DestinationRef>) -> Self {
         self.reply_destination = Some(destination.into());
         self
     }
 
-    /// Sets the JMS `noLocal` flag. If `true`, the template does not receive topic messages that were
-    /// published on its own connection. Default: `false`.
+    /// Sets the JMS `noLocal` flag. If `true`, the template does not receive topic messages that
+    /// were published on its own connection. Default: `false`.
     pub fn no_local(mut self, no_local: bool) -> Self {
         self.settings.no_local = no_local;
         self
@@ -153,7 +160,8 @@ impl JmsTemplateBuilder {
 
     /// Sets whether each call runs in its own local transaction. Default: `false`.
     ///
-    /// The transaction commits if the call succeeds, and rolls back if the call fails. This setting does not affect calls that join a listener's transaction.
+    /// The transaction commits if the call succeeds, and rolls back if the call fails. This setting
+    /// does not affect calls that join a listener's transaction.
     ///
     /// Use this with [`JmsTemplate::execute`] to send several messages atomically.
     pub fn transacted(mut self, transacted: bool) -> Self {
@@ -163,7 +171,8 @@ impl JmsTemplateBuilder {
 
     /// Sets the size of the session pool. Minimum: 1. Default: 128.
     ///
-    /// The size limits both the number of concurrent sends and the number of idle sessions. When the pool is exhausted, sends wait for a free session.
+    /// The size limits both the number of concurrent sends and the number of idle sessions. When
+    /// the pool is exhausted, sends wait for a free session.
     pub fn session_pool_size(mut self, session_pool_size: usize) -> Self {
         self.session_pool_size = session_pool_size.max(1);
         self
@@ -172,7 +181,8 @@ impl JmsTemplateBuilder {
     /// Builds the template, which connects on first use.
     ///
     /// # Errors
-    /// Returns [`TemplateError::Destination`] if the default or reply destination cannot be resolved.
+    /// Returns [`TemplateError::Destination`] if the default or reply destination cannot be
+    /// resolved.
     pub fn build(self) -> Result<JmsTemplate, TemplateError> {
         let mut settings = self.settings;
         settings.default_destination = self

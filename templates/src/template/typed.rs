@@ -7,10 +7,11 @@ use corriere_core::{Destination, DestinationKind};
 
 use super::destination::DestinationRef;
 
-/// A queue that carries payloads of type `T`. If its messages are requests, `R` is the type of the replies.
+/// A queue that carries payloads of type `T`. If its messages are requests, `R` is the type of the
+/// replies.
 ///
-/// Declare the queue once as a constant, and use the constant in both the sender and the listener. The name
-/// is resolved like any other destination name, so it can be a key of `[destinations]`.
+/// Declare the queue once as a constant, and use the constant in both the sender and the listener.
+/// The name is resolved like any other destination name, so it can be a key of `[destinations]`.
 ///
 /// ```
 /// use corriere::templates::{JmsTemplate, Queue, TemplateError};
@@ -40,7 +41,8 @@ pub struct Queue<T, R = ()> {
     types: PhantomData<fn(T) -> R>,
 }
 
-/// A topic that carries payloads of type `T`. If its messages are requests, `R` is the type of the replies.
+/// A topic that carries payloads of type `T`. If its messages are requests, `R` is the type of the
+/// replies.
 ///
 /// See [`Queue`] for an example.
 pub struct Topic<T, R = ()> {
@@ -50,7 +52,8 @@ pub struct Topic<T, R = ()> {
 
 /// A destination that can carry payloads of type `T`.
 ///
-/// A [`Queue`] or a [`Topic`] carries only its declared type. A name or a [`Destination`] carries any type.
+/// A [`Queue`] or a [`Topic`] carries only its declared type. A name or a [`Destination`] carries
+/// any type.
 #[diagnostic::on_unimplemented(
     message = "the destination `{Self}` does not carry payloads of type `{T}`",
     note = "use the payload type that the `Queue` or `Topic` declares"
@@ -59,7 +62,8 @@ pub trait Carries<T: ?Sized>: Into<DestinationRef> {}
 
 /// A destination whose requests can have replies of type `R`.
 ///
-/// A [`Queue`] or a [`Topic`] allows only its declared reply type. A name or a [`Destination`] allows any type.
+/// A [`Queue`] or a [`Topic`] allows only its declared reply type. A name or a [`Destination`]
+/// allows any type.
 #[diagnostic::on_unimplemented(
     message = "the destination `{Self}` does not have replies of type `{R}`",
     note = "declare the reply type as the second parameter: `Queue<Request, Response>`"
@@ -82,7 +86,8 @@ macro_rules! typed_destinations {
             }
         }
 
-        // These traits are implemented by hand, because deriving them would require `T` and `R` to implement them too.
+        // These traits are implemented by hand, because deriving them would require `T` and `R` to
+        // implement them too.
         impl<T, R> Copy for $kind<T, R> {}
 
         impl<T, R> Clone for $kind<T, R> {

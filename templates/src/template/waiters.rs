@@ -1,7 +1,8 @@
 //! Matches replies to the calls that are waiting for them.
 //!
-//! A responder sets the reply's correlation id to either the correlation id or the message id of the request.
-//! The message id is known only when the send returns, and a fast reply can arrive before that.
+//! A responder sets the reply's correlation id to either the correlation id or the message id of
+//! the request. The message id is known only when the send returns, and a fast reply can arrive
+//! before that.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use tokio::sync::oneshot;
 
 use crate::requests::CORRELATION_PREFIX;
 
-/// Registry of a template's request/reply calls that are waiting for a reply. Each call is identified by a
-/// sequence number.
+/// Registry of a template's request/reply calls that are waiting for a reply. Each call is
+/// identified by a sequence number.
 pub(super) struct Waiters {
     /// Prefix of every generated correlation id. It is unique to this template and process.
     pub(super) prefix: String,
@@ -24,13 +25,15 @@ pub(super) struct Waiters {
 struct State {
     last_call: u64,
     calls: BTreeMap<u64, Call>,
-    /// An index of `calls` by the message id of the request. Most responders never refer to a message id, so the index is built only when the first such reply arrives.
+    /// An index of `calls` by the message id of the request. Most responders never refer to a
+    /// message id, so the index is built only when the first such reply arrives.
     calls_by_message_id: Option<HashMap<MessageId, u64>>,
-    /// Sequence numbers of the calls that are still sending their request, and so do not know its message id
-    /// yet.
+    /// Sequence numbers of the calls that are still sending their request, and so do not know its
+    /// message id yet.
     sending: BTreeSet<u64>,
-    /// Replies that match no known request yet, but may belong to a call in `sending`. Each reply is stored
-    /// with the value that `last_call` had when the reply arrived, and with the message id that it refers to.
+    /// Replies that match no known request yet, but may belong to a call in `sending`. Each reply
+    /// is stored with the value that `last_call` had when the reply arrived, and with the message
+    /// id that it refers to.
     unmatched: VecDeque<(u64, MessageId, Message)>,
 }
 
@@ -137,8 +140,8 @@ impl State {
         Some(sender)
     }
 
-    /// Discards the unmatched replies that arrived before the oldest in-flight send began. They cannot be
-    /// replies to any request that is still being sent.
+    /// Discards the unmatched replies that arrived before the oldest in-flight send began. They
+    /// cannot be replies to any request that is still being sent.
     fn discard_late_replies(&mut self) {
         if self.unmatched.is_empty() {
             return;
@@ -161,7 +164,8 @@ impl Registration<'_> {
             .into()
     }
 
-    /// Records the message id of the request, and completes the call if its reply has already arrived.
+    /// Records the message id of the request, and completes the call if its reply has already
+    /// arrived.
     pub(super) fn set_message_id(&self, id: &MessageId) {
         let state = &mut *self.waiters.state.lock();
         let index = state

@@ -70,8 +70,8 @@ impl<'a> Subject<'a> {
         result.recv().unwrap().remove(0).1
     }
 
-    /// Scans a range of sequence numbers in the store, and returns the sequence number and id of each message
-    /// found.
+    /// Scans a range of sequence numbers in the store, and returns the sequence number and id of
+    /// each message found.
     fn scan(
         &self,
         recipient: impl Into<Recipient>,

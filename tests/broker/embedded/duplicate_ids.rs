@@ -14,7 +14,8 @@ use crate::support::{counting_journal, orders, with_timeout};
 async fn broker_recovers_the_duplicate_ids_without_loading_messages() {
     const IDS: u64 = 1_000;
     let files = SimFileSystem::new();
-    // The second run repeats the first run's ids, newest first, and then sends a message without an id.
+    // The second run repeats the first run's ids, newest first, and then sends a message without an
+    // id.
     for (ids, enqueued) in [
         ((0..IDS).collect::<Vec<_>>(), IDS + 1),
         ((0..IDS).rev().collect(), 1),

@@ -1,5 +1,5 @@
-//! Tests how the broker executes the state machine's effects (deliveries, command responses and store
-//! writes). Covers execution order, re-entrant callbacks and panics.
+//! Tests how the broker executes the state machine's effects (deliveries, command responses and
+//! store writes). Covers execution order, re-entrant callbacks and panics.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -21,8 +21,8 @@ use corriere_core::{Clock, DeliveryMode};
 
 use crate::support::*;
 
-/// A waker that calls back into the broker, as an executor might if it polls tasks inside `wake`. The flag is
-/// set once the call has returned.
+/// A waker that calls back into the broker, as an executor might if it polls tasks inside `wake`.
+/// The flag is set once the call has returned.
 struct QueryingWaker(Broker, AtomicBool);
 
 impl std::task::Wake for QueryingWaker {
@@ -154,8 +154,9 @@ async fn burst_of_non_persistent_sends_is_delivered_as_one_batch() {
     assert_eq!(DELIVERIES.get(), 1);
 }
 
-/// Upper bound on the number of deliveries that one `submit` call may perform. A call executes at most 256
-/// work items, and each delivery in these tests needs three. The extra 10 allow for one prefetch window.
+/// Upper bound on the number of deliveries that one `submit` call may perform. A call executes at
+/// most 256 work items, and each delivery in these tests needs three. The extra 10 allow for one
+/// prefetch window.
 const MAX_DELIVERIES_PER_CALL: u64 = 256 / 3 + 10;
 
 thread_local! {
@@ -163,8 +164,8 @@ thread_local! {
     static DELIVERIES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// A sink that acknowledges each message and then sends the next message, until the sequence number reaches
-/// `last`.
+/// A sink that acknowledges each message and then sends the next message, until the sequence number
+/// reaches `last`.
 #[derive(Debug)]
 struct Relay {
     last: u64,

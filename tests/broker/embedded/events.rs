@@ -48,7 +48,8 @@ impl EventLog {
     }
 }
 
-/// Opens a connection with the id `identity`, and creates session 1 and producer 1 on that connection.
+/// Opens a connection with the id `identity`, and creates session 1 and producer 1 on that
+/// connection.
 async fn connect_as(broker: &str, identity: &str) -> (Arc<dyn ProviderConnection>, Arc<EventLog>) {
     let log = Arc::new(EventLog::default());
     let provider = provider_for("vm", &format!("//{broker}")).unwrap();

@@ -1,4 +1,5 @@
-//! Tests which threads execute the broker's effects, and what happens when an effect blocks or panics.
+//! Tests which threads execute the broker's effects, and what happens when an effect blocks or
+//! panics.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,8 +16,8 @@ use corriere_core::provider::{AckKind, Command, DeliverySink, Dispatch, Event, P
 
 use crate::support::*;
 
-/// Uses a single-threaded tokio runtime. A broker call that blocked on the stalled disk would therefore also
-/// block the test code that resumes the disk, and the test would fail.
+/// Uses a single-threaded tokio runtime. A broker call that blocked on the stalled disk would
+/// therefore also block the test code that resumes the disk, and the test would fail.
 #[tokio::test]
 async fn stalled_disk_does_not_block_the_tokio_worker() {
     let files = SimFileSystem::new();

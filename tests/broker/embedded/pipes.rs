@@ -1,5 +1,5 @@
-//! Tests that the store returns an error if one of its files has been replaced by a FIFO. Opening the FIFO
-//! could otherwise block forever.
+//! Tests that the store returns an error if one of its files has been replaced by a FIFO. Opening
+//! the FIFO could otherwise block forever.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -46,8 +46,8 @@ fn store_returns_an_error_instead_of_hanging_if_a_file_is_replaced_by_a_fifo() {
     }
 }
 
-/// Replaces the store file `name` with a FIFO, then tries to inspect and open the store. Returns the
-/// resulting error messages.
+/// Replaces the store file `name` with a FIFO, then tries to inspect and open the store. Returns
+/// the resulting error messages.
 fn errors_with_fifo(name: &str) -> Vec<String> {
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path().join("local");

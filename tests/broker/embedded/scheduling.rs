@@ -48,7 +48,8 @@ impl PagingBroker {
         self.connection.create_session(mode).await.unwrap()
     }
 
-    /// Schedules one message for each delay of 1 to `count` seconds, in shuffled order. Returns their ids.
+    /// Schedules one message for each delay of 1 to `count` seconds, in shuffled order. Returns
+    /// their ids.
     async fn schedule_shuffled(&self, count: u64) -> Vec<String> {
         let (session, mut ids) = (self.session(AcknowledgeMode::Transacted).await, Vec::new());
         for seconds in (0..count).map(|number| 1 + number * 2_221 % count) {

@@ -97,7 +97,8 @@ async fn commit_with_an_unknown_outcome_is_not_reported_as_rolled_back() {
         transaction,
         one_phase: true,
     });
-    // Both batches were written but the sync failed. The completions arrive before the `Failed` event.
+    // Both batches were written but the sync failed. The completions arrive before the `Failed`
+    // event.
     let [sent, committed]: [Completion; 2] = store
         .take_held()
         .try_into()
@@ -222,7 +223,8 @@ async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
         extension: None,
     });
 
-    // A consumer of a topic needs no record, even on the same connection and for a persistent message.
+    // A consumer of a topic needs no record, even on the same connection and for a persistent
+    // message.
     let prices = Destination::topic("prices").unwrap();
     let subscribe = Subscribe {
         subscription: SubscriptionId(2),

@@ -28,7 +28,8 @@ pub(crate) struct Sink {
     pub(crate) deliveries: Mutex<Vec<Dispatch>>,
     events: Mutex<Vec<Event>>,
     arrived: Notify,
-    /// If set, the sink uses this connection to acknowledge each message from inside the delivery callback.
+    /// If set, the sink uses this connection to acknowledge each message from inside the delivery
+    /// callback.
     pub(crate) ack_connection: OnceLock<Weak<dyn ProviderConnection>>,
     pub(crate) panics: AtomicBool,
 }
@@ -135,8 +136,8 @@ pub(crate) fn acknowledge(number: u64, kind: AckKind) -> Command {
     })
 }
 
-/// Simulates a redelivery attempt: flags delivery 1 of subscription 1 as redelivered, and then submits
-/// `MarkDelivered` for it. Returns the receipt of the `MarkDelivered` command.
+/// Simulates a redelivery attempt: flags delivery 1 of subscription 1 as redelivered, and then
+/// submits `MarkDelivered` for it. Returns the receipt of the `MarkDelivered` command.
 pub(crate) fn attempt_redelivery(connection: &dyn ProviderConnection) -> Receipt {
     connection.submit_oneway(acknowledge(1, AckKind::PossiblyDelivered));
     connection.submit(Command::MarkDelivered {
@@ -152,8 +153,8 @@ pub(crate) fn options(client_id: Option<&str>) -> ConnectOptions {
     }
 }
 
-/// Opens a connection, then creates a session and a producer, each with id 1. Returns the connection and the
-/// sink that records its events.
+/// Opens a connection, then creates a session and a producer, each with id 1. Returns the
+/// connection and the sink that records its events.
 pub(crate) async fn connect_sender(name: &str) -> (Arc<dyn ProviderConnection>, Arc<Sink>) {
     let sink = Arc::new(Sink::default());
     let provider = provider_for("vm", &format!("//{name}")).unwrap();

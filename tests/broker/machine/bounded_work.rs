@@ -22,8 +22,8 @@ use super::limits::limited;
 /// More messages than one step can expire.
 const MASS_COUNT: u64 = 10_000;
 
-/// Returns a selector that matches if `condition` does. Its 64 searches of `p` use up a step's budget if `p` has
-/// 32 KiB.
+/// Returns a selector that matches if `condition` does. Its 64 searches of `p` use up a step's
+/// budget if `p` has 32 KiB.
 fn expensive(condition: &str) -> Option<Selector> {
     Selector::parse_optional(&format!("{}{condition}", "p LIKE '%b%' OR ".repeat(64))).unwrap()
 }
@@ -597,8 +597,8 @@ fn stored_selector_above_the_limit_still_filters_after_a_restart() {
     assert_eq!(harness.appended(), [2]);
 }
 
-/// Blocks `count` sends to different composites of 60 full queues, and then a send to the full queue `late`. Returns
-/// the requests in that order.
+/// Blocks `count` sends to different composites of 60 full queues, and then a send to the full
+/// queue `late`. Returns the requests in that order.
 fn block_many_sends(harness: &mut Harness, count: usize) -> Vec<RequestId> {
     let members: Vec<_> = (0..60).map(|n| format!("full{n}")).collect();
     let (filler, members) = (harness.connect(), members.join(","));

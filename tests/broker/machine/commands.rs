@@ -1,5 +1,5 @@
-//! Tests that the broker rejects invalid, late and unsupported commands with a specific error and without
-//! side effects.
+//! Tests that the broker rejects invalid, late and unsupported commands with a specific error and
+//! without side effects.
 
 use corriere_broker::machine::{ConnectionKey, Input};
 use corriere_core::provider::{AckKind, AcknowledgeMode, Command, ProviderError, SubscriptionKind};

@@ -1,4 +1,5 @@
-//! Tests of dead-lettering: which queue receives a dead letter, and which properties the broker adds to it.
+//! Tests of dead-lettering: which queue receives a dead letter, and which properties the broker
+//! adds to it.
 
 use std::time::Duration;
 

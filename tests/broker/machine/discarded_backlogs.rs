@@ -11,7 +11,8 @@ use super::harness::*;
 
 const MESSAGE_COUNT: u64 = 5_000;
 
-/// Returns an upper bound on the size of a test message. Sizes vary because message ids differ in length.
+/// Returns an upper bound on the size of a test message. Sizes vary because message ids differ in
+/// length.
 fn max_message_bytes() -> u64 {
     message(&prices(), MESSAGE_COUNT).size() as u64 + 10
 }

@@ -11,8 +11,8 @@ use super::durable::{prices, unsubscribe};
 use super::harness::*;
 
 impl Harness {
-    /// Asserts that all discards since the last call have the given reason and destination, and add up to
-    /// `count`.
+    /// Asserts that all discards since the last call have the given reason and destination, and add
+    /// up to `count`.
     #[track_caller]
     fn expect_discards(&mut self, reason: DiscardReason, destination: &Destination, count: u64) {
         let discards = std::mem::take(&mut self.discards);

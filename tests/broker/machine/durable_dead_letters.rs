@@ -1,5 +1,5 @@
-//! Tests dead-lettering and expiry in a durable subscription while the store is full or the subscription is
-//! being recreated.
+//! Tests dead-lettering and expiry in a durable subscription while the store is full or the
+//! subscription is being recreated.
 
 use std::time::Duration;
 
@@ -44,8 +44,8 @@ impl Harness {
         }
     }
 
-    /// Pauses the store and clears the recorded operations. Then subscribes with `no_local` set, which makes
-    /// the broker start recreating the durable subscription `name`.
+    /// Pauses the store and clears the recorded operations. Then subscribes with `no_local` set,
+    /// which makes the broker start recreating the durable subscription `name`.
     fn begin_recreate(&mut self, connection: ConnectionKey, name: &str) {
         self.store_paused = true;
         self.operations.clear();
@@ -56,7 +56,8 @@ impl Harness {
         ));
     }
 
-    /// Asserts that the only store write since `begin_recreate` is the creation of the new subscription.
+    /// Asserts that the only store write since `begin_recreate` is the creation of the new
+    /// subscription.
     fn assert_no_further_writes(&self) {
         assert_eq!(
             self.operations.len(),
@@ -66,7 +67,8 @@ impl Harness {
         );
     }
 
-    /// Fails the store batch that creates the new subscription, and completes all other batches successfully.
+    /// Fails the store batch that creates the new subscription, and completes all other batches
+    /// successfully.
     fn fail_recreate(&mut self) {
         self.complete_batch(store_full());
         self.store_paused = false;
@@ -76,8 +78,8 @@ impl Harness {
     }
 }
 
-/// Sets up a durable subscription with a message that the broker could not dead-letter because the store was
-/// full. Returns the subscriber's connection.
+/// Sets up a durable subscription with a message that the broker could not dead-letter because the
+/// store was full. Returns the subscriber's connection.
 fn with_deferred_dead_letter(harness: &mut Harness) -> ConnectionKey {
     harness.create_offline_durable("c", "d");
     let client = harness.connect_as(Some("c"));

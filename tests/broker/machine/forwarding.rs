@@ -1,4 +1,5 @@
-//! Tests of the configured routing: forwarding rules, virtual topics, declared destinations and expiry queues.
+//! Tests of the configured routing: forwarding rules, virtual topics, declared destinations and
+//! expiry queues.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Tests that the state machine produces the same effects whether it receives inputs in a batch or one at a
-//! time.
+//! Tests that the state machine produces the same effects whether it receives inputs in a batch or
+//! one at a time.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ enum Request {
     },
 }
 
-/// The store operations, confirmations and deliveries accumulated over several steps of the state machine.
+/// The store operations, confirmations and deliveries accumulated over several steps of the state
+/// machine.
 #[derive(Debug, Default, PartialEq)]
 struct Outcome {
     operations: Vec<String>,
@@ -121,8 +122,8 @@ impl Fixture {
         }
     }
 
-    /// Applies the inputs in a single state machine step if `is_batched` is set, or otherwise in one step
-    /// each. Then completes each store batch in a separate step.
+    /// Applies the inputs in a single state machine step if `is_batched` is set, or otherwise in
+    /// one step each. Then completes each store batch in a separate step.
     fn apply(&mut self, inputs: Vec<Input>, is_batched: bool) -> Outcome {
         let (now, machine) = (self.harness.now, &mut self.harness.machine);
         let mut outcome = Outcome::default();

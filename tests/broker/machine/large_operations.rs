@@ -25,7 +25,8 @@ fn unlimited_consumer(harness: &mut Harness, connection: ConnectionKey) -> Consu
     consumer
 }
 
-/// Returns a consumer whose application has received [`COUNT`] persistent messages, and another connection.
+/// Returns a consumer whose application has received [`COUNT`] persistent messages, and another
+/// connection.
 fn start() -> (Harness, Consumer, ConnectionKey) {
     let mut harness = Harness::new();
     let (connection, other) = (harness.connect_as(Some("client")), harness.connect());

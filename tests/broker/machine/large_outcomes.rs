@@ -30,7 +30,8 @@ fn consumer_with_credit(harness: &mut Harness, credit: u32) -> Consumer {
     consumer
 }
 
-/// Returns a consumer that has received the first [`COUNT`] messages and has no more credit, and another connection.
+/// Returns a consumer that has received the first [`COUNT`] messages and has no more credit, and
+/// another connection.
 fn start() -> (Harness, Consumer, ConnectionKey) {
     let mut harness = Harness::new();
     let other = harness.connect();
@@ -41,7 +42,8 @@ fn start() -> (Harness, Consumer, ConnectionKey) {
     (harness, consumer, other)
 }
 
-/// Like [`start`], with an ended branch that acknowledges these messages and sends the next [`COUNT`].
+/// Like [`start`], with an ended branch that acknowledges these messages and sends the next
+/// [`COUNT`].
 fn start_with_branch() -> (Harness, Consumer, ConnectionKey) {
     let (mut harness, consumer, other) = start();
     harness.call_ok(
@@ -99,7 +101,8 @@ fn assert_no_branch(harness: &mut Harness, connection: ConnectionKey) {
     );
 }
 
-/// Checks that the queue delivers only the first [`COUNT`] messages once `consumer` has lost its connection.
+/// Checks that the queue delivers only the first [`COUNT`] messages once `consumer` has lost its
+/// connection.
 #[track_caller]
 fn assert_rolled_back(harness: &mut Harness, consumer: Consumer) {
     harness.step(Input::Disconnected {

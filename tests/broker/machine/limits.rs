@@ -332,7 +332,8 @@ fn memory_limit_blocks_rejects_or_drops_only_non_persistent_messages() {
     }
 }
 
-/// Returns a harness with memory for ten messages of 10 kB. Only destinations named `prices` drop messages.
+/// Returns a harness with memory for ten messages of 10 kB. Only destinations named `prices` drop
+/// messages.
 fn dropping_prices() -> Harness {
     let limits = DestinationLimits {
         full_policy: FullPolicy::DropOldest,
@@ -434,7 +435,8 @@ fn drop_oldest_policy_evicts_nothing_for_a_limit_that_is_gone_while_the_store_re
     let [first, second, resender] = [harness.connect(), harness.connect(), harness.connect()];
     let original = message(&queue("orders"), 1);
     harness.send(resender, original.clone());
-    // Both sends find the limit reached, because they wait in different lanes. One eviction makes room for both.
+    // Both sends find the limit reached, because they wait in different lanes. One eviction makes
+    // room for both.
     harness.send(first, message(&queue("prices,copies"), 3));
     harness.send(second, message(&prices, 4));
     // Duplicates use up the step's budget, and do not start another review.
@@ -457,7 +459,8 @@ fn drop_oldest_policy_evicts_nothing_for_the_claim_of_a_send_that_has_timed_out(
         timeout: Some(Duration::from_secs(1)),
     };
     let claimant = harness.submit(connection, Command::Send(claimant));
-    // Each oversized send has its own lane and claims nothing. Together they make a review take two steps.
+    // Each oversized send has its own lane and claims nothing. Together they make a review take two
+    // steps.
     let oversized = with_size(non_persistent(&orders, 9), 110_000);
     for _ in 0..300 {
         let sender = harness.connect();

@@ -449,7 +449,8 @@ fn will_of_a_connection_that_a_crash_has_ended_is_published_after_the_restart() 
     assert_eq!(sequences(&after.received(watcher)), [1]);
 }
 
-/// Opens a mailbox that watches the wills, and one with a retained will that ends with its connection.
+/// Opens a mailbox that watches the wills, and one with a retained will that ends with its
+/// connection.
 fn watcher_and_device(harness: &mut Harness) -> (Consumer, Consumer) {
     let (watcher, _) = open(harness, "watcher", durable());
     bind(harness, watcher, filter("wills"));
@@ -691,7 +692,8 @@ fn many_retained_messages_are_replayed_in_several_steps() {
     assert_eq!(received, (1..=3_000).collect::<Vec<u64>>());
 }
 
-/// Retains the persistent messages 1 to `count` on `state.001` and so on. Returns their sender and an empty mailbox.
+/// Retains the persistent messages 1 to `count` on `state.001` and so on. Returns their sender and
+/// an empty mailbox.
 fn retain_states(harness: &mut Harness, count: u64) -> (ConnectionKey, Consumer) {
     let sender = harness.connect();
     for n in 1..=count {

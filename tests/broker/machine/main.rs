@@ -1,5 +1,5 @@
-//! Tests that drive the broker state machine directly instead of through the runtime. They use a fake store
-//! and a manual clock.
+//! Tests that drive the broker state machine directly instead of through the runtime. They use a
+//! fake store and a manual clock.
 
 #![allow(
     clippy::unwrap_used,

@@ -59,7 +59,8 @@ fn filled_queue(harness: &mut Harness, name: &str, count: u64) -> Destination {
     queue
 }
 
-/// Sends `count` messages to `destination` and dead-letters them. Afterwards, `destination` has no consumers.
+/// Sends `count` messages to `destination` and dead-letters them. Afterwards, `destination` has no
+/// consumers.
 fn create_dead_letters(harness: &mut Harness, destination: &Destination, count: u64) {
     let connection = harness.connect();
     let consumer = harness.consumer(connection, destination, window(100));
@@ -353,8 +354,8 @@ fn moved_message_is_appended_to_the_target_queue_with_its_delivery_count_reset()
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &orders, window(1));
     harness.ack(consumer, 1, 1, failed());
-    // The consumer is waiting for message 1 to be redelivered. Moving that message lets the consumer
-    // continue.
+    // The consumer is waiting for message 1 to be redelivered. Moving that message lets the
+    // consumer continue.
     assert_eq!(
         harness.run_admin(
             &orders,

@@ -202,7 +202,8 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
     harness.roll_back(worker, 1);
     harness.begin(worker, 2);
     harness.ack_in(consumer, 2, 1, 1);
-    // The overdraft has room for three more messages, but `mails` must leave as much unused as it holds.
+    // The overdraft has room for three more messages, but `mails` must leave as much unused as it
+    // holds.
     for sequence in 1..=2 {
         let overdrawn = harness.submit(worker, mail(sequence, Some(2), producer));
         assert_eq!(harness.outcome(overdrawn), DONE, "mail {sequence}");
@@ -236,8 +237,8 @@ fn rollback_stays_fast_when_many_unrelated_sends_are_blocked() {
     for sequence in 2..=100_000 {
         harness.send(sender, message(&orders, sequence));
     }
-    // Scanning all blocked sends on each rollback would take 10^10 steps. The limit is on CPU time, which other
-    // processes do not use up.
+    // Scanning all blocked sends on each rollback would take 10^10 steps. The limit is on CPU time,
+    // which other processes do not use up.
     let cpu_time = || Duration::from(nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID.now().unwrap());
     let started = cpu_time();
     for transaction in 1..=100_000 {

@@ -60,7 +60,8 @@ fn to(destination: &Destination) -> Message {
     with_size(non_persistent(destination, 1), BODY_BYTES)
 }
 
-/// Calls `send` with 0, 1, 2 and so on until a send is not accepted. Returns that number and that send.
+/// Calls `send` with 0, 1, 2 and so on until a send is not accepted. Returns that number and that
+/// send.
 fn fill(harness: &mut Harness, send: impl Fn(&mut Harness, u64) -> RequestId) -> (u64, RequestId) {
     for number in 0..1_000 {
         let request = send(harness, number);
@@ -78,7 +79,8 @@ fn fill_queues(harness: &mut Harness, connection: ConnectionKey, prefix: &str) -
     })
 }
 
-/// Uses up the memory limit, the share and the overdraft, with sends of a handler to `destination(n)`.
+/// Uses up the memory limit, the share and the overdraft, with sends of a handler to
+/// `destination(n)`.
 fn fill_overdraft(harness: &mut Harness, eve: ConnectionKey, destination: fn(u64) -> Destination) {
     harness.send(eve, non_persistent(&queue("input"), 1));
     let handler = harness.consumer(eve, &queue("input"), window(1));

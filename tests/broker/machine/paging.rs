@@ -205,8 +205,8 @@ fn expired_message_is_paged_in_before_dead_lettering() {
     );
 }
 
-/// Prints the resident memory per paged-out message (last measured: 168 bytes). The value is not asserted,
-/// because other tests share the process.
+/// Prints the resident memory per paged-out message (last measured: 168 bytes). The value is not
+/// asserted, because other tests share the process.
 ///
 /// For an accurate measurement, run
 /// `CORRIERE_BACKLOG=1000000 cargo test --workspace --all-features --test machine with_a_large_backlog -- --nocapture`.

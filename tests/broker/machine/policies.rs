@@ -1,5 +1,5 @@
-//! Tests the precedence of destination policies. The most specific policy overrides the broker configuration,
-//! and a consumer's own settings override both.
+//! Tests the precedence of destination policies. The most specific policy overrides the broker
+//! configuration, and a consumer's own settings override both.
 
 use std::time::Duration;
 
@@ -33,8 +33,8 @@ fn with_policies(policies: impl IntoIterator<Item = DestinationPolicy>) -> Harne
     })
 }
 
-/// Returns how many times a failing message is delivered before it is dead-lettered. `consumer_override` is
-/// the consumer's own `maximum_redeliveries` setting, if any.
+/// Returns how many times a failing message is delivered before it is dead-lettered.
+/// `consumer_override` is the consumer's own `maximum_redeliveries` setting, if any.
 fn count_deliveries(
     harness: &mut Harness,
     destination: &Destination,
@@ -267,8 +267,8 @@ fn prefetch_set_by_an_admin_applies_only_to_consumers_without_an_explicit_prefet
     );
     assert_eq!(harness.received(consumer).len(), 3);
     assert!(harness.received(custom).is_empty() && harness.received(changed).is_empty());
-    // Lowering the prefetch does not requeue dispatched messages. The new value also applies to consumers
-    // opened later.
+    // Lowering the prefetch does not requeue dispatched messages. The new value also applies to
+    // consumers opened later.
     harness.step(Input::SetPrefetch {
         queue: orders.clone(),
         prefetch: 0,

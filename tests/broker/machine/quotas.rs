@@ -754,7 +754,8 @@ fn transacted_send_counts_only_the_senders_own_durable_subscriptions() {
     assert_can_never_fit(&mut harness, transacted(&prices, 1));
 }
 
-/// Starts a broker whose store is so full that each user's share holds one [`half_share`] message, but not two.
+/// Starts a broker whose store is so full that each user's share holds one [`half_share`] message,
+/// but not two.
 fn start_nearly_full() -> Harness {
     let (mut harness, _) = start(Resource::Consumers, 10);
     connect_user(&mut harness, ADA, "ada", Resource::Consumers, 10);
@@ -828,7 +829,8 @@ fn pipeline_keeps_moving_when_its_input_fills_the_share_of_the_store() {
         ),
     );
     harness.commit(EVE, 1);
-    // One stage cannot take the room that the next needs, and a handler cannot exceed twice the share.
+    // One stage cannot take the room that the next needs, and a handler cannot exceed twice the
+    // share.
     harness.call_ok(EVE, open_producer(2));
     let Command::Send(mut again) = send(half_share(message(&second, 3)), None) else {
         unreachable!()

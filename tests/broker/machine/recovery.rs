@@ -1,5 +1,5 @@
-//! Tests how the broker recovers its state from the store, records delivery attempts and detects duplicate
-//! sends.
+//! Tests how the broker recovers its state from the store, records delivery attempts and detects
+//! duplicate sends.
 
 use std::collections::BTreeMap;
 
@@ -36,8 +36,8 @@ fn failed_times(failed_deliveries: u32) -> DeliveryState {
     }
 }
 
-/// Creates a harness whose broker has recovered `messages` into the `orders` queue. Each message's sequence
-/// number equals its stored id.
+/// Creates a harness whose broker has recovered `messages` into the `orders` queue. Each message's
+/// sequence number equals its stored id.
 fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
     let orders = queue("orders");
     let totals = LifetimeStats::new(9, 5, 1);
@@ -129,8 +129,8 @@ fn recovery_restores_statistics_and_delivery_state() {
 
 #[test]
 fn redelivery_delay_is_not_extended_if_the_clock_is_set_back_during_a_restart() {
-    // The clock has moved back by a day since the first message's delay started. The third message's delay
-    // has no recorded start time.
+    // The clock has moved back by a day since the first message's delay started. The third
+    // message's delay has no recorded start time.
     let state = |not_before: u64, since: u64| DeliveryState {
         not_before: Some(Timestamp(NOW.0 + not_before)),
         since: Timestamp(since),
@@ -266,8 +266,8 @@ fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
 
 /// Simulates a crash loop caused by the message with sequence number `poison`.
 ///
-/// The process is restarted until that message is no longer delivered. Each run adds a message, so the queue
-/// is never empty. If `is_batched` is set, the consumer receives four messages at a time.
+/// The process is restarted until that message is no longer delivered. Each run adds a message, so
+/// the queue is never empty. If `is_batched` is set, the consumer receives four messages at a time.
 ///
 /// Returns the sequence numbers of the dead-lettered messages and the number of runs.
 fn run_crash_loop(poison: u64, is_batched: bool) -> (Vec<u64>, u32) {
@@ -330,8 +330,8 @@ fn only_the_message_being_processed_is_dead_lettered_after_repeated_crashes() {
 
 #[test]
 fn message_that_crashes_a_batch_consumer_is_eventually_dead_lettered() {
-    // The crashes are first attributed to the last message of the batch, so it is dead-lettered before the
-    // real cause.
+    // The crashes are first attributed to the last message of the batch, so it is dead-lettered
+    // before the real cause.
     assert_eq!(run_crash_loop(1, true), (vec![4, 1], 7));
     let (dead, _) = run_crash_loop(2, true);
     assert!(dead.contains(&2), "{dead:?}");

@@ -1,5 +1,5 @@
-//! Tests redelivery order, redelivery delays and delivery counts. Also checks that a failed message is
-//! reserved for redelivery to the same consumer.
+//! Tests redelivery order, redelivery delays and delivery counts. Also checks that a failed message
+//! is reserved for redelivery to the same consumer.
 
 use std::time::Duration;
 
@@ -267,8 +267,8 @@ fn backoff_is_tracked_per_message() {
     }
     for (delay, count) in [(100, 1), (200, 2), (400, 3), (0, 4)] {
         let mut failures = 0;
-        // Each failure makes the broker dispatch all prefetched messages again, so only the first dispatch of
-        // each batch is valid.
+        // Each failure makes the broker dispatch all prefetched messages again, so only the first
+        // dispatch of each batch is valid.
         while let Some(dispatch) = harness.received(consumer).into_iter().next() {
             let is_poison = sequence_of(&dispatch) <= 100;
             let kind = if is_poison {
@@ -512,7 +512,8 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
     let delayed =
         |harness: &Harness| [&orders, &prices].map(|to| harness.machine.delayed(to, harness.now));
     assert_eq!(delayed(&harness), [2, 3]);
-    // After the consumer closes, its failed messages may go to any consumer, but they are still delayed.
+    // After the consumer closes, its failed messages may go to any consumer, but they are still
+    // delayed.
     harness.close(readers[0], 2);
     assert_eq!(delayed(&harness), [2, 3]);
     harness.advance(SECOND - Duration::from_millis(1));
@@ -738,7 +739,8 @@ fn only_consumer_inherits_the_wait_for_a_requeued_failure() {
     );
 }
 
-/// Handles `count` messages one after the other, and returns their sequence numbers. Postpones those up to `last_poll`.
+/// Handles `count` messages one after the other, and returns their sequence numbers. Postpones
+/// those up to `last_poll`.
 fn take_turns(harness: &mut Harness, consumer: Consumer, last_poll: u64, count: usize) -> Vec<u64> {
     let mut handled = Vec::new();
     let mut prefetched = Vec::new();

@@ -274,7 +274,8 @@ fn drop_oldest_policy_frees_a_shared_body_only_if_every_recipient_drops_it() {
             _ = harness.send(connection, non_persistent(&queue("a,b,c"), sequence))
         });
         let [a, b, c] = ["a", "b", "c"].map(|name| harness.pending(&queue(name)));
-        // Dropping one recipient's copy frees its headers, which can be enough for the next message.
+        // Dropping one recipient's copy frees its headers, which can be enough for the next
+        // message.
         for other in [a, b] {
             assert!(
                 other.len().abs_diff(c.len()) <= usize::from(all_drop),

@@ -1,4 +1,5 @@
-//! Tests for how selectors, message groups, exclusive consumers and consumer priority affect dispatch.
+//! Tests for how selectors, message groups, exclusive consumers and consumer priority affect
+//! dispatch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use proptest::prelude::*;
 use super::harness::*;
 use super::spill::complete_spill;
 
-/// Builds a message with the numeric property `n`. Sets `JMSXGroupID` to `group` unless `group` is empty.
+/// Builds a message with the numeric property `n`. Sets `JMSXGroupID` to `group` unless `group` is
+/// empty.
 fn numbered(n: u64, group: &str) -> Message {
     let mut message = message(&queue("q"), n);
     message.set_property("n", n.cast_signed()).unwrap();
@@ -439,8 +441,8 @@ impl Model {
         }
     }
 
-    /// Checks for starvation: no message may stay queued while a matching consumer has credit, unless another
-    /// consumer may own the message's group.
+    /// Checks for starvation: no message may stay queued while a matching consumer has credit,
+    /// unless another consumer may own the message's group.
     fn check_progress(&mut self) {
         self.harness.advance(Duration::from_secs(1));
         self.harness.complete_loads();

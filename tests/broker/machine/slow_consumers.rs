@@ -1,5 +1,5 @@
-//! Tests slow-consumer events. The broker emits one event each time a consumer stalls, and none while the
-//! consumer still has credit.
+//! Tests slow-consumer events. The broker emits one event each time a consumer stalls, and none
+//! while the consumer still has credit.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ fn bounded(prefetch: u32, extension: u32) -> Credit {
     }
 }
 
-/// Drains the pending slow-consumer events and returns the number of unacknowledged messages that each event
-/// reports.
+/// Drains the pending slow-consumer events and returns the number of unacknowledged messages that
+/// each event reports.
 fn slow_events(harness: &mut Harness, consumer: Consumer) -> Vec<u64> {
     let events = std::mem::take(&mut harness.slow_consumers).into_iter();
     events

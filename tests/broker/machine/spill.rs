@@ -1,6 +1,6 @@
-//! Randomized tests for spilling messages to temporary storage. While spill writes are in progress, the tests
-//! make the broker page out in-flight messages, requeue dispatched messages and move messages to the
-//! dead-letter queue, and they commit or roll back transactions.
+//! Randomized tests for spilling messages to temporary storage. While spill writes are in progress,
+//! the tests make the broker page out in-flight messages, requeue dispatched messages and move
+//! messages to the dead-letter queue, and they commit or roll back transactions.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use proptest::prelude::*;
 use super::harness::*;
 use super::limits::{limited, with_size};
 
-/// Completes the pending write to temporary storage. Simulates a write failure if the batch has more than
-/// `capacity` messages.
+/// Completes the pending write to temporary storage. Simulates a write failure if the batch has
+/// more than `capacity` messages.
 pub(crate) fn complete_spill(harness: &mut Harness, capacity: usize) {
     let batch = std::mem::take(&mut harness.spilling);
     if !batch.is_empty() {

@@ -1,4 +1,5 @@
-//! Tests of what the broker writes to the store, and of which client responses wait for those writes.
+//! Tests of what the broker writes to the store, and of which client responses wait for those
+//! writes.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +9,8 @@ use corriere_core::provider::{AckKind, Confirmation, ProviderError};
 
 use super::harness::*;
 
-/// Formats a store operation on one line. Records a label for each appended message in `names`, so that later
-/// operations can refer to the message by that label.
+/// Formats a store operation on one line. Records a label for each appended message in `names`, so
+/// that later operations can refer to the message by that label.
 fn describe(names: &mut BTreeMap<StoredId, String>, operation: &StoreOperation) -> String {
     match operation {
         StoreOperation::Append {

@@ -601,7 +601,8 @@ fn ten_thousand_temporary_reply_destinations_leak_no_memory() {
     }
     let fresh = format!("{:?}", Machine::new(BrokerConfig::default()));
     let used = format!("{machine:?}");
-    // Apart from counters, the debug output must match a new machine's, so no map has leaked entries.
+    // Apart from counters, the debug output must match a new machine's, so no map has leaked
+    // entries.
     assert!(used.len() < fresh.len() + 200, "{used}\n{fresh}");
     assert_eq!(
         machine.step(Timestamp(NOW.0 + 1), Input::Tick).wake_at,

@@ -161,8 +161,8 @@ fn no_local_subscriber_does_not_receive_transacted_messages_from_its_own_connect
         harness.send_in(connection, 1, message(&prices, sequence));
         harness.commit(connection, 1);
     }
-    // A prepared transaction no longer belongs to a connection, but its messages still record the connection
-    // that sent them.
+    // A prepared transaction no longer belongs to a connection, but its messages still record the
+    // connection that sent them.
     let xid = Xid {
         format: 1,
         global: "g".into(),

@@ -1,7 +1,8 @@
-//! Test fixture whose listener aborts the process on a poison message. Usage: `aborting DATA_DIR OUTPUT_FILE`.
+//! Test fixture whose listener aborts the process on a poison message. Usage:
+//! `aborting DATA_DIR OUTPUT_FILE`.
 //!
-//! The first run sends five jobs, the third of which is the poison message. Processed jobs are appended to the
-//! output file. The program exits when the queue is empty.
+//! The first run sends five jobs, the third of which is the poison message. Processed jobs are
+//! appended to the output file. The program exits when the queue is empty.
 
 use std::fs::File;
 use std::io::Write;

@@ -9,8 +9,8 @@ use crate::admin::start;
 
 const SEND: &str = "POST queues/work/messages";
 
-/// Invalid requests, as tuples of (request line, body, expected HTTP status, substring of the expected error
-/// message).
+/// Invalid requests, as tuples of (request line, body, expected HTTP status, substring of the
+/// expected error message).
 #[rustfmt::skip]
 const REQUESTS: &[(&str, &str, u16, &str)] = &[
     ("GET nothing", "", 404, "unknown path"),

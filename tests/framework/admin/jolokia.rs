@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::admin::start;
 
-/// What ActiveMQ 5.17.2 answered through Jolokia 2.6.0 with `canonicalNaming=true`, after the sends of the test.
+/// What ActiveMQ 5.17.2 answered through Jolokia 2.6.0 with `canonicalNaming=true`, after the sends
+/// of the test.
 const RECORDED: &str = include_str!("jolokia_answers.jsonl");
 
 #[tokio::test(flavor = "multi_thread")]

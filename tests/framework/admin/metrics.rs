@@ -1,4 +1,5 @@
-//! Tests the metrics about clients that are turned away, the fsync latency, and the bound on the number of series.
+//! Tests the metrics about clients that are turned away, the fsync latency, and the bound on the
+//! number of series.
 
 use std::net::TcpStream;
 

@@ -1,4 +1,5 @@
-//! Tests what happens to clients, schedules and subscriptions when the users or the permission rules change.
+//! Tests what happens to clients, schedules and subscriptions when the users or the permission
+//! rules change.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,5 @@
-//! Tests the admin API's authentication, permissions, audit log and protection against browser-based attacks.
+//! Tests the admin API's authentication, permissions, audit log and protection against
+//! browser-based attacks.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -334,6 +335,7 @@ async fn idle_sockets_neither_block_health_probes_nor_evict_an_active_client() {
 
     let _idle: [TcpStream; 100] = std::array::from_fn(|_| TcpStream::connect(&address).unwrap());
     assert_eq!(client.call("GET /health", "").0, 200);
-    // If the probe had waited for the idle sockets to time out, this older connection would have timed out too.
+    // If the probe had waited for the idle sockets to time out, this older connection would have
+    // timed out too.
     assert!(request_succeeds());
 }

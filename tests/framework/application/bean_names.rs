@@ -1,4 +1,5 @@
-//! Tests bean dependency resolution. Wiring errors must be reported before any bean constructor runs.
+//! Tests bean dependency resolution. Wiring errors must be reported before any bean constructor
+//! runs.
 
 use corriere::Bean;
 use corriere::prelude::*;
@@ -26,8 +27,8 @@ impl SecondHalf {
     }
 }
 
-/// A bean that depends on two `Store` beans. The first is selected by the constructor argument's name, and
-/// the second by a `#[bean("tape")]` attribute.
+/// A bean that depends on two `Store` beans. The first is selected by the constructor argument's
+/// name, and the second by a `#[bean("tape")]` attribute.
 #[derive(Debug)]
 struct Archive;
 
@@ -202,8 +203,8 @@ async fn on_name(
         .push((String::clone(&left), String::clone(&right)));
 }
 
-/// A custom listener argument type that reads a `String` bean. The bean is selected by the name of the
-/// argument.
+/// A custom listener argument type that reads a `String` bean. The bean is selected by the name of
+/// the argument.
 struct CustomExtractor(String);
 
 impl FromDelivery for CustomExtractor {

@@ -296,8 +296,8 @@ async fn shutdown_completes_even_if_a_blocking_close_method_hangs() {
         .listeners([on_idle::DEF]);
     let app = app.start().await.unwrap();
     log.take();
-    // If the blocking close method ran on this single-threaded runtime, it would also block timers and signal
-    // handling.
+    // If the blocking close method ran on this single-threaded runtime, it would also block timers
+    // and signal handling.
     timeout(TEST_TIMEOUT, app.stop()).await.unwrap();
     assert_eq!(log.take(), ["begin to close", "close one", "drop one"]);
     drop(release);
@@ -350,8 +350,8 @@ impl Drop for LogOnDrop {
     }
 }
 
-/// A handler that blocks its thread while holding references to its beans. Shutdown cannot abort the handler,
-/// because it is not async.
+/// A handler that blocks its thread while holding references to its beans. Shutdown cannot abort
+/// the handler, because it is not async.
 #[jms_listener(queue = "held")]
 #[expect(
     clippy::needless_pass_by_value,

@@ -153,8 +153,8 @@ mod other {
     }
 }
 
-/// Two bean types are registered under the same name. Startup must fail, because otherwise the linker's
-/// ordering would silently decide which type is instantiated.
+/// Two bean types are registered under the same name. Startup must fail, because otherwise the
+/// linker's ordering would silently decide which type is instantiated.
 #[tokio::test]
 async fn startup_fails_if_the_configured_bean_type_name_is_ambiguous() {
     let errors = startup_errors(application("[beans.t]\ntype = \"twin\"").listeners([])).await;

@@ -1,5 +1,5 @@
-//! Tests application startup with an external broker, with a missing broker, and with a broker that rejects a
-//! listener.
+//! Tests application startup with an external broker, with a missing broker, and with a broker that
+//! rejects a listener.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Tests a listener's own dead-letter queue, the settings that only Kafka and NATS have, and keys on Corriere's broker.
+//! Tests a listener's own dead-letter queue, the settings that only Kafka and NATS have, and keys
+//! on Corriere's broker.
 
 use corriere::prelude::*;
 

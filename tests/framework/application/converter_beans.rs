@@ -25,7 +25,8 @@ impl Dictionary {
     }
 }
 
-/// A converter that appends a suffix to outgoing message bodies and strips the suffix from incoming ones.
+/// A converter that appends a suffix to outgoing message bodies and strips the suffix from incoming
+/// ones.
 #[derive(Debug)]
 struct Shouting {
     dictionary: Bean<Dictionary>,
@@ -77,8 +78,8 @@ impl MessageConverter for Shouting {
     }
 }
 
-/// A converter that takes no settings, so the configuration can refer to it directly by its bean type name,
-/// `upper`.
+/// A converter that takes no settings, so the configuration can refer to it directly by its bean
+/// type name, `upper`.
 #[derive(Debug)]
 struct Upper;
 

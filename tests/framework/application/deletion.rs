@@ -1,5 +1,5 @@
-//! Tests that deleted data does not reappear after a power failure. Covers deleted destinations, deleted
-//! offline durable subscriptions, and messages dropped from a full destination.
+//! Tests that deleted data does not reappear after a power failure. Covers deleted destinations,
+//! deleted offline durable subscriptions, and messages dropped from a full destination.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Tests applications in which several durable listeners and a template share one connection factory and its
-//! client id.
+//! Tests applications in which several durable listeners and a template share one connection
+//! factory and its client id.
 
 use corriere::prelude::*;
 

@@ -1,5 +1,5 @@
-//! Tests flow control for overloaded listener pipelines, queues and topics, over both in-process and TCP
-//! connections.
+//! Tests flow control for overloaded listener pipelines, queues and topics, over both in-process
+//! and TCP connections.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,8 +15,8 @@ use crate::application;
 
 const MEMORY_LIMIT: u64 = 8 * 1024 * 1024;
 
-/// Starts a broker and returns its application and a client URL, which is `tcp://` if `is_remote` and `vm://`
-/// otherwise. `keys` holds extra settings for the `[broker]` table.
+/// Starts a broker and returns its application and a client URL, which is `tcp://` if `is_remote`
+/// and `vm://` otherwise. `keys` holds extra settings for the `[broker]` table.
 async fn start_broker(is_remote: bool, keys: &str) -> (Application, String) {
     static NEXT_ID: AtomicU64 = AtomicU64::new(0);
     let name = format!("flow-{}", NEXT_ID.fetch_add(1, Ordering::Relaxed));
@@ -76,8 +76,8 @@ async fn check_bystander(url: &str) {
     session.close().await.unwrap();
 }
 
-/// The first listener in the pipeline. On a message's first pass, sends it back to the input queue. On the
-/// second pass, sends two copies to the next stage.
+/// The first listener in the pipeline. On a message's first pass, sends it back to the input queue.
+/// On the second pass, sends two copies to the next stage.
 #[jms_listener(queue = "in")]
 async fn first_stage(delivery: Delivery, template: Bean<JmsTemplate>) -> Result<(), ListenerError> {
     let bytes = delivery.as_bytes().unwrap();
@@ -105,7 +105,8 @@ async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_li
     for is_remote in [false, true] {
         for ack in ["auto", "dups_ok", "client", "transacted"] {
             for (mode, size) in [("persistent", 100_000), ("non_persistent", 30_000)] {
-                // The last producer waits for almost the whole run, which is long on a busy machine.
+                // The last producer waits for almost the whole run, which is long on a busy
+                // machine.
                 let (server, url) =
                     start_broker(is_remote, "memory_limit = '1MiB'\nsend_timeout = '10m'").await;
                 let reply_ack = if ack == "client" { "auto" } else { ack };

@@ -1,5 +1,5 @@
-//! Tests handler signatures: header arguments, validated payloads, replies that specify a destination, and
-//! typed destinations.
+//! Tests handler signatures: header arguments, validated payloads, replies that specify a
+//! destination, and typed destinations.
 
 use corriere::core::{DeliveryMode, Destination};
 use corriere::prelude::*;

@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 
 use crate::application;
 
-/// Polls until the health checks report the given `liveness` and `readiness` statuses. Returns the readiness
-/// report.
+/// Polls until the health checks report the given `liveness` and `readiness` statuses. Returns the
+/// readiness report.
 async fn wait_for(
     health: &Health,
     liveness: HealthStatus,

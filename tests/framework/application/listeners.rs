@@ -93,8 +93,8 @@ async fn returns_result_alias(_order: Order) -> Done {
     Err(ListenerError::dead_letter("no"))
 }
 
-/// The handler's return type is an alias of `Result`. The framework must treat an `Err` as a failure instead
-/// of sending it as a reply.
+/// The handler's return type is an alias of `Result`. The framework must treat an `Err` as a
+/// failure instead of sending it as a reply.
 #[corriere::test]
 async fn handler_error_is_detected_even_if_the_return_type_is_an_alias_of_result(app: TestApp) {
     let app = app.listeners([returns_result_alias::DEF]).start().await;

@@ -34,14 +34,16 @@ mod test_harness_order;
 use corriere::config::Document;
 use corriere::{Application, ApplicationBuilder, Error};
 
-/// Creates an application builder from the TOML configuration `text`. Environment variables are ignored.
+/// Creates an application builder from the TOML configuration `text`. Environment variables are
+/// ignored.
 fn application(text: &str) -> ApplicationBuilder {
     Application::from_document(
         Document::from_text("config.toml", text).unwrap_or_else(|error| panic!("{error}")),
     )
 }
 
-/// Starts the application and returns the first line of each startup error. Panics if startup succeeds.
+/// Starts the application and returns the first line of each startup error. Panics if startup
+/// succeeds.
 async fn startup_errors(builder: ApplicationBuilder) -> Vec<String> {
     let first_line = |text: String| text.lines().next().unwrap_or_default().to_owned();
     match builder.start().await {

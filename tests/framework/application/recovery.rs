@@ -12,8 +12,8 @@ use tokio::sync::{Notify, Semaphore};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A bean that records the handler's deliveries across application restarts. Its semaphore blocks each
-/// handler call until the test adds a permit.
+/// A bean that records the handler's deliveries across application restarts. Its semaphore blocks
+/// each handler call until the test adds a permit.
 #[derive(Clone, Debug)]
 struct DeliveryProbe {
     seen: Arc<Mutex<Vec<(String, u32)>>>,
@@ -525,8 +525,8 @@ async fn forwarding_pipeline_loses_nothing_across_crashes(app: TestApp) {
     );
 }
 
-/// Forwards the numbers 1 to 200, and crashes whenever the handler signals. Every delivery of 170 ends in a crash,
-/// so it must be dead-lettered. Returns the forwarded numbers.
+/// Forwards the numbers 1 to 200, and crashes whenever the handler signals. Every delivery of 170
+/// ends in a crash, so it must be dead-lettered. Returns the forwarded numbers.
 async fn crash_while_forwarding(app: TestApp, ack: &str) -> Vec<u32> {
     let watch = DeliveryProbe::closed();
     let app = app

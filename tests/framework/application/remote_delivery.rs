@@ -1,4 +1,5 @@
-//! Tests how an application reports redeliveries to a remote broker and handles rejected asynchronous sends.
+//! Tests how an application reports redeliveries to a remote broker and handles rejected
+//! asynchronous sends.
 
 use std::sync::{Mutex, mpsc};
 
@@ -17,9 +18,9 @@ async fn blocks_thread(_text: String, gate: Bean<Mutex<mpsc::Receiver<()>>>) {
     let _ = gate.lock().unwrap().recv();
 }
 
-/// The client must report a redelivery to the broker before running the handler. Otherwise a handler could
-/// block the thread and crash the process before the report is sent. The delivery count would never increase,
-/// and the message would be redelivered forever.
+/// The client must report a redelivery to the broker before running the handler. Otherwise a
+/// handler could block the thread and crash the process before the report is sent. The delivery
+/// count would never increase, and the message would be redelivered forever.
 #[tokio::test]
 async fn client_reports_a_redelivery_to_the_broker_before_running_the_handler() {
     let config = "[broker]\nname = \"hearing\"\nlisten = [\"tcp://127.0.0.1:0\"]\n[templates.any]";
@@ -51,7 +52,8 @@ async fn client_reports_a_redelivery_to_the_broker_before_running_the_handler() 
     next(&session.create_consumer(&heavy).await.unwrap()).await;
     connection.close().await.unwrap();
     let app = or_timeout(client.run(async { app.start().await.unwrap() })).await;
-    // With prefetch 1, the broker dispatches the second message only after the first is marked as delivered.
+    // With prefetch 1, the broker dispatches the second message only after the first is marked as
+    // delivered.
     eventually("the broker to be notified of the delivery", || {
         let counts = remote.broker().unwrap().counts(&heavy).unwrap_or_default();
         if counts.in_flight == 2 {

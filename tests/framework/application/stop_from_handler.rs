@@ -1,5 +1,5 @@
-//! Tests that a handler can stop its own application. Also tests the cleanup that `stop` performs before
-//! returning.
+//! Tests that a handler can stop its own application. Also tests the cleanup that `stop` performs
+//! before returning.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};

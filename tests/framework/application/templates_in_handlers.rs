@@ -95,8 +95,9 @@ async fn detaches(
     send_and_fail(&text, &message, &delivery, &joined.detached()).await
 }
 
-/// Sends one message to the `audit` queue and one to the request's `JMSReplyTo` destination. Then fails if
-/// this is the first or second delivery. A request with the text `poison` fails on every delivery.
+/// Sends one message to the `audit` queue and one to the request's `JMSReplyTo` destination. Then
+/// fails if this is the first or second delivery. A request with the text `poison` fails on every
+/// delivery.
 async fn send_and_fail(
     text: &str,
     message: &Message,
@@ -123,8 +124,9 @@ async fn send_and_fail(
     }
 }
 
-/// Sends one message to `listener` and returns `(queue_depths, dead_letter_count)`. The depths of the `audit`
-/// and `replies` queues are sampled before each delivery attempt and after the last attempt.
+/// Sends one message to `listener` and returns `(queue_depths, dead_letter_count)`. The depths of
+/// the `audit` and `replies` queues are sampled before each delivery attempt and after the last
+/// attempt.
 async fn run_scenario(listener: ListenerDef, text: &str) -> (Vec<(u64, u64)>, u64) {
     let probe = QueueProbe::default();
     let app = application(CONFIG)
@@ -170,15 +172,16 @@ async fn messages_sent_by_a_template_in_a_transacted_handler_are_visible_only_af
     );
 }
 
-/// Every delivery attempt is rolled back, so none of the handler's sends may be published. A typical Spring
-/// Boot setup would publish them once per failed attempt.
+/// Every delivery attempt is rolled back, so none of the handler's sends may be published. A
+/// typical Spring Boot setup would publish them once per failed attempt.
 #[tokio::test]
 async fn messages_sent_in_a_transacted_handler_are_discarded_if_the_request_is_dead_lettered() {
     let (seen, dead) = run_scenario(joins::DEF, "poison").await;
     assert_eq!((seen.as_slice(), dead), (&[(0, 0); 4][..], 1));
 }
 
-/// A template does not join the listener's transaction if it is detached or uses another connection factory.
+/// A template does not join the listener's transaction if it is detached or uses another connection
+/// factory.
 #[tokio::test]
 async fn messages_sent_outside_the_listener_transaction_are_not_rolled_back() {
     for listener in [sends_independently::DEF, detaches::DEF] {
@@ -249,8 +252,8 @@ async fn receives_indefinitely(
     Ok(())
 }
 
-/// A handler that is blocked in a receive with no timeout must not prevent shutdown. In Spring, such a
-/// handler blocks shutdown forever.
+/// A handler that is blocked in a receive with no timeout must not prevent shutdown. In Spring,
+/// such a handler blocks shutdown forever.
 #[corriere::test]
 async fn handler_blocked_in_receive_is_aborted_when_the_shutdown_timeout_expires(app: TestApp) {
     let started = StartSignal::default();

@@ -1,4 +1,5 @@
-//! Tests for the validation report, which lists each effective value with its origin and masks secrets.
+//! Tests for the validation report, which lists each effective value with its origin and masks
+//! secrets.
 
 use corriere::Application;
 use corriere::config::Document;
@@ -96,8 +97,8 @@ fn config_check_reports_each_effective_value_and_its_origin() {
     });
 }
 
-/// Finds the line for `key` under `[table]` in the validation report `check`. Returns the line with its
-/// whitespace collapsed.
+/// Finds the line for `key` under `[table]` in the validation report `check`. Returns the line with
+/// its whitespace collapsed.
 fn line(check: &str, table: &str, key: &str) -> String {
     let mut lines = check
         .lines()
@@ -205,8 +206,8 @@ fn config_report_lists_factories_and_beans_but_does_not_reveal_secrets() {
     assert_eq!(hidden.connection_factories[0].url, "***");
 }
 
-/// The environment variable that the exit code test sets when it re-runs itself as a child process. The child
-/// validates two applications: the first is valid and the second is not.
+/// The environment variable that the exit code test sets when it re-runs itself as a child process.
+/// The child validates two applications: the first is valid and the second is not.
 const TWO_APPLICATIONS: &str = "TEST_TWO_APPLICATIONS";
 
 #[test]

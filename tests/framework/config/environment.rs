@@ -1,5 +1,5 @@
-//! Tests overriding settings with environment variables. The variables are passed as a map, so the process
-//! environment is not modified.
+//! Tests overriding settings with environment variables. The variables are passed as a map, so the
+//! process environment is not modified.
 
 use std::path::Path;
 use std::time::Duration;
@@ -335,8 +335,8 @@ fn error_for_an_unknown_env_var_suggests_a_similar_name() {
     }
 }
 
-/// Kubernetes sets variables such as `CORRIERE_PORT_61616_TCP` for a service named `corriere`. These
-/// variables must not cause an error.
+/// Kubernetes sets variables such as `CORRIERE_PORT_61616_TCP` for a service named `corriere`.
+/// These variables must not cause an error.
 #[test]
 fn environment_variable_is_ignored_unless_two_underscores_follow_the_prefix() {
     let configuration = read(&[

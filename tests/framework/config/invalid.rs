@@ -81,8 +81,8 @@ fn profiles_are_rejected_if_the_configuration_was_not_loaded_from_a_file() {
     assert!(matches!(error, ConfigError::ProfileWithoutFile), "{error}");
 }
 
-/// Priority and delivery mode need run-time validation when they come from a configuration file. In Rust
-/// code, their types already rule out invalid values.
+/// Priority and delivery mode need run-time validation when they come from a configuration file. In
+/// Rust code, their types already rule out invalid values.
 #[test]
 fn invalid_priority_or_delivery_mode_is_rejected() {
     for (key, value, hint) in [

@@ -28,14 +28,14 @@ impl BrokerTable for Configuration {
     }
 }
 
-/// Parses `text` as the configuration of an application whose only listener is `on_order`. No environment
-/// overrides are applied.
+/// Parses `text` as the configuration of an application whose only listener is `on_order`. No
+/// environment overrides are applied.
 fn read(text: &str) -> Result<Configuration, ConfigError> {
     Document::from_text("config.toml", text)?.read(&["on_order"])
 }
 
-/// Parses the configuration `text` and returns the first line of each error. Panics if the configuration is
-/// valid.
+/// Parses the configuration `text` and returns the first line of each error. Panics if the
+/// configuration is valid.
 fn errors(text: &str) -> Vec<String> {
     first_lines(&read(text).expect_err(text))
 }

@@ -105,7 +105,8 @@ fn unresolvable_placeholders_are_rejected() {
             "`${templates.\"a.b\".message_converter}` refers to itself through \
              `templates.\"a.b\".message_converter`",
         ),
-        // A self-reference is also detected if the key is written with different quoting and spacing.
+        // A self-reference is also detected if the key is written with different quoting and
+        // spacing.
         (
             "${\"templates\" . \"a.b\".\"message_converter\"}",
             "`${\"templates\" . \"a.b\".\"message_converter\"}` refers to itself through \

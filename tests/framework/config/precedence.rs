@@ -1,5 +1,5 @@
-//! Tests which source wins when a setting is given more than once, and how references between components are
-//! resolved.
+//! Tests which source wins when a setting is given more than once, and how references between
+//! components are resolved.
 
 use corriere::application::PlannedListener;
 use corriere::config::{ConfigError, Document};
@@ -281,8 +281,8 @@ mod shop {
     }
 }
 
-/// Two converter types are registered under the same name. Using that name must be an error, because
-/// otherwise the linker's ordering would silently decide which type is instantiated.
+/// Two converter types are registered under the same name. Using that name must be an error,
+/// because otherwise the linker's ordering would silently decide which type is instantiated.
 #[test]
 fn ambiguous_converter_name_is_rejected() {
     let both = "message converter type `shop` is registered by \

@@ -1,4 +1,5 @@
-//! Tests that errors and `Debug` output do not reveal secrets that come from placeholders or bean settings.
+//! Tests that errors and `Debug` output do not reveal secrets that come from placeholders or bean
+//! settings.
 
 use corriere::__private::BeanSettings;
 use corriere::Application;
@@ -29,8 +30,8 @@ enum Mode {
     Plain,
 }
 
-/// A setting that always fails to deserialize. The error message includes the input value, so it would leak a
-/// secret unless redacted.
+/// A setting that always fails to deserialize. The error message includes the input value, so it
+/// would leak a secret unless redacted.
 #[derive(Debug, Default, Deserialize)]
 #[serde(try_from = "String")]
 struct Short;
@@ -64,8 +65,8 @@ fn document(text: &str, environment: &[(&str, &str)]) -> Document {
     document.with_environment(environment.iter().copied())
 }
 
-/// Starts an invalid application and returns the first line of each error. Asserts that no error reveals the
-/// test password.
+/// Starts an invalid application and returns the first line of each error. Asserts that no error
+/// reveals the test password.
 async fn startup_errors(text: &str, environment: &[(&str, &str)]) -> Vec<String> {
     let application =
         Application::from_document(document(text, environment)).listeners([on_secret_order::DEF]);

@@ -1,8 +1,8 @@
 //! Snapshot tests of valid and invalid configurations.
 //!
 //! Inputs are in `cases/*.toml` and expected output is in `snapshots/`. `### name` starts a case,
-//! `#$ NAME=VALUE` sets an environment variable, and `#> file` starts an additional file. To update the
-//! snapshots, run with `INSTA_UPDATE=always` and review the diff.
+//! `#$ NAME=VALUE` sets an environment variable, and `#> file` starts an additional file. To update
+//! the snapshots, run with `INSTA_UPDATE=always` and review the diff.
 
 use std::fmt::Write as _;
 use std::path::Path;

@@ -264,8 +264,8 @@ async fn read_only_console_shows_everything_and_changes_nothing() {
     assert!(!is_paused(&app));
 }
 
-/// Stands in for an application's login. The header `x-user` names the operator, `guest` may only read, and
-/// `ada.mounted` may not send.
+/// Stands in for an application's login. The header `x-user` names the operator, `guest` may only
+/// read, and `ada.mounted` may not send.
 async fn log_in(mut request: Request) -> Request {
     if let Some(user) = request.headers().get("x-user") {
         let operator = Operator::new(user.to_str().unwrap());

@@ -1,4 +1,5 @@
-//! The waiting messages over HTTP, and redaction. `interop::incidents` has the actions that need PostgreSQL.
+//! The waiting messages over HTTP, and redaction. `interop::incidents` has the actions that need
+//! PostgreSQL.
 
 use corriere::console::Redactor;
 use corriere::listener::ListenerDef;

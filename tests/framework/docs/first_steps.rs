@@ -38,7 +38,8 @@ fn check(file: &str) -> Result<ValidationReport, ConfigError> {
 
 /// Returns where the configuration `file` keeps its queues.
 ///
-/// For the included broker, the result is `memory` or `journal`. For any other broker, it is the scheme of the broker's URL, such as `kafka`.
+/// For the included broker, the result is `memory` or `journal`. For any other broker, it is the
+/// scheme of the broker's URL, such as `kafka`.
 fn place_of_queues(file: &str) -> String {
     let report = check(file).unwrap_or_else(|error| panic!("{error}"));
     let configuration = Document::from_text("config.toml", file)
@@ -141,7 +142,8 @@ fn each_command_with_a_database_url_puts_the_queues_there() {
     }
 }
 
-/// In TOML, a line that is appended to a file becomes part of the file's last table. The error for such a misplaced setting must name the table in which the setting belongs.
+/// In TOML, a line that is appended to a file becomes part of the file's last table. The error for
+/// such a misplaced setting must name the table in which the setting belongs.
 #[test]
 fn line_that_lands_in_the_table_above_it_is_refused_with_its_place() {
     let readme = configuration_snippets("README.md").remove(0);

@@ -112,8 +112,9 @@ fn toml_snippets_are_valid_configuration() {
     assert!(checked > 0, "no TOML snippets found");
 }
 
-/// The example in the guide's testing chapter is a `#[test]` function, which rustdoc does not run. This
-/// module therefore runs a copy, `testing_example.rs`, and this test keeps the copy in sync with the guide.
+/// The example in the guide's testing chapter is a `#[test]` function, which rustdoc does not run.
+/// This module therefore runs a copy, `testing_example.rs`, and this test keeps the copy in sync
+/// with the guide.
 #[test]
 fn code_blocks_in_the_testing_guide_are_identical_to_the_example_files() {
     assert_eq!(
@@ -135,8 +136,8 @@ fn recipe_for_tenants_is_identical_to_the_tested_copy() {
     );
 }
 
-/// Like the testing chapter, the tutorial has tests that rustdoc does not run. `tests/providers/tutorial` runs a
-/// copy of its program, with these tests in place of `main`.
+/// Like the testing chapter, the tutorial has tests that rustdoc does not run.
+/// `tests/providers/tutorial` runs a copy of its program, with these tests in place of `main`.
 #[test]
 fn program_of_the_tutorial_is_identical_to_the_tested_copy() {
     let page = "docs/guide/tutorial.md";

@@ -1,4 +1,5 @@
-//! Compares the items that `corriere` exports with `public_api.txt`, so that a change to them shows in review.
+//! Compares the items that `corriere` exports with `public_api.txt`, so that a change to them shows
+//! in review.
 
 use std::fs;
 
@@ -11,8 +12,8 @@ struct Module {
     conditions: String,
 }
 
-/// Returns one line for each item that `source` and its submodules export. The facade consists only of modules
-/// and flat `pub use` lists, formatted by rustfmt. Anything else is an error.
+/// Returns one line for each item that `source` and its submodules export. The facade consists only
+/// of modules and flat `pub use` lists, formatted by rustfmt. Anything else is an error.
 fn exports(source: &str, root: Module) -> Result<Vec<String>, String> {
     let mut lines = Vec::new();
     let mut modules = vec![root];

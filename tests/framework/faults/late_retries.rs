@@ -1,4 +1,5 @@
-//! Services whose bug needs a retry that outlasts the test's later steps, and services that must pass despite one.
+//! Services whose bug needs a retry that outlasts the test's later steps, and services that must
+//! pass despite one.
 
 use std::io;
 use std::sync::Mutex;

@@ -14,7 +14,8 @@ fn record() -> ListenerDef {
     .queue("in")
 }
 
-/// Runs a test of this module's parent in a new process, with `CORRIERE_FAULT` set to `case`, and returns its output.
+/// Runs a test of this module's parent in a new process, with `CORRIERE_FAULT` set to `case`, and
+/// returns its output.
 fn output_of(test: &str, case: &str) -> String {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args([

@@ -1,4 +1,5 @@
-//! The test broker accepts what the configured provider would, and refuses the rest. No server runs.
+//! The test broker accepts what the configured provider would, and refuses the rest. No server
+//! runs.
 
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;

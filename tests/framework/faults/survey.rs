@@ -1,4 +1,5 @@
-//! Ten bugs from GitHub's issue trackers, each as a small service with the test of its ordinary case.
+//! Ten bugs from GitHub's issue trackers, each as a small service with the test of its ordinary
+//! case.
 //!
 //! They were written before they were run.
 

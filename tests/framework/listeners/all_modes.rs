@@ -40,8 +40,8 @@ const EVERY_MODE: [ListenerDef; 4] = [
     gated_manual::DEF,
 ];
 
-/// A message whose handler fails must be redelivered in every ack mode. Spring loses such a message in the
-/// `AUTO` and `DUPS_OK` modes.
+/// A message whose handler fails must be redelivered in every ack mode. Spring loses such a message
+/// in the `AUTO` and `DUPS_OK` modes.
 #[tokio::test]
 async fn failed_message_is_redelivered_before_later_messages() {
     for listener in EVERY_MODE {
@@ -64,8 +64,8 @@ async fn failed_message_is_redelivered_before_later_messages() {
     }
 }
 
-/// A message that arrives while the container is stopping must not be lost. Spring's containers can lose such
-/// a message in `AUTO` mode.
+/// A message that arrives while the container is stopping must not be lost. Spring's containers can
+/// lose such a message in `AUTO` mode.
 #[tokio::test]
 async fn messages_sent_while_the_container_is_stopping_stay_in_the_queue() {
     for listener in EVERY_MODE {

@@ -85,7 +85,8 @@ impl SessionOwner for NoOwner {
     }
 }
 
-/// The runtime has one thread, so the broker's answer cannot arrive between the commit and the close.
+/// The runtime has one thread, so the broker's answer cannot arrive between the commit and the
+/// close.
 #[tokio::test]
 async fn message_is_redelivered_if_its_consumer_closes_before_the_rejection_of_its_commit_arrives()
 {

@@ -1,5 +1,5 @@
-//! Tests that the listener container does not reconnect when a handler returns an error that merely looks
-//! like a connection failure.
+//! Tests that the listener container does not reconnect when a handler returns an error that merely
+//! looks like a connection failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,8 +14,8 @@ use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 
 use crate::listeners::support::{Fixture, Log};
 
-/// The number of connections opened through `counted://` URLs. A global counter is safe because only one test
-/// uses this URL scheme.
+/// The number of connections opened through `counted://` URLs. A global counter is safe because
+/// only one test uses this URL scheme.
 static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
 
 inventory::submit! {
@@ -70,8 +70,8 @@ impl DeliveryObserver for PanickingObserver {
     }
 }
 
-/// The container keeps its connection even if a handler's error looks like a connection error. Spring
-/// reconnects in that case.
+/// The container keeps its connection even if a handler's error looks like a connection error.
+/// Spring reconnects in that case.
 #[tokio::test]
 async fn container_does_not_reconnect_after_a_handler_error_or_an_observer_panic() {
     let fixture = Fixture::new().await;

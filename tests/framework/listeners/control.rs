@@ -1,5 +1,5 @@
-//! Tests for starting and stopping listeners. Also tests two features of the test kit: idle detection and
-//! fake beans.
+//! Tests for starting and stopping listeners. Also tests two features of the test kit: idle
+//! detection and fake beans.
 
 use corriere::listener_container::{ContainerError, ContainerState};
 use corriere::prelude::*;

@@ -1,4 +1,5 @@
-//! Tests what happens to a message when its handler fails: redelivery, dead-lettering or discarding.
+//! Tests what happens to a message when its handler fails: redelivery, dead-lettering or
+//! discarding.
 
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;

@@ -23,8 +23,9 @@ async fn replies_with_property(name: String) -> Reply<String> {
     Reply::new(name.clone()).property(name, "value")
 }
 
-/// If a handler sets a reply property with an invalid name, the property must not be dropped silently.
-/// Instead, the request is dead-lettered with a failure cause that includes the property name.
+/// If a handler sets a reply property with an invalid name, the property must not be dropped
+/// silently. Instead, the request is dead-lettered with a failure cause that includes the property
+/// name.
 #[tokio::test]
 async fn dead_letter_cause_includes_the_name_of_an_invalid_reply_property() {
     let fixture = Fixture::new().await;

@@ -1,4 +1,5 @@
-//! Tests custom middleware, the timeout, the rate limit, the circuit breaker and the idempotent consumer.
+//! Tests custom middleware, the timeout, the rate limit, the circuit breaker and the idempotent
+//! consumer.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -147,7 +148,8 @@ async fn send_from_a_timed_out_blocking_handler_does_not_join_the_next_transacti
         .bean(Log::default())
         .start()
         .await;
-    // On a loaded machine, any call can time out, even before it starts. Each step is repeated in that case.
+    // On a loaded machine, any call can time out, even before it starts. Each step is repeated in
+    // that case.
     let mut late_messages = 0;
     while log(&app).all().is_empty() {
         app.send("in", "late").await;

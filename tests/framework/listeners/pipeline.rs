@@ -1,7 +1,8 @@
-//! Tests the guarantees of pipelined settlement, in which a worker starts the next handler before the broker has
-//! confirmed the previous reply or commit.
+//! Tests the guarantees of pipelined settlement, in which a worker starts the next handler before
+//! the broker has confirmed the previous reply or commit.
 //!
-//! The listeners connect through `slow://NAME`, which can withhold the broker's responses and reject sends.
+//! The listeners connect through `slow://NAME`, which can withhold the broker's responses and
+//! reject sends.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -47,7 +48,8 @@ struct LinkState {
     rejected: Option<&'static str>,
     /// If set, sends never reach the broker or get a response, as if their destination were full.
     blocked: Option<Vec<Confirmer>>,
-    /// Whether the link hides broker-side redelivery. The container then treats the broker like ActiveMQ.
+    /// Whether the link hides broker-side redelivery. The container then treats the broker like
+    /// ActiveMQ.
     hides_capabilities: bool,
     commits: usize,
     /// The highest delivery number that has been reported with `MarkDelivered`.
@@ -924,7 +926,8 @@ async fn timeout_excludes_the_wait_for_a_blocked_send_of_the_handler() {
     );
 }
 
-/// When a connection is lost, the broker counts an attempt for every message that was reported as delivered.
+/// When a connection is lost, the broker counts an attempt for every message that was reported as
+/// delivered.
 #[tokio::test]
 async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {
     // A report is otherwise due after half the prefetch or, in every mode, after 512 KiB.

@@ -9,7 +9,8 @@ use corriere_container::listener_container::ContainerSettings;
 
 use crate::listeners::support::{Fixture, Log, json, wait_until};
 
-/// Postpones `later`, and is rate limited for N seconds by `limit N`. A message that ends with `slowly` first passes the gate.
+/// Postpones `later`, and is rate limited for N seconds by `limit N`. A message that ends with
+/// `slowly` first passes the gate.
 #[jms_listener(queue = "in")]
 async fn calls_service(text: String, log: Bean<Log>) -> anyhow::Result<()> {
     log.add(&text);

@@ -1,4 +1,5 @@
-//! Tests that a prefetched message's delivery count is not incremented until the message reaches a handler.
+//! Tests that a prefetched message's delivery count is not incremented until the message reaches a
+//! handler.
 
 use corriere::prelude::*;
 use corriere_broker::internal::DestinationStatsInternals;
@@ -86,8 +87,8 @@ async fn prefetched_messages_are_requeued_on_stop_with_their_delivery_count_unch
     }
 }
 
-/// With a prefetch of 0, an idle container is waiting on a pull request to the broker. That request must not
-/// prevent the container from stopping.
+/// With a prefetch of 0, an idle container is waiting on a pull request to the broker. That request
+/// must not prevent the container from stopping.
 #[tokio::test]
 async fn idle_container_stops_cleanly_regardless_of_the_prefetch_size() {
     for prefetch in [0, 1, 10] {

@@ -113,8 +113,8 @@ async fn always_fails(delivery: Delivery, log: Bean<Log>) -> Result<(), Listener
     Err(ListenerError::retry_after(secs(0), "failed"))
 }
 
-/// The broker can notice a lost connection before the client does. Another consumer then sees a count that
-/// includes an attempt whose handler has not been called yet.
+/// The broker can notice a lost connection before the client does. Another consumer then sees a
+/// count that includes an attempt whose handler has not been called yet.
 #[tokio::test]
 async fn handler_is_called_for_an_attempt_that_was_recorded_just_before_the_connection_was_lost() {
     let fixture = Fixture::new().await;

@@ -1,7 +1,7 @@
 //! A test provider for `gathering://NAME` URLs that acts as a barrier for redelivery requests.
 //!
-//! The provider withholds its responses to redelivery requests until six of them are pending. Tests use it to
-//! check that the requests are sent concurrently.
+//! The provider withholds its responses to redelivery requests until six of them are pending. Tests
+//! use it to check that the requests are sent concurrently.
 
 use std::sync::Mutex;
 

@@ -87,8 +87,8 @@ async fn reply_inherits_the_correlation_id_of_the_request_unless_overridden() {
 
 #[tokio::test]
 async fn request_is_acknowledged_even_if_there_is_no_reply_destination() {
-    // Spring treats a reply without a destination as a listener failure, so an unintended return value causes
-    // endless redelivery.
+    // Spring treats a reply without a destination as a listener failure, so an unintended return
+    // value causes endless redelivery.
     let fixture = Fixture::new().await;
     let container = fixture.start(echo_without_send_to::DEF).await;
     fixture.send("requests", "one").await;

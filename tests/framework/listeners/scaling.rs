@@ -38,8 +38,8 @@ async fn workers_are_added_during_a_backlog_and_removed_when_idle() {
                 "should start with the minimum"
             );
 
-            // All six messages can fit in one worker's prefetch buffer, but they must not wait for that
-            // worker.
+            // All six messages can fit in one worker's prefetch buffer, but they must not wait for
+            // that worker.
             for number in 0..6 {
                 fixture.send("work", &format!("m{number}")).await;
             }
@@ -79,8 +79,8 @@ async fn workers_are_added_during_a_backlog_and_removed_when_idle() {
 
 #[jms_listener(queue = "work", concurrency = "1-8")]
 async fn quick(_text: String) {
-    // The handler is slow enough to build a backlog, but a single call is too short to make the container add
-    // a worker.
+    // The handler is slow enough to build a backlog, but a single call is too short to make the
+    // container add a worker.
     tokio::time::sleep(std::time::Duration::from_millis(20)).await;
 }
 

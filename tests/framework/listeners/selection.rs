@@ -51,8 +51,8 @@ async fn invalid_selector_fails_startup(app: TestApp) {
         .await;
 }
 
-/// A handler that logs the message text on entry and again on exit, so that the test can detect overlapping
-/// calls.
+/// A handler that logs the message text on entry and again on exit, so that the test can detect
+/// overlapping calls.
 #[jms_listener(queue = "work", concurrency = "1")]
 async fn grouped(text: String, log: Bean<Log>) {
     log.add(&text);

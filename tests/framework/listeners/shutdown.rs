@@ -197,8 +197,8 @@ fn stopping_the_container_cancels_a_blocking_handler_that_is_waiting_for_a_threa
 
         release.send(()).unwrap();
         only_thread.await.unwrap().unwrap();
-        // The single blocking thread runs tasks in order, so a handler that was not cancelled would run
-        // before this empty task.
+        // The single blocking thread runs tasks in order, so a handler that was not cancelled would
+        // run before this empty task.
         tokio::task::spawn_blocking(|| {}).await.unwrap();
         assert_eq!(INVOCATIONS.load(Ordering::SeqCst), 0);
         fixture.clock.advance(secs(2));
@@ -250,8 +250,8 @@ async fn gated_concurrent(text: String, log: Bean<Log>) {
 
 #[tokio::test]
 async fn shutdown_releases_the_messages_of_timed_out_handlers_concurrently() {
-    // The test provider confirms nothing until six messages are being released, so releasing them one at a
-    // time would time out.
+    // The test provider confirms nothing until six messages are being released, so releasing them
+    // one at a time would time out.
     for (messages, outcome) in [
         (6, DeliveryOutcome::Redelivered),
         (5, DeliveryOutcome::Unsettled),

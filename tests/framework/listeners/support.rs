@@ -146,8 +146,8 @@ impl Fixture {
             .collect()
     }
 
-    /// Repeatedly advances the manual clock to trigger delayed redeliveries. Returns once the observer has
-    /// recorded `count` delivery reports.
+    /// Repeatedly advances the manual clock to trigger delayed redeliveries. Returns once the
+    /// observer has recorded `count` delivery reports.
     pub(crate) async fn advance_until_reports(&self, count: usize) {
         while self.reports.all().len() < count {
             let before = self.reports.all().len();
@@ -159,7 +159,8 @@ impl Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        // Release blocked handlers, which would otherwise keep a failed test's runtime from shutting down.
+        // Release blocked handlers, which would otherwise keep a failed test's runtime from
+        // shutting down.
         self.log.gate.close();
     }
 }
@@ -190,8 +191,8 @@ pub(crate) fn text_property(properties: &Properties, name: &str) -> String {
     }
 }
 
-/// State shared between a test and its handlers. Handlers record events here, and can block on `gate` until
-/// the test releases them.
+/// State shared between a test and its handlers. Handlers record events here, and can block on
+/// `gate` until the test releases them.
 #[derive(Debug)]
 pub(crate) struct Log {
     seen: watch::Sender<Vec<String>>,

@@ -1,7 +1,9 @@
-//! Tests crash recovery by killing an application with SIGKILL after each step of the outbox and the inbox.
+//! Tests crash recovery by killing an application with SIGKILL after each step of the outbox and
+//! the inbox.
 //!
-//! Three stages each insert a row into the `effects` table: the application places an order (row 1), a
-//! listener processes the order (row 2), and a second listener processes the first listener's reply (row 3).
+//! Three stages each insert a row into the `effects` table: the application places an order (row
+//! 1), a listener processes the order (row 2), and a second listener processes the first listener's
+//! reply (row 3).
 
 use std::env;
 use std::os::unix::process::ExitStatusExt;
@@ -40,7 +42,8 @@ fn reach(step: &str) {
     }
 }
 
-/// An interceptor that adds kill points around the outbox relay's sends and the listener container's acks.
+/// An interceptor that adds kill points around the outbox relay's sends and the listener
+/// container's acks.
 #[derive(Debug)]
 struct Steps;
 
@@ -80,7 +83,8 @@ async fn start(url: &str, directory: &Path) -> Fixture {
         .listeners([])
         .data_directory(directory)
         .set("broker.name", name)
-        // The application cannot know that `steps:` leads to its broker, and would not start an unused one.
+        // The application cannot know that `steps:` leads to its broker, and would not start an
+        // unused one.
         .set("broker.listen", vec!["tcp://127.0.0.1:0"])
         .set("broker.store.max_file_length", "1MiB")
         .connection_factory(
@@ -100,7 +104,8 @@ async fn start(url: &str, directory: &Path) -> Fixture {
     Fixture::new(app, broker).await
 }
 
-/// In the child process, places one order and runs until killed. In the parent process, returns immediately.
+/// In the child process, places one order and runs until killed. In the parent process, returns
+/// immediately.
 pub(crate) async fn run_if_child_process() {
     let Ok(url) = env::var("KILL_DATABASE") else {
         return;

@@ -1,4 +1,5 @@
-//! Tests what Corriere takes from the user's PostgreSQL database, and that the user's settings hold.
+//! Tests what Corriere takes from the user's PostgreSQL database, and that the user's settings
+//! hold.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -431,7 +432,8 @@ async fn role_that_may_only_send_gains_nothing_else(database: &Database) {
         );
     }
 
-    // A cast and a function in the caller's search path are the caller's code, and must not run as the owner.
+    // A cast and a function in the caller's search path are the caller's code, and must not run as
+    // the owner.
     let attack = "CREATE TYPE billing.bait AS ENUM ('a'); \
         CREATE FUNCTION billing.whoami(billing.bait) RETURNS text LANGUAGE sql AS 'SELECT to_json(current_user::text)::text'; \
         CREATE CAST (billing.bait AS text) WITH FUNCTION billing.whoami; \
@@ -445,7 +447,8 @@ async fn role_that_may_only_send_gains_nothing_else(database: &Database) {
         .unwrap();
     assert_eq!(name.unwrap(), "billing");
 
-    // PL/pgSQL resolves the type of a variable once in a session, with the search path of that moment.
+    // PL/pgSQL resolves the type of a variable once in a session, with the search path of that
+    // moment.
     let mut session = PgConnection::connect_with(&billing.connect_options())
         .await
         .unwrap();

@@ -1,4 +1,5 @@
-//! Tests an `Inbox` whose queue is in the same PostgreSQL database, where deleting a message can take the place of its key.
+//! Tests an `Inbox` whose queue is in the same PostgreSQL database, where deleting a message can
+//! take the place of its key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -134,8 +135,9 @@ async fn backlog_stays_within_its_round_trips(database: &Database) {
             .status()
             .handled
     };
-    // The last two round trips only return the connection to the pool, and the worker does not wait for them.
-    // The margin is for preparing statements, and for the ping of a connection that a busy machine has left idle.
+    // The last two round trips only return the connection to the pool, and the worker does not wait
+    // for them. The margin is for preparing statements, and for the ping of a connection that a
+    // busy machine has left idle.
     for (key, budget, keys) in [(None, 5, 0), (Some("own"), 6, BACKLOG)] {
         let before = (wiretap.round_trips.load(Ordering::Relaxed), handled());
         let mut send = shop.template.to("orders");

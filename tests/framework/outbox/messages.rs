@@ -390,7 +390,8 @@ async fn demand_is_the_work_that_a_new_worker_could_do(database: &Database) {
     }
     assert_eq!(["'hooks'", "'topic://events'"].map(demand), ["0", "20"]);
     web.stop().await;
-    // With a second listener on the queue, the pause matches neither of the two, and must not outlast their `resume`.
+    // With a second listener on the queue, the pause matches neither of the two, and must not
+    // outlast their `resume`.
     let second = ListenerDef::new("more_hooks", async |_: String| {}).queue("hooks");
     let web = shop()
         .add_listener(second)

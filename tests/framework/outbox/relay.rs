@@ -1,4 +1,5 @@
-//! Test scenarios for the outbox relay, which publishes messages that were sent in a database transaction.
+//! Test scenarios for the outbox relay, which publishes messages that were sent in a database
+//! transaction.
 
 use std::sync::Mutex;
 

@@ -105,7 +105,8 @@ async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Datab
     );
     app.stop().await;
 
-    // Logical replication needs a key for each table, and its tools find each sequence through a column.
+    // Logical replication needs a key for each table, and its tools find each sequence through a
+    // column.
     let unmovable = "SELECT relname FROM pg_class c WHERE relnamespace = 'corriere_queues'::regnamespace AND CASE relkind \
         WHEN 'r' THEN NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary) \
         WHEN 'S' THEN NOT EXISTS (SELECT FROM pg_depend WHERE objid = c.oid AND refobjsubid > 0) END";
@@ -144,7 +145,8 @@ async fn services_share_a_database_with_or_without_their_queues(url: &str) {
     }
 }
 
-/// Applies the migration of a next release, which adds a column and changes a routine that every handler calls.
+/// Applies the migration of a next release, which adds a column and changes a routine that every
+/// handler calls.
 pub(super) async fn migrate_to_trial_version(url: &str) {
     let current = corriere_postgres::SCHEMA;
     let additions = [

@@ -1,4 +1,5 @@
-//! Test fixture: an application with a data source. Tests record their side effects in the `effects` table.
+//! Test fixture: an application with a data source. Tests record their side effects in the
+//! `effects` table.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ pub(crate) fn builder(broker: &Broker, url: &str) -> ApplicationBuilder {
         .set("data_sources.db.url", url)
 }
 
-/// Inserts a row into `effects`. The table has no unique constraint, so a repeated effect adds a second row.
+/// Inserts a row into `effects`. The table has no unique constraint, so a repeated effect adds a
+/// second row.
 pub(crate) async fn add_effect(connection: &mut AnyConnection, id: i64) -> sqlx::Result<()> {
     connection
         .execute(AssertSqlSafe(format!("INSERT INTO effects VALUES ({id})")))
@@ -90,7 +92,8 @@ impl Fixture {
             .unwrap()
     }
 
-    /// Waits until `SELECT COUNT(*) FROM {rows}` returns `expected`. `rows` may include a `WHERE` clause.
+    /// Waits until `SELECT COUNT(*) FROM {rows}` returns `expected`. `rows` may include a `WHERE`
+    /// clause.
     pub(crate) async fn wait_for_count(&self, rows: &str, expected: i64) {
         println!("waiting for {expected} rows in {rows}");
         let count =
@@ -107,7 +110,8 @@ impl Fixture {
         wait_for_stats(&self.broker, &queue(name), |stats| stats.pending == 0).await;
     }
 
-    /// Receives all messages that are currently in the queue `name`, and returns their bodies as integers.
+    /// Receives all messages that are currently in the queue `name`, and returns their bodies as
+    /// integers.
     pub(crate) async fn drain(&self, name: &str) -> Vec<i64> {
         let (template, mut values) = (
             self.template.with_receive_timeout(ReceiveTimeout::NoWait),

@@ -21,7 +21,8 @@ use super::{LONG_LEASE, start, start_with, test_app};
 
 const HOUR: u64 = 3_600;
 
-/// Waits until the application is idle, and returns the totals that it has sent, in ascending order.
+/// Waits until the application is idle, and returns the totals that it has sent, in ascending
+/// order.
 async fn totals(app: &RunningTestApp) -> Vec<i64> {
     let template = app
         .idle()
@@ -281,7 +282,8 @@ pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
     );
 }
 
-/// Holds up the first failure between its rollback and its record, until the test has passed the barrier twice.
+/// Holds up the first failure between its rollback and its record, until the test has passed the
+/// barrier twice.
 struct SlowErrorHandler(Arc<Barrier>);
 
 #[async_trait]

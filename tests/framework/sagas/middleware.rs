@@ -32,7 +32,8 @@ impl Savings {
     }
 }
 
-/// Calls the method twice, and then rejects the message if it has the property `suspect`, or is a timeout.
+/// Calls the method twice, and then rejects the message if it has the property `suspect`, or is a
+/// timeout.
 struct Auditor;
 
 #[async_trait]

@@ -40,7 +40,8 @@ fn test_app(url: &str) -> TestApp {
         .set("data_sources.db.url", url)
 }
 
-/// Generates one test per scenario on SQLite, and one test with all scenarios for each database server.
+/// Generates one test per scenario on SQLite, and one test with all scenarios for each database
+/// server.
 macro_rules! on_each_database {
     ($($module:ident::$scenario:ident,)*) => {
         mod sqlite {

@@ -114,7 +114,8 @@ async fn console_lists_retries_and_aborts_instances() {
     broker.stop().await;
 }
 
-/// Disconnects the application once, between the commit of a step and the acknowledgement of its message.
+/// Disconnects the application once, between the commit of a step and the acknowledgement of its
+/// message.
 struct Outage {
     proxy: Arc<FaultProxy>,
     has_begun: Arc<AtomicBool>,
@@ -156,7 +157,8 @@ async fn wait_until_settled(app: &Application, broker: &Application) {
     }
 }
 
-/// Counts the different messages in a queue. A send whose confirmation was lost is repeated with the same key.
+/// Counts the different messages in a queue. A send whose confirmation was lost is repeated with
+/// the same key.
 async fn count_sends(broker: &Application, name: &str) -> usize {
     let template = broker
         .template()
@@ -209,7 +211,8 @@ async fn each_step_happens_once_although_the_broker_restarts() {
         .unwrap();
     wait_for_history(&app, "a", &["started"]).await;
 
-    // The broker restarts after a step has committed, and before it has the step's acknowledgement and send.
+    // The broker restarts after a step has committed, and before it has the step's acknowledgement
+    // and send.
     broker
         .template()
         .unwrap()

@@ -1,4 +1,5 @@
-//! Which instance a message reaches, and what happens to its order when middleware settles it without a step.
+//! Which instance a message reaches, and what happens to its order when middleware settles it
+//! without a step.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,7 +87,8 @@ async fn forged_envelope_cannot_redirect_a_message_to_another_instance(app: Test
     assert_eq!(app.saga_state("eve").await, Some(Diary(vec![1])));
 }
 
-/// A pipelined worker would acknowledge the copy without telling the instance, which would wait for it forever.
+/// A pipelined worker would acknowledge the copy without telling the instance, which would wait for
+/// it forever.
 #[corriere::test]
 async fn instance_continues_after_middleware_has_dropped_its_stored_message(app: TestApp) {
     let app = start(app).await;

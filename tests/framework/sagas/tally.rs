@@ -1,4 +1,5 @@
-//! The saga that the tests use. An instance adds up numbers, and each message says what else it should do.
+//! The saga that the tests use. An instance adds up numbers, and each message says what else it
+//! should do.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,4 +1,5 @@
-//! A trip booking: the flight and the hotel are requested in parallel, and the traveller gets both or neither.
+//! A trip booking: the flight and the hotel are requested in parallel, and the traveller gets both
+//! or neither.
 
 use corriere::prelude::*;
 

@@ -7,14 +7,15 @@ use corriere_config::schema::{KeyKind, KeySchema, size, table, table_names};
 const BEGIN: &str = "<!-- keys: ";
 const END: &str = "<!-- end of keys -->";
 
-/// Returns the dotted name and the keys of every configuration table, including nested tables such as
-/// `broker.redelivery`.
+/// Returns the dotted name and the keys of every configuration table, including nested tables such
+/// as `broker.redelivery`.
 pub(super) fn tables() -> Vec<(String, Vec<KeySchema>)> {
     let mut all = Vec::new();
     for table in table_names().into_iter().filter_map(table) {
         all.push((table.name.to_owned(), table.keys.to_vec()));
         if table.name == "listeners" {
-            // Its nested tables are the same as those of `listener_containers`, and are documented only there.
+            // Its nested tables are the same as those of `listener_containers`, and are documented
+            // only there.
             continue;
         }
         for key in table.keys {
@@ -26,8 +27,8 @@ pub(super) fn tables() -> Vec<(String, Vec<KeySchema>)> {
     all
 }
 
-/// Regenerates the Markdown table after each `<!-- keys: NAME -->` marker. Returns the new document and the
-/// names of the markers found.
+/// Regenerates the Markdown table after each `<!-- keys: NAME -->` marker. Returns the new document
+/// and the names of the markers found.
 pub(super) fn render(document: &str) -> (String, Vec<String>) {
     let (mut out, mut names, mut rest) = (String::new(), Vec::new(), document);
     while let Some((before, after)) = rest.split_once(BEGIN) {

@@ -32,7 +32,8 @@ fn every_config_table_appears_exactly_once_in_the_schema() {
     );
 }
 
-/// Asserts that a generated file in `docs` is up to date, or rewrites it if `CONFIG_DOCS=overwrite` is set.
+/// Asserts that a generated file in `docs` is up to date, or rewrites it if `CONFIG_DOCS=overwrite`
+/// is set.
 fn check_generated(name: &str, expected: impl FnOnce(&str) -> String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../docs")

@@ -5,8 +5,8 @@ use corriere_config::Document;
 use corriere_config::internal::DocumentInternals;
 use corriere_config::schema::{KeyKind, KeySchema, Shape, TABLES, TableSchema};
 
-/// Sample values for one type of key. The values in `invalid_for_parser` pass the JSON Schema but are
-/// rejected by the parser.
+/// Sample values for one type of key. The values in `invalid_for_parser` pass the JSON Schema but
+/// are rejected by the parser.
 struct Samples {
     valid: Vec<String>,
     invalid: Vec<String>,
@@ -146,7 +146,8 @@ fn samples(kind: KeyKind) -> Samples {
     }
 }
 
-/// Builds a minimal configuration that sets `key` to `value` in `table`, or in its nested table `inner`.
+/// Builds a minimal configuration that sets `key` to `value` in `table`, or in its nested table
+/// `inner`.
 fn with_key(table: &TableSchema, inner: Option<&str>, key: &KeySchema, value: &str) -> String {
     // Use a name that is also a valid listener id.
     let header = match table.shape {

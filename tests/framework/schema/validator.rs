@@ -110,7 +110,8 @@ fn json_schema_rejects_unknown_keys_except_in_bean_tables() {
         "[beans.mailer]\ntype = \"smtp_mailer\"\nurl = \"smtp://h\"\ntimeout = 30\n[beans.mailer.inner]\na = [1]",
         "[destinations]\norders = { queue = \"shop.orders\" }\n\"Orders.IN\" = { topic = \"x\" }",
         "[broker]\nlisten = [\"tcp://127.0.0.1:${env:PORT:-0}\"]\n[broker.redelivery]\nbackoff_multiplier = \"${env:FACTOR}\"",
-        // The required `url` key may be omitted, because a profile or the environment could supply it.
+        // The required `url` key may be omitted, because a profile or the environment could supply
+        // it.
         "[connection_factories.main]\nprefetch = { queue = 1 }",
     ] {
         assert!(is_accepted(valid), "{valid}");

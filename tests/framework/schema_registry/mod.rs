@@ -72,7 +72,8 @@ fn order() -> Order {
     }
 }
 
-/// Returns a configuration whose listeners and template use the registry. `keys` are added to the converter's table.
+/// Returns a configuration whose listeners and template use the registry. `keys` are added to the
+/// converter's table.
 fn config(url: &str, keys: &str) -> String {
     format!(
         "listener_containers.default.message_converter = 'avro'

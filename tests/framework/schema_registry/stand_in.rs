@@ -16,7 +16,8 @@ pub(super) struct StandIn {
 
 #[derive(Default)]
 pub(super) struct State {
-    /// The subject and the registration of each schema. Its id and its version are its index plus one.
+    /// The subject and the registration of each schema. Its id and its version are its index plus
+    /// one.
     pub(super) schemas: Vec<(String, Value)>,
     pub(super) is_down: bool,
     /// The status with which a proxy answers every request.

@@ -1,5 +1,5 @@
-//! Tests for cancellation safety. Dropping a template future must not lose a message or increment its
-//! delivery count.
+//! Tests for cancellation safety. Dropping a template future must not lose a message or increment
+//! its delivery count.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -12,8 +12,8 @@ use corriere_templates::{JmsTemplate, ReceiveTimeout};
 
 use crate::templates::support::{Fixture, or_timeout, wait_until};
 
-/// Polls `future` until it completes or the task has yielded to the runtime `yields` times. If the future has
-/// not completed by then, drops it and returns `None`.
+/// Polls `future` until it completes or the task has yielded to the runtime `yields` times. If the
+/// future has not completed by then, drops it and returns `None`.
 async fn cancel_after<F: Future>(yields: usize, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     let cancel = async {

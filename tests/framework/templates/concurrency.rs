@@ -163,8 +163,9 @@ async fn template_connects_after_the_broker_becomes_available() {
     or_timeout(template.convert_and_send("b")).await.unwrap();
 }
 
-/// Only one connection at a time may use a client id. A template's pooled sessions share one connection, so
-/// they do not conflict. A second template opens its own connection, which the broker rejects.
+/// Only one connection at a time may use a client id. A template's pooled sessions share one
+/// connection, so they do not conflict. A second template opens its own connection, which the
+/// broker rejects.
 #[tokio::test]
 async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
     let store = FakeStore::stalled();

@@ -1,7 +1,8 @@
-//! Tests how a template handles a received message that it cannot convert (jms-spec#150, activemq#1543).
+//! Tests how a template handles a received message that it cannot convert (jms-spec#150,
+//! activemq#1543).
 //!
-//! Such a message must be neither lost nor retried forever. The first conversion failure must not mark the
-//! message as redelivered.
+//! Such a message must be neither lost nor retried forever. The first conversion failure must not
+//! mark the message as redelivered.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Tests of receive timeouts: no wait, a bounded wait and an indefinite wait (spring-framework#1043).
+//! Tests of receive timeouts: no wait, a bounded wait and an indefinite wait
+//! (spring-framework#1043).
 
 use std::time::Duration;
 
@@ -49,8 +50,8 @@ async fn receive_times_out_exactly_at_deadline() {
     }
 }
 
-/// Very large timeouts, such as the JMS maximum of `i64::MAX` milliseconds, must behave like an indefinite
-/// wait.
+/// Very large timeouts, such as the JMS maximum of `i64::MAX` milliseconds, must behave like an
+/// indefinite wait.
 #[tokio::test]
 async fn receive_without_a_timeout_waits_until_a_message_arrives() {
     let fixture = Fixture::start();

@@ -15,8 +15,8 @@ use tokio::task::JoinHandle;
 
 use crate::templates::support::*;
 
-/// The replying side of a request/reply exchange. The test controls when it receives requests and when it
-/// replies.
+/// The replying side of a request/reply exchange. The test controls when it receives requests and
+/// when it replies.
 struct Responder(JmsTemplate);
 
 impl Responder {
@@ -47,7 +47,8 @@ impl Responder {
         }
     }
 
-    /// Sends one request through `template`, replies to it, and checks that the caller receives the reply.
+    /// Sends one request through `template`, replies to it, and checks that the caller receives the
+    /// reply.
     async fn round_trip(&self, template: &JmsTemplate, number: usize) {
         let pending = call(template, number);
         self.echo(&self.receive(1).await).await;

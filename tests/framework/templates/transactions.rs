@@ -31,8 +31,9 @@ impl Listener {
         Self { session, consumer }
     }
 
-    /// Receives one message and runs `handler` on it. The message is acknowledged if the handler succeeds and
-    /// released for redelivery if it fails. Returns `false` if no message is available.
+    /// Receives one message and runs `handler` on it. The message is acknowledged if the handler
+    /// succeeds and released for redelivery if it fails. Returns `false` if no message is
+    /// available.
     async fn handle<E: ToString>(&self, handler: impl AsyncFn(&Message) -> Result<(), E>) -> bool {
         let Some(delivery) = or_timeout(self.consumer.receive_unacked_timeout(Duration::ZERO))
             .await
@@ -55,8 +56,8 @@ impl Listener {
     }
 }
 
-/// Sends one message each to the `audit` and `replies` queues. Then returns an error, unless the delivery
-/// count of `order` equals `succeeds_at`.
+/// Sends one message each to the `audit` and `replies` queues. Then returns an error, unless the
+/// delivery count of `order` equals `succeeds_at`.
 async fn send_then_fail(
     template: &JmsTemplate,
     order: &Message,
@@ -305,8 +306,8 @@ async fn transacted_template_commits_all_messages_sent_in_an_execute_callback_at
     assert_eq!(fixture.stats("orders").pending, 3);
 }
 
-/// A handler can cancel a receive that has no timeout and still commit its transaction. In Spring, such a
-/// receive keeps blocking even after the transaction times out.
+/// A handler can cancel a receive that has no timeout and still commit its transaction. In Spring,
+/// such a receive keeps blocking even after the transaction times out.
 #[tokio::test]
 async fn transaction_can_commit_after_an_indefinite_receive_is_cancelled() {
     let fixture = Fixture::start();

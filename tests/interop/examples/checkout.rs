@@ -1,5 +1,5 @@
-//! Tests the `checkout` example: its traces and metrics, and two of its processes that are killed while their events
-//! arrive late, twice and out of order.
+//! Tests the `checkout` example: its traces and metrics, and two of its processes that are killed
+//! while their events arrive late, twice and out of order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,7 +23,8 @@ const KILLS: usize = 50;
 const INITIAL_STOCK: i64 = 1_000;
 /// Only a hung run takes this long.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The saga's methods and their queues. The test moves each message from the queue to `shuffled.QUEUE`.
+/// The saga's methods and their queues. The test moves each message from the queue to
+/// `shuffled.QUEUE`.
 const INPUTS: [(&str, &str); 5] = [
     ("placed", "orders"),
     ("withdrawn", "cancellations"),
@@ -128,7 +129,8 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
         .start()
         .await
         .unwrap();
-    // Without a warehouse, the order waits for the cancellation. Without a data source, it is stored in `sagas.db`.
+    // Without a warehouse, the order waits for the cancellation. Without a data source, it is
+    // stored in `sagas.db`.
     let config = format!(
         "connection_factories.default.url = '{}'\nmanagement.listen = '127.0.0.1:0'\nlisteners.reserve.enabled = false",
         broker.listen_urls()[0]
@@ -288,7 +290,8 @@ async fn check_out_despite_kills_and_disorder(broker_name: &str, data: DataSet) 
     };
     loop {
         shuffler.step().await;
-        // Work passes between the broker and the outbox, so the broker must not change while the database is read.
+        // Work passes between the broker and the outbox, so the broker must not change while the
+        // database is read.
         let (before, is_scheduled) = (
             counts(),
             broker_handle
@@ -354,7 +357,8 @@ async fn check_out_with(url: &str, database: &Database) {
     }
     client.stop().await;
 
-    // An order that was in stock ends with its shipment or its release, and with a refund if the bank approved too late.
+    // An order that was in stock ends with its shipment or its release, and with a refund if the
+    // bank approved too late.
     let select = "SELECT COUNT(*) FROM \
                   (SELECT order_id, string_agg(action, ' ' ORDER BY action) AS actions FROM ledger GROUP BY order_id) o \
                   WHERE actions IN ('mail', 'charge mail reserve ship', 'charge mail refund release reserve') \

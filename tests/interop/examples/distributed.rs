@@ -80,15 +80,16 @@ impl DistributedRun {
         self.expected_files.len()
     }
 
-    /// Waits until the workers have written `count` e-mails, or the publisher has printed its summary.
+    /// Waits until the workers have written `count` e-mails, or the publisher has printed its
+    /// summary.
     pub(crate) fn wait_for_emails(&mut self, count: usize) {
         let written = || fs::read_dir(self.outbox.path()).unwrap().count();
         self.publisher
             .wait_until(|publisher| written() >= count || !publisher.stdout().is_empty());
     }
 
-    /// Waits for the publisher to exit and stops the workers. Asserts that each valid order produced an
-    /// e-mail.
+    /// Waits for the publisher to exit and stops the workers. Asserts that each valid order
+    /// produced an e-mail.
     pub(crate) fn finish(self) {
         let output = self.publisher.wait();
         let workers = self.workers.map(|worker| {

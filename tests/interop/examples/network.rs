@@ -1,5 +1,5 @@
-//! Tests networks of brokers over TCP: three `corriere` processes with injected faults, and a bridge to
-//! ActiveMQ.
+//! Tests networks of brokers over TCP: three `corriere` processes with injected faults, and a
+//! bridge to ActiveMQ.
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -33,8 +33,8 @@ const AUDIT_INTERVAL: usize = 5;
 /// A full mesh of three brokers: each broker has a bridge to the other two.
 struct Network {
     brokers: [Option<Program>; 3],
-    /// The proxies in front of the brokers. `proxies[i][j]` carries the bridge from broker `j` to broker `i`, and
-    /// `proxies[i][i]` carries the clients of broker `i`.
+    /// The proxies in front of the brokers. `proxies[i][j]` carries the bridge from broker `j` to
+    /// broker `i`, and `proxies[i][i]` carries the clients of broker `i`.
     proxies: Vec<Vec<FaultProxy>>,
     urls: [String; 3],
     data: TempDir,
@@ -56,7 +56,8 @@ impl Network {
         network
     }
 
-    /// Kills the broker at `index` if it is running, then starts it again with the same data directory.
+    /// Kills the broker at `index` if it is running, then starts it again with the same data
+    /// directory.
     fn restart(&mut self, index: usize) {
         self.brokers[index] = None;
         self.proxies[index].iter().for_each(FaultProxy::go_offline);
@@ -138,9 +139,9 @@ impl Received {
     }
 }
 
-/// In each round, the consumer moves to the next broker and leaves a backlog behind. While messages are in
-/// transit, one bridge to the consumer's broker is cut and one broker is killed. A durable subscriber is
-/// offline throughout.
+/// In each round, the consumer moves to the next broker and leaves a backlog behind. While messages
+/// are in transit, one bridge to the consumer's broker is cut and one broker is killed. A durable
+/// subscriber is offline throughout.
 #[tokio::test(flavor = "multi_thread")]
 async fn bridge_and_broker_failures_cause_no_message_loss_or_forwarding_loops() {
     let (mut network, mut received) = (Network::start().await, Received::default());
@@ -224,7 +225,8 @@ async fn bridge_and_broker_failures_cause_no_message_loss_or_forwarding_loops() 
         "{} duplicates, at most {} hops",
         received.duplicates, received.max_hops
     );
-    // A message needs up to two hops whenever the consumer moves. A looping message would reach the limit of 64.
+    // A message needs up to two hops whenever the consumer moves. A looping message would reach the
+    // limit of 64.
     assert!(
         (2..=32).contains(&received.max_hops),
         "a message crossed {} bridges",
@@ -329,7 +331,8 @@ async fn expect(consumer: &Consumer, numbers: Range<usize>) {
     }
 }
 
-/// The bridge runs on the publisher's broker or on the subscriber's, which has users in the first case.
+/// The bridge runs on the publisher's broker or on the subscriber's, which has users in the first
+/// case.
 #[tokio::test(flavor = "multi_thread")]
 async fn durable_subscriber_loses_nothing_when_it_is_offline_the_link_fails_or_a_broker_restarts() {
     let topic = Destination::topic("prices").unwrap();

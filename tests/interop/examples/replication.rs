@@ -1,4 +1,5 @@
-//! Tests that the order pipeline survives when the leader of a replicated cluster loses its disk, hangs or stops.
+//! Tests that the order pipeline survives when the leader of a replicated cluster loses its disk,
+//! hangs or stops.
 
 use std::collections::BTreeSet;
 

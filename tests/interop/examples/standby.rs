@@ -40,7 +40,8 @@ fn activemq(data: &Path) -> Program {
     )
 }
 
-/// Two brokers that share a data directory. Each has a proxy, which keeps its address stable across restarts.
+/// Two brokers that share a data directory. Each has a proxy, which keeps its address stable across
+/// restarts.
 struct Pair {
     master: Program,
     standby: Program,
@@ -85,7 +86,8 @@ impl Pair {
         let url = self.standby.wait_for_line(MASTER_MARKER);
         self.master = std::mem::replace(&mut self.standby, (self.start_broker)(self.data.path()));
         self.standby.wait_for_line(STANDBY_MARKER);
-        // The clients are admitted last, so that they do not finish their work before the next kill.
+        // The clients are admitted last, so that they do not finish their work before the next
+        // kill.
         self.proxies.reverse();
         self.proxies[0].set_target(&url);
     }

@@ -1,4 +1,5 @@
-//! Tests the `web_shop` example, including its trace export, management endpoint and shutdown sequence.
+//! Tests the `web_shop` example, including its trace export, management endpoint and shutdown
+//! sequence.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};

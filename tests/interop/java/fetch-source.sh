@@ -2,8 +2,8 @@
 # Downloads the upstream archive of a Debian source package into the current directory.
 # Usage: fetch-source.sh PACKAGE
 #
-# apt uses the configured mirrors with private package lists, so the script needs no root privileges and
-# does not change the system.
+# apt uses the configured mirrors with private package lists, so the script needs no root privileges
+# and does not change the system.
 set -eu
 work=$PWD
 mkdir -p sources lists/partial cache
@@ -28,7 +28,8 @@ Dir::Cache "$work/cache";
 EOF
 # apt downloads as an unprivileged user when it runs as root.
 chmod 755 "$work"
-# A third-party repository may have no sources. The download fails if the required repository is missing.
+# A third-party repository may have no sources. The download fails if the required repository is
+# missing.
 apt-get -qq -c apt.conf update || true
 # Only the upstream archive is needed, and some mirrors lack Debian's own files.
 apt-get -qq -c apt.conf source --download-only "$1" || ls "$1"_*.orig.tar.*z

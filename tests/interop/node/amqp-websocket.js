@@ -1,4 +1,5 @@
-// Sends and receives a small and a large message with rhea, over WebSocket. Usage: node amqp-websocket.js HOST:PORT
+// Sends and receives a small and a large message with rhea, over WebSocket. Usage: node
+// amqp-websocket.js HOST:PORT
 
 const assert = require("node:assert/strict");
 const { once } = require("node:events");

@@ -1,4 +1,5 @@
-// Opens each page of the built guide that has a diagram, and fails unless all are drawn, in a light and a dark theme.
+// Opens each page of the built guide that has a diagram, and fails unless all are drawn, in a light
+// and a dark theme.
 // Usage: node book-diagrams.js BOOK_HTML_DIRECTORY [PAGE...]
 //
 // If BOOK_SCREENSHOTS names a directory, the script saves a picture of every diagram there.

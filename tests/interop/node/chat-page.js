@@ -1,4 +1,5 @@
-// Chats between two tabs of the page in `examples/clients/chat`, and then polls with cookies as ActiveMQ's script does.
+// Chats between two tabs of the page in `examples/clients/chat`, and then polls with cookies as
+// ActiveMQ's script does.
 // Usage: node chat-page.js HOST:PORT
 
 const assert = require("node:assert/strict");

@@ -1,7 +1,8 @@
-// Drives the broker's console of an application in `../console.rs`. Usage: node console.js URL broker|cluster
+// Drives the broker's console of an application in `../console.rs`. Usage: node console.js URL
+// broker|cluster
 //
-// If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the charts, and
-// then saves a screenshot of every page.
+// If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the
+// charts, and then saves a screenshot of every page.
 
 const assert = require("node:assert/strict");
 const { execFileSync } = require("node:child_process");

@@ -1,4 +1,5 @@
-// Resolves ten incidents of the service in `../incidents.rs` by clicking. Usage: node incidents.js URL CONSOLE_URL DIRECTORY
+// Resolves ten incidents of the service in `../incidents.rs` by clicking. Usage: node incidents.js
+// URL CONSOLE_URL DIRECTORY
 
 const assert = require("node:assert/strict");
 const { existsSync, readFileSync, rmSync, writeFileSync } = require("node:fs");

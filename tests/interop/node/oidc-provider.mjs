@@ -1,6 +1,7 @@
 // An OIDC provider for `../login.rs`. It prints its URL, and exits when its standard input closes.
 //
-// The client `shop` gets tokens with the client credentials grant. The `resource` parameter selects the audience.
+// The client `shop` gets tokens with the client credentials grant. The `resource` parameter selects
+// the audience.
 import { generateKeyPairSync } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";

@@ -1,4 +1,5 @@
-// Places an order on the page in `examples/clients/browser` and prints the reply. Usage: node order-page.js HOST:PORT
+// Places an order on the page in `examples/clients/browser` and prints the reply. Usage: node
+// order-page.js HOST:PORT
 
 const { execFileSync } = require("node:child_process");
 const { once } = require("node:events");

@@ -1,7 +1,8 @@
-// Drives the consoles of the applications in `../service_console.rs`. Usage: node service-console.js URL EMPTY_URL
+// Drives the consoles of the applications in `../service_console.rs`. Usage: node
+// service-console.js URL EMPTY_URL
 //
-// If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the charts, and
-// then saves a screenshot of every page.
+// If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the
+// charts, and then saves a screenshot of every page.
 
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");

@@ -33,7 +33,10 @@ async function check(name, text) {
   if (screenshots) await page.screenshot({ path: `${screenshots}/${name}.png`, fullPage: (await page.getByRole("dialog").count()) === 0 });
 }
 
-/** Checks that `locators` need no scrolling sideways on a phone, and saves a screenshot if screenshots are enabled. */
+/**
+ * Checks that `locators` need no scrolling sideways on a phone, and saves a screenshot if
+ * screenshots are enabled.
+ */
 async function checkOnPhone(name, ...locators) {
   const desktop = page.viewportSize();
   await page.setViewportSize(PHONE);

@@ -1,4 +1,5 @@
-// Validates the AsyncAPI document in the file given as the argument, and prints the ids of its operations.
+// Validates the AsyncAPI document in the file given as the argument, and prints the ids of its
+// operations.
 const { readFileSync } = require("node:fs");
 const { Parser, DiagnosticSeverity } = require("@asyncapi/parser");
 

@@ -297,7 +297,8 @@ def check(ann, bob, change):
     output = f"topic://output.{name}"
     bob.subscribe(source)
     ann.subscribe(output)
-    # The broker keeps a copy of MQTT properties that are not sorted, which must not hide those that it adds.
+    # The broker keeps a copy of MQTT properties that are not sorted, which must not hide those that
+    # it adds.
     ann.send(f"topic://{name}", "<item>tea</item>", {"region": "eu", "item": "1", **properties})
     if change == "failing":
         rejecter.reject(f"queue://{name}")

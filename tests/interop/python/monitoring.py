@@ -21,7 +21,8 @@ CORRIERE, DEPLOY, REPLICATION_PORT, PROMETHEUS_PORT = sys.argv[1:]
 TIMEOUT_SECONDS = 120
 # What Grafana substitutes if "All" is selected.
 VARIABLES = {"$job": "(corriere|corriere-cluster)", "$instance": ".*", "$destination": ".*", "$__rate_interval": "1m"}
-# These metrics need an old XA branch, a certificate or users to have a series, but they are always declared.
+# These metrics need an old XA branch, a certificate or users to have a series, but they are always
+# declared.
 WITHOUT_SERIES = ["corriere_branch_in_doubt_seconds", "corriere_certificate_expiry_timestamp_seconds",
                   "corriere_cluster_member_certificate_expiry_timestamp_seconds", "corriere_quota_used", "corriere_quota_limit"]
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))

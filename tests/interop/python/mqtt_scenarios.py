@@ -129,7 +129,8 @@ class Device:
     @contextlib.contextmanager
     def until_the_broker_closes(self):
         """Waits for the broker to close its side, which is the only sign that it has dealt with a departure."""
-        # Paho closes its socket as soon as it has written DISCONNECT. The duplicate keeps the connection open.
+        # Paho closes its socket as soon as it has written DISCONNECT. The duplicate keeps the
+        # connection open.
         with self.client.socket().dup() as connection:
             yield connection
             self.closed.get(timeout=TIMEOUT)
@@ -350,7 +351,8 @@ def permissions_apply(version, _name):
 
 @scenario(V5)
 def connection_limit_applies(version, _name):
-    # Nothing else may connect to this listener, not even a probe: a broker frees the place only after it has closed.
+    # Nothing else may connect to this listener, not even a probe: a broker frees the place only
+    # after it has closed.
     first = Device(version, over="one_connection")
     for other in (V3, V5):
         with contextlib.suppress(ConnectionError):
@@ -410,7 +412,8 @@ def start_mosquitto(stack, certificate):
     # Without `user`, a Mosquitto that root starts changes to a user who cannot read these files.
     config = f"user root\nlog_type error\nset_tcp_nodelay true\npassword_file {directory}/users\nacl_file {directory}/acl\n"
     for name in LISTENERS:
-        # Linux gives a bound port to nobody who asks for a free one, but lets Mosquitto listen on it while we do not.
+        # Linux gives a bound port to nobody who asks for a free one, but lets Mosquitto listen on
+        # it while we do not.
         reservation = stack.enter_context(socket.socket())
         reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reservation.bind(("127.0.0.1", 0))

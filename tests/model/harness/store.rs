@@ -1,5 +1,5 @@
-//! The harness's simulated message store. Lets tests complete pending store requests, inject store faults and
-//! restart the broker.
+//! The harness's simulated message store. Lets tests complete pending store requests, inject store
+//! faults and restart the broker.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Completes all pending message loads. The first `failing_loads` loads fail. Returns `false` if no load
-    /// was pending.
+    /// Completes all pending message loads. The first `failing_loads` loads fail. Returns `false`
+    /// if no load was pending.
     pub(crate) fn complete_loads(&mut self) -> Result<bool, Violation> {
         if self.loads.is_empty() {
             return Ok(false);
@@ -41,8 +41,9 @@ impl Harness {
         Ok(true)
     }
 
-    /// Simulates a broker crash and restart. Of the pending write batches, only the first `surviving_batches`
-    /// are persisted. The clock is set back by `clock_rewind` before the restart.
+    /// Simulates a broker crash and restart. Of the pending write batches, only the first
+    /// `surviving_batches` are persisted. The clock is set back by `clock_rewind` before the
+    /// restart.
     pub(crate) fn restart(
         &mut self,
         surviving_batches: usize,
@@ -116,8 +117,8 @@ impl Harness {
         }
     }
 
-    /// Completes the oldest pending store batch, with an error if `succeeds` is `false`. Returns `false` if
-    /// no batch is pending.
+    /// Completes the oldest pending store batch, with an error if `succeeds` is `false`. Returns
+    /// `false` if no batch is pending.
     pub(crate) fn complete_batch(&mut self, succeeds: bool) -> Result<bool, Violation> {
         let Some((batch, operations)) = self.model.pending_batches().next() else {
             return Ok(false);
@@ -160,8 +161,8 @@ impl Harness {
         Ok(true)
     }
 
-    /// Completes all pending write batches with an error. Does nothing if the broker's reaction to any of
-    /// these errors is unspecified, because the model could not check the result.
+    /// Completes all pending write batches with an error. Does nothing if the broker's reaction to
+    /// any of these errors is unspecified, because the model could not check the result.
     pub(crate) fn fail_batches(&mut self) -> CheckResult {
         let is_move = |operations: &[StoreOperation]| {
             operations.iter().any(|operation| {

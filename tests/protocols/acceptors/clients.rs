@@ -141,8 +141,8 @@ impl Peer {
         String::from_utf8_lossy(&rest).into_owned()
     }
 
-    /// Sends a STOMP frame that requests a receipt, and returns the next frame other than `MESSAGE`. `head`
-    /// contains the command and the header lines.
+    /// Sends a STOMP frame that requests a receipt, and returns the next frame other than
+    /// `MESSAGE`. `head` contains the command and the header lines.
     pub(crate) async fn exchange(&mut self, head: &str, body: &str) -> Frame {
         self.write(format!("{head}\nreceipt:r\n\n{body}\0")).await;
         loop {
@@ -163,8 +163,8 @@ impl Peer {
         );
     }
 
-    /// Sends one STOMP message per entry of `bodies`. To add headers, append them to `destination` on
-    /// separate lines.
+    /// Sends one STOMP message per entry of `bodies`. To add headers, append them to `destination`
+    /// on separate lines.
     pub(crate) async fn send(&mut self, destination: &str, bodies: &[&str]) {
         for body in bodies {
             self.exchange(&format!("SEND\ndestination:{destination}"), body)
@@ -173,7 +173,8 @@ impl Peer {
         }
     }
 
-    /// Subscribes with the subscription id `s`. `destination` may be followed by further header lines.
+    /// Subscribes with the subscription id `s`. `destination` may be followed by further header
+    /// lines.
     pub(crate) async fn subscribe(&mut self, destination: &str) {
         self.request(&format!("SUBSCRIBE\nid:s\ndestination:{destination}"))
             .await;
@@ -189,7 +190,8 @@ impl Peer {
         frame
     }
 
-    /// Sends an `ACK` or `NACK` frame for `message`. `head` is the command, plus any extra header lines.
+    /// Sends an `ACK` or `NACK` frame for `message`. `head` is the command, plus any extra header
+    /// lines.
     pub(crate) async fn settle(&mut self, head: &str, message: &Frame) {
         self.request(&format!("{head}\nid:{}", message.header("ack")))
             .await;

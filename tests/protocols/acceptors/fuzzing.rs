@@ -1,4 +1,5 @@
-//! Runs the entry points of the fuzz targets on random mutations of the inputs in `tests/fuzz/seeds`.
+//! Runs the entry points of the fuzz targets on random mutations of the inputs in
+//! `tests/fuzz/seeds`.
 
 use std::path::Path;
 use std::{fs, panic};

@@ -1,4 +1,5 @@
-//! Tests the features that all acceptors share: `broker.listen`, protocol detection, TLS, users and metrics.
+//! Tests the features that all acceptors share: `broker.listen`, protocol detection, TLS, users and
+//! metrics.
 
 use corriere::Application;
 use corriere::broker::BrokerAccess;

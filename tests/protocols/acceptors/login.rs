@@ -1,4 +1,5 @@
-//! Tests of login with access tokens and client certificates. The tests with a real LDAP server are in `interop`.
+//! Tests of login with access tokens and client certificates. The tests with a real LDAP server are
+//! in `interop`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -274,7 +275,8 @@ async fn access_token_logs_in_on_every_protocol_and_supplies_groups() {
         .await
         .expect("200", "order");
     assert_eq!(received.header("jmsxuserid"), "oidc:ada");
-    // A token with fewer groups must not inherit the connection that the first request leaves behind.
+    // A token with fewer groups must not inherit the connection that the first request leaves
+    // behind.
     let weaker = provider.token(json!({ "groups": [] }));
     for (token, status) in [(&token, "200"), (&weaker, "403"), (&wrong, "401")] {
         http.http("POST /api/message/q?type=queue", &[&bearer(token)], "")

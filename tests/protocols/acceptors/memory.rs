@@ -1,4 +1,5 @@
-//! Tests that the memory which one user's connections hold is bounded, and that other users do not wait for it.
+//! Tests that the memory which one user's connections hold is bounded, and that other users do not
+//! wait for it.
 
 use corriere_broker::BrokerConfig;
 use corriere_broker_net::security::{Security, SecurityOptions, User, Users};
@@ -76,7 +77,8 @@ async fn partial_frames_of_one_user_are_bounded_and_do_not_block_another_user() 
         ..NetworkOptions::default()
     });
     let server = Server::start_with("auto", "", BrokerConfig::default(), network.clone()).await;
-    // The first login fills the password cache, so that the concurrent logins below are not throttled.
+    // The first login fills the password cache, so that the concurrent logins below are not
+    // throttled.
     drop(Peer::stomp_with(server.url(), "login:bob\npasscode:secret").await);
     let mut bystander = Peer::stomp_with(
         server.url(),

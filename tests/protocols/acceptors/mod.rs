@@ -1,4 +1,5 @@
-//! Tests of the STOMP, WebSocket, REST, XMPP and `auto://` acceptors, with clients that write raw bytes.
+//! Tests of the STOMP, WebSocket, REST, XMPP and `auto://` acceptors, with clients that write raw
+//! bytes.
 
 mod ajax;
 pub(crate) mod clients;

@@ -198,7 +198,8 @@ async fn unreachable_consumer_is_retried_without_a_redelivery() {
     };
     address(client.subscribe(&origin, "t").await);
     client.notify(&["t"]).await.expect("202", "");
-    // Closing the socket fails the TLS handshake. The clock stands still, so a redelivery would never happen.
+    // Closing the socket fails the TLS handshake. The clock stands still, so a redelivery would
+    // never happen.
     for _ in 0..2 {
         drop(or_timeout(listener.accept()).await.unwrap());
     }

@@ -368,7 +368,8 @@ async fn blocked_sends_delay_a_ping_and_outlive_their_sender_but_its_rooms_do_no
     let joined = ann.exchange(&request, "<subject/></message>").await;
     assert!(!joined.contains(PONG), "{joined}");
 
-    // After this much, the broker stops reading. Only a failed write then reveals that the client has gone.
+    // After this much, the broker stops reading. Only a failed write then reveals that the client
+    // has gone.
     let large = "x".repeat(3 * 1024 * 1024);
     or_timeout(ann.exchange(&message("bob@shop", &large), "")).await;
     wait_until("two sends are blocked", || blocked_sends() == 2).await;

@@ -8,15 +8,17 @@ use crate::amqp_encoding::{
     Encoded, binary, boolean, composite, compound, described, frame, null, string, symbol, uint,
 };
 
-/// The credit of a new link. A client that ignores `flow` frames needs another link after that many messages.
+/// The credit of a new link. A client that ignores `flow` frames needs another link after that many
+/// messages.
 const INITIAL_CREDIT: u32 = 8;
 
 fn map(items: &[Encoded]) -> Encoded {
     compound(0xd1, items.len(), &items.concat())
 }
 
-/// Returns the fields with which a source and a target both start, and their capabilities. A temporary destination
-/// is created anew for each link, because its address is only in the broker's response.
+/// Returns the fields with which a source and a target both start, and their capabilities. A
+/// temporary destination is created anew for each link, because its address is only in the broker's
+/// response.
 fn terminus(place: &Place, is_durable: bool) -> (Vec<Encoded>, Encoded) {
     let (address, prefix) = if place.is_temporary {
         (null(), "temporary-")
@@ -42,7 +44,8 @@ struct Amqp {
     links: u32,
     deliveries: u32,
     transactions: u64,
-    /// The handle and the remaining credit of each sending link. `None` is the transaction coordinator.
+    /// The handle and the remaining credit of each sending link. `None` is the transaction
+    /// coordinator.
     senders: HashMap<Option<Place>, (u32, u32)>,
     /// The link of the message that never ends.
     unfinished: u32,

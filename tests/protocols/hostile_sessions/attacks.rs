@@ -101,7 +101,8 @@ pub(super) struct Attack {
     action: fn(&Outgoing, usize) -> Action,
 }
 
-/// The name, the maximum number of connections, the number of actions on each, and the action with a given index.
+/// The name, the maximum number of connections, the number of actions on each, and the action with
+/// a given index.
 type Recipe = (&'static str, u64, usize, fn(&Outgoing, usize) -> Action);
 
 const RECIPES: &[Recipe] = &[
@@ -277,7 +278,8 @@ impl Attack {
                 .expect("CORRIERE_ATTACK names an attack");
         }
         let &(name, connections, count, action) = recipe;
-        // Temporary destinations are all that `guest` may use, but forbidden requests must be cheap too.
+        // Temporary destinations are all that `guest` may use, but forbidden requests must be cheap
+        // too.
         let is_temporary = has_temporary_destinations && random.one_in(5) == (user == "eve");
         let to = Place {
             is_topic: random.one_in(2),

@@ -1,4 +1,5 @@
-//! Discovery has no sessions, so the attacker floods the multicast group of a broker that forms a network.
+//! Discovery has no sessions, so the attacker floods the multicast group of a broker that forms a
+//! network.
 
 use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
@@ -29,7 +30,8 @@ fn bridges(app: &Application, prefix: &str) -> usize {
         .count()
 }
 
-/// Withdraws the previous generation of forged brokers and announces a new one, until that has taken every bridge.
+/// Withdraws the previous generation of forged brokers and announces a new one, until that has
+/// taken every bridge.
 async fn flood(app: &Application, generation: usize, port: u16, baseline: usize) {
     let senders =
         network_namespace::ADDRESSES.map(|address| UdpSocket::bind((address, 0)).unwrap());

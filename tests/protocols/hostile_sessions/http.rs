@@ -1,4 +1,5 @@
-//! The REST acceptor, with Ajax and WS-Notification, and the admin API. Each request carries the credentials.
+//! The REST acceptor, with Ajax and WS-Notification, and the admin API. Each request carries the
+//! credentials.
 
 use std::fmt::Write;
 
@@ -54,7 +55,8 @@ fn escape(text: &str) -> String {
     escaped
 }
 
-/// Returns the WS-Notification request that is closest to `action`. Notifications and bombs go to any name.
+/// Returns the WS-Notification request that is closest to `action`. Notifications and bombs go to
+/// any name.
 fn notification(identity: &Identity, action: &Action) -> Option<String> {
     let notify = |to: &Place, payload: &str| {
         let topic = &to.name;

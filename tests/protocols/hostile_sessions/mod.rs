@@ -1,7 +1,9 @@
-//! Attacks a broker with valid sessions of logged-in users, on every protocol, while a bystander keeps working.
+//! Attacks a broker with valid sessions of logged-in users, on every protocol, while a bystander
+//! keeps working.
 //!
-//! The broker has default settings. `guest` has no permissions, and `eve` owns `eve.>`. The broker may serve, reject,
-//! slow or disconnect them. It must not panic, exceed [`MAX_MEMORY_BYTES`] or fail the bystander.
+//! The broker has default settings. `guest` has no permissions, and `eve` owns `eve.>`. The broker
+//! may serve, reject, slow or disconnect them. It must not panic, exceed [`MAX_MEMORY_BYTES`] or
+//! fail the bystander.
 //!
 //! | Variable | Effect |
 //! | --- | --- |
@@ -10,7 +12,8 @@
 //! | `CORRIERE_HOSTILE_SECONDS` | Attacks new brokers until this time has passed, instead of counting cases. |
 //! | `CORRIERE_ATTACK` | Uses only the attack with this name. |
 //!
-//! To add a protocol, implement [`Protocol`] and list it in [`PROTOCOLS`]. To add an attack, extend `attacks.rs`.
+//! To add a protocol, implement [`Protocol`] and list it in [`PROTOCOLS`]. To add an attack, extend
+//! `attacks.rs`.
 
 mod amqp;
 mod attacks;
@@ -59,7 +62,8 @@ permissions.alice_topics = { topic = 'alice.>', read = ['alice'], write = ['alic
 permissions.alice = { queue = 'alice.>', read = ['alice'], write = ['alice'] }
 ";
 
-/// The client side of one connection. It only writes, so it cannot depend on how the broker responds.
+/// The client side of one connection. It only writes, so it cannot depend on how the broker
+/// responds.
 trait Protocol {
     /// Returns the requests that log in, each with the bytes that the response to it contains.
     fn login(&mut self) -> Vec<(Vec<u8>, &'static [u8])>;
@@ -217,8 +221,8 @@ impl Client {
     }
 }
 
-/// Runs an attack until it is complete, the broker ends it, or `duration` has passed. Returns the connections that
-/// the attacker still holds.
+/// Runs an attack until it is complete, the broker ends it, or `duration` has passed. Returns the
+/// connections that the attacker still holds.
 async fn attack(
     app: &Application,
     kind: ProtocolKind,
@@ -274,7 +278,8 @@ impl Bystander {
         }
     }
 
-    /// Uses the existing connection, a new connection with a temporary queue, and a new connection over `kind`.
+    /// Uses the existing connection, a new connection with a temporary queue, and a new connection
+    /// over `kind`.
     async fn work(&self, app: &Application, kind: ProtocolKind) {
         let (orders, message) = (queue(Self::QUEUE), Message::from_text("order"));
         let options = SendOptions::default();
@@ -290,7 +295,8 @@ impl Bystander {
         check("create a temporary queue", session.create_temporary_queue()).await;
         check("close a connection", connection.close()).await;
 
-        // UDP clients share one socket buffer, so a flood may disconnect them. It must not affect TCP clients.
+        // UDP clients share one socket buffer, so a flood may disconnect them. It must not affect
+        // TCP clients.
         let kind = if kind.name == "udp" {
             PROTOCOLS[0]
         } else {
@@ -332,8 +338,8 @@ async fn check<T, E: std::fmt::Display>(
     }
 }
 
-/// Checks that the broker understands a protocol's actions. Otherwise its attacks would pass without having any
-/// effect, because an attacker ignores all errors.
+/// Checks that the broker understands a protocol's actions. Otherwise its attacks would pass
+/// without having any effect, because an attacker ignores all errors.
 async fn calibrate(app: &Application, kind: ProtocolKind) {
     let (broker, name) = (
         app.broker().unwrap(),
@@ -355,7 +361,8 @@ async fn calibrate(app: &Application, kind: ProtocolKind) {
         is_durable: false,
     };
     if kind.name == "mqtt" {
-        // The broker does not list a session's filters as consumers, so the client reads its own message.
+        // The broker does not list a session's filters as consumers, so the client reads its own
+        // message.
         let plain = Action::Subscribe {
             to: Place::queue(&name),
             selector: None,
@@ -498,7 +505,8 @@ fn attack_new_broker(seed: u64, duration: Duration, calibrates: bool) {
     );
     MEMORY.reset_peak_usage();
     let (baseline, directory) = (MEMORY.current_usage(), tempfile::tempdir().unwrap());
-    // The clients have a runtime of their own, so that their timeouts fire even if the broker's threads are stuck.
+    // The clients have a runtime of their own, so that their timeouts fire even if the broker's
+    // threads are stuck.
     let server = Builder::new_multi_thread()
         .worker_threads(4)
         .enable_all()

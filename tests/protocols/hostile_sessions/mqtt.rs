@@ -109,7 +109,8 @@ impl Protocol for Mqtt {
                 selector,
                 is_durable,
             } => {
-                // Repeating a filter would only replace its subscription, but each group is a new one.
+                // Repeating a filter would only replace its subscription, but each group is a new
+                // one.
                 let group = if *is_durable || selector.is_some() {
                     format!("$share/{id}/")
                 } else {

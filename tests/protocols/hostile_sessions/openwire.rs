@@ -24,7 +24,8 @@ use crate::MIB;
 /// The command id of the login, by which the client recognises the response.
 const LOGIN_ID: &[u8; 4] = b"\x7elog";
 
-/// The content of a compressed `BytesMessage` of 99 MiB of zeros. One compressed MiB is simply repeated.
+/// The content of a compressed `BytesMessage` of 99 MiB of zeros. One compressed MiB is simply
+/// repeated.
 static BOMB: LazyLock<Bytes> = LazyLock::new(|| {
     let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(&vec![0; MIB]).unwrap();
@@ -64,12 +65,14 @@ pub(super) fn new(Identity { user, number }: Identity) -> Box<dyn Protocol> {
     })
 }
 
-/// Appends a command that requires a response, so that the broker reports errors without closing the connection.
+/// Appends a command that requires a response, so that the broker reports errors without closing
+/// the connection.
 fn put(command: impl Into<Structure>, id: i32, output: &mut Vec<u8>) {
     let (mut command, start) = (command.into(), output.len());
     command.set_command_id(id);
     WireFormat::default().encode(&command, output).unwrap();
-    // `response_required` follows the size (4 bytes), the type (1 byte) and the command id (4 bytes).
+    // `response_required` follows the size (4 bytes), the type (1 byte) and the command id (4
+    // bytes).
     output[start + 9] = 1;
 }
 

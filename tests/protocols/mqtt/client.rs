@@ -177,7 +177,8 @@ impl Device {
         }
     }
 
-    /// Subscribes to `filters` with the lowest quality of service and the subscription identifier `number`.
+    /// Subscribes to `filters` with the lowest quality of service and the subscription identifier
+    /// `number`.
     pub(crate) async fn subscribe_with_id(&mut self, filters: &[String], number: u32) {
         let options = SubscriptionOptions {
             qos: QoS::AtMostOnce,

@@ -20,7 +20,8 @@ use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder};
 use super::client::{Device, clean, publish, socket};
 use super::start;
 
-/// `CONNECT`, `SUBSCRIBE` to `a/+` with `QoS` 0, and `PUBLISH` to `a/b` with `QoS` 0, in MQTT 3.1.1.
+/// `CONNECT`, `SUBSCRIBE` to `a/+` with `QoS` 0, and `PUBLISH` to `a/b` with `QoS` 0, in MQTT
+/// 3.1.1.
 const V3_REQUESTS: &[u8] =
     b"\x10\x0d\0\x04MQTT\x04\x02\0\x3c\0\x01c\x82\x08\0\x01\0\x03a/+\0\x30\x07\0\x03a/bhi";
 const V3_RESPONSES: &[u8] = b"\x20\x02\0\0\x90\x03\0\x01\0\x30\x07\0\x03a/bhi";

@@ -1,4 +1,5 @@
-//! Tests of the MQTT acceptor. The rules for sessions, wills and retained messages are tested in the broker.
+//! Tests of the MQTT acceptor. The rules for sessions, wills and retained messages are tested in
+//! the broker.
 
 mod client;
 mod messages;

@@ -99,7 +99,8 @@ impl Server {
         }
     }
 
-    /// Cuts the power, so that only what was fsynced is certain to survive, and starts a new broker.
+    /// Cuts the power, so that only what was fsynced is certain to survive, and starts a new
+    /// broker.
     async fn crash(self, seed: u64) -> Self {
         Self::start(self.files.crash(CrashMode::PowerCut { seed })).await
     }
@@ -118,7 +119,8 @@ async fn exactly_once_survives_a_crash_after_each_packet_in_both_directions() {
     subscriber.subscribe("orders", QoS::ExactlyOnce).await;
     subscriber.disconnect().await;
 
-    // The publisher misses `PUBREC` and repeats the message. It then reuses the packet id for a new one.
+    // The publisher misses `PUBREC` and repeats the message. It then reuses the packet id for a new
+    // one.
     let first = publish("orders", QoS::ExactlyOnce, "first");
     let mut publisher = server.connect("publisher").await;
     publisher

@@ -1,13 +1,13 @@
-//! Tests the effect of each OpenWire ack type. One consumer sends the ack, and the test then checks which
-//! messages a second consumer receives.
+//! Tests the effect of each OpenWire ack type. One consumer sends the ack, and the test then checks
+//! which messages a second consumer receives.
 
 use corriere_activemq::structures::{AckType, MessageAck, Throwable};
 
 use crate::openwire::peer::{Peer, id_of, queue};
 use crate::openwire::server::Server;
 
-/// Connects a client that receives three messages without acknowledging them. Returns the client and the
-/// three dispatches.
+/// Connects a client that receives three messages without acknowledging them. Returns the client
+/// and the three dispatches.
 async fn client_with_three_messages(
     server: &Server,
 ) -> (Peer, Vec<corriere_activemq::structures::MessageDispatch>) {
@@ -19,8 +19,8 @@ async fn client_with_three_messages(
     (peer, dispatches)
 }
 
-/// Opens a new consumer and asserts that it receives exactly the messages in `texts`. Returns the redelivery
-/// counter of each message.
+/// Opens a new consumer and asserts that it receives exactly the messages in `texts`. Returns the
+/// redelivery counter of each message.
 async fn redelivery_counters(server: &Server, texts: &[&str]) -> Vec<i32> {
     let mut other = server.client().await;
     other.session(1).await;

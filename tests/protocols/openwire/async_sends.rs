@@ -20,8 +20,8 @@ use crate::openwire::server::{Server, broker_config};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a broker and fills its memory with three messages. The returned client has received one of them but
-/// not acknowledged it.
+/// Starts a broker and fills its memory with three messages. The returned client has received one
+/// of them but not acknowledged it.
 async fn full_server() -> (Server, Peer, MessageDispatch) {
     full_server_with(AcceptorOptions::default()).await
 }
@@ -44,8 +44,8 @@ async fn full_server_with(options: AcceptorOptions) -> (Server, Peer, MessageDis
     (server, peer, dispatch)
 }
 
-/// Connects a client and sends three messages. The broker accepts the first, and the other two block on its
-/// memory limit.
+/// Connects a client and sends three messages. The broker accepts the first, and the other two
+/// block on its memory limit.
 async fn blocked_client(server: &Server) -> Peer {
     let mut peer = server.client().await;
     peer.open_and_send(&queue("orders"), &["in its hands"])
@@ -63,8 +63,9 @@ async fn send_two_blocked(peer: &mut Peer) {
     peer.request(FlushCommand::default()).await;
 }
 
-/// Frees broker memory by having the client `other` acknowledge `dispatch` and its next two messages. Then
-/// waits until the two sends that were blocked on the `orders` queue have been enqueued.
+/// Frees broker memory by having the client `other` acknowledge `dispatch` and its next two
+/// messages. Then waits until the two sends that were blocked on the `orders` queue have been
+/// enqueued.
 async fn unblock_sends(server: &Server, other: &mut Peer, dispatch: &MessageDispatch) {
     let before = server.stats(&queue("orders")).enqueued;
     other.settle(dispatch).await;
@@ -309,7 +310,8 @@ async fn commands_received_before_a_tcp_reset_are_executed() {
         timeout: None,
     };
 
-    // Do not yield here: the acceptor must find the socket already reset when it writes the next dispatch.
+    // Do not yield here: the acceptor must find the socket already reset when it writes the next
+    // dispatch.
     assert_eq!(peer.stream.try_write(&bytes).unwrap(), bytes.len());
     peer.stream.set_zero_linger().unwrap();
     drop(peer);

@@ -1,5 +1,5 @@
-//! Tests backpressure on clients that send while the broker's memory is full, or that stop reading from their
-//! socket.
+//! Tests backpressure on clients that send while the broker's memory is full, or that stop reading
+//! from their socket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,12 +35,13 @@ async fn small_server() -> Server {
     Server::start_with("", settings, with_limits(limits)).await
 }
 
-/// Connects a client and sends messages until the broker's memory is full. Returns the client and an
-/// unacknowledged message, which the test can acknowledge to free memory.
+/// Connects a client and sends messages until the broker's memory is full. Returns the client and
+/// an unacknowledged message, which the test can acknowledge to free memory.
 async fn fill_memory(server: &Server) -> (Peer, MessageDispatch) {
     let mut peer = server.client().await;
     peer.open_and_send(&queue("orders"), &[]).await;
-    // The consumer has its own session, because a session that holds deliveries may exceed the limit.
+    // The consumer has its own session, because a session that holds deliveries may exceed the
+    // limit.
     peer.session(2).await;
     peer.consumer((2, 1), &queue("orders"), 1).await;
     let text = "x".repeat(10_000);

@@ -51,8 +51,8 @@ async fn repeatedly_released_message_is_dead_lettered_at_the_redelivery_limit() 
             ),
             (round, 0)
         );
-        // Each release of a message increments the consumer's epoch number, which every dispatch carries in
-        // `command_id`.
+        // Each release of a message increments the consumer's epoch number, which every dispatch
+        // carries in `command_id`.
         assert!(
             dispatches
                 .iter()
@@ -123,8 +123,8 @@ async fn consumer_can_set_its_own_prefetch_extension_and_redelivery_limit() {
     let two = peer.dispatches(&["two"]).await.remove(0);
     peer.send_oneway(Peer::ack(AckType::Delivered, &two, &two, None))
         .await;
-    // The extension allows one message beyond the prefetch. More are pending, so the consumer is reported as
-    // slow.
+    // The extension allows one message beyond the prefetch. More are pending, so the consumer is
+    // reported as slow.
     let Structure::ConsumerControl(slow) = peer.next().await else {
         panic!("expected a slow consumer notice")
     };
@@ -270,8 +270,8 @@ async fn undeliverable_message_is_dead_lettered_without_affecting_other_messages
         ..unreadable
     })
     .await;
-    // The application saw only the first message. Releasing it makes the broker dispatch the other prefetched
-    // messages again too.
+    // The application saw only the first message. Releasing it makes the broker dispatch the other
+    // prefetched messages again too.
     peer.send_oneway(release(&dispatches[0], None)).await;
     let redelivered = peer.dispatches(&["one", "two", "four"]).await;
     let counters: Vec<i32> = redelivered
@@ -306,8 +306,8 @@ async fn broker_redispatches_prefetched_messages_even_if_the_released_message_is
     let dispatches = peer.dispatches(&["one", "two"]).await;
     peer.settle(&dispatches[0]).await;
     peer.request(release(&dispatches[0], None)).await;
-    // The client has discarded its prefetched messages and expects the broker to dispatch them again with the
-    // next epoch number.
+    // The client has discarded its prefetched messages and expects the broker to dispatch them
+    // again with the next epoch number.
     let redelivered = peer.dispatches(&["two"]).await.remove(0);
     assert_eq!(
         (redelivered.command_id, redelivered.redelivery_counter),

@@ -98,7 +98,8 @@ async fn leaked_connections_cannot_starve_the_store_of_file_descriptors() {
     let mut leaked = Vec::new();
     for _ in 0..300 {
         let mut peer = Peer::connect(address).await;
-        // The broker has accepted or rejected the connection when it writes to the socket or closes it.
+        // The broker has accepted or rejected the connection when it writes to the socket or closes
+        // it.
         peer.read().await;
         leaked.push(peer);
     }

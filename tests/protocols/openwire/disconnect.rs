@@ -1,4 +1,5 @@
-//! Tests which messages the broker marks as delivered when a client closes a consumer or disconnects.
+//! Tests which messages the broker marks as delivered when a client closes a consumer or
+//! disconnects.
 
 use corriere_activemq::structures::{
     AckType, ConnectionInfo, ConsumerId, MessageDispatch, TransactionOperation,
@@ -33,9 +34,9 @@ async fn redelivery_counters(server: &Server, texts: &[&str]) -> Vec<i32> {
 
 /// Returns the number of delivery attempts that the broker has recorded for each message.
 ///
-/// An OpenWire redelivery counter of 1 is ambiguous: the message either has one recorded attempt or is merely
-/// flagged as redelivered. To get an exact number, this helper forces one more failed delivery and subtracts
-/// 1 from the resulting counter.
+/// An OpenWire redelivery counter of 1 is ambiguous: the message either has one recorded attempt or
+/// is merely flagged as redelivered. To get an exact number, this helper forces one more failed
+/// delivery and subtracts 1 from the resulting counter.
 pub(crate) async fn attempts(server: &Server, texts: &[&str]) -> Vec<i32> {
     let mut other = server.client().await;
     other.session(1).await;
@@ -205,7 +206,8 @@ async fn last_delivered_sequence_id_applies_only_to_the_consumer_that_got_the_me
             Peer::remove_info(peer.session_id(1), last)
         };
         peer.request(removal).await;
-        // One consumer received the first and third messages, and the other received the second and fourth.
+        // One consumer received the first and third messages, and the other received the second and
+        // fourth.
         assert_eq!(
             redelivery_counters(&server, &["one", "two", "three", "four"]).await,
             [1, 1, 1, 0]
@@ -282,7 +284,8 @@ async fn client_side_redeliveries_are_not_double_counted_when_a_message_is_dead_
     capture_warnings();
     let server = Server::start().await;
     let (mut peer, _, dispatches) = client_with_three_messages(&server).await;
-    // Simulate three failed attempts in ActiveMQ's client, which sends no ack for the first attempt.
+    // Simulate three failed attempts in ActiveMQ's client, which sends no ack for the first
+    // attempt.
     for kind in [AckType::Redelivered, AckType::Poison] {
         peer.request(Peer::ack(kind, &dispatches[0], &dispatches[0], None))
             .await;

@@ -204,8 +204,8 @@ async fn closing_a_session_reports_the_last_delivered_message_of_each_consumer()
     }
 }
 
-/// Connects with the client id `billing` and opens the durable subscription `audit`. The session and the
-/// consumer both have id 1.
+/// Connects with the client id `billing` and opens the durable subscription `audit`. The session
+/// and the consumer both have id 1.
 async fn subscriber(server: &Server) -> Peer {
     let mut peer = server.peer().await;
     let client_id = Some("billing".into());

@@ -1,5 +1,5 @@
-//! Tests the limit on the memory that the acceptor uses to buffer large, partially received frames and
-//! compressed bodies.
+//! Tests the limit on the memory that the acceptor uses to buffer large, partially received frames
+//! and compressed bodies.
 
 use std::io::Write;
 
@@ -18,8 +18,8 @@ use crate::openwire::server::{Server, broker_config};
 
 const MIB: usize = 1024 * 1024;
 
-/// Starts a server whose memory budget for partial frames is zero, so that it reads only one large frame at a
-/// time. The maximum frame size is 1 MB.
+/// Starts a server whose memory budget for partial frames is zero, so that it reads only one large
+/// frame at a time. The maximum frame size is 1 MB.
 async fn server_without_budget() -> Server {
     let options = AcceptorOptions {
         network: Network::new(NetworkOptions {
@@ -149,7 +149,8 @@ async fn large_frames_are_rejected_until_the_client_has_sent_connection_info() {
         .await;
 }
 
-/// Starts a server whose connections may hold 4 MiB, and returns it with a function that measures what they hold.
+/// Starts a server whose connections may hold 4 MiB, and returns it with a function that measures
+/// what they hold.
 async fn metered_server(config: BrokerConfig) -> (Server, impl Fn() -> usize) {
     let network = Network::new(NetworkOptions {
         quotas: Quotas {

@@ -14,7 +14,8 @@ pub(crate) fn logged() -> String {
     LogCapture::global(Level::WARN).text()
 }
 
-/// Returns the current test's log lines for a client address. Ignores other tests, which may reuse the port.
+/// Returns the current test's log lines for a client address. Ignores other tests, which may reuse
+/// the port.
 pub(crate) fn logged_for(peer: SocketAddr) -> Vec<String> {
     let log = LogCapture::global(Level::WARN).text_of_this_thread();
     let peer_field = format!("peer={peer} ");

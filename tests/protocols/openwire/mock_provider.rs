@@ -18,7 +18,8 @@ pub(crate) struct MockProvider {
     sink: Mutex<Option<Arc<dyn DeliverySink>>>,
     capabilities: Capabilities,
     next_error: Mutex<Option<ProviderError>>,
-    /// The recorded commands. Opening a session, opening a producer and closing a producer are not recorded.
+    /// The recorded commands. Opening a session, opening a producer and closing a producer are not
+    /// recorded.
     pub(crate) commands: Mutex<Vec<Command>>,
     pub(crate) opened: Mutex<Vec<SubscriptionId>>,
     pub(crate) closed: Mutex<Vec<SubscriptionId>>,
@@ -27,14 +28,14 @@ pub(crate) struct MockProvider {
 #[derive(Debug)]
 struct Connection(Arc<MockProvider>);
 
-/// A newtype that implements `Provider` for an `Arc<MockProvider>`, so that the test can keep its own
-/// reference to the mock.
+/// A newtype that implements `Provider` for an `Arc<MockProvider>`, so that the test can keep its
+/// own reference to the mock.
 #[derive(Debug)]
 struct Shared(Arc<MockProvider>);
 
 impl MockProvider {
-    /// Starts an acceptor backed by a mock provider and connects a client. Returns the provider, the acceptor
-    /// and the client.
+    /// Starts an acceptor backed by a mock provider and connects a client. Returns the provider,
+    /// the acceptor and the client.
     pub(crate) async fn start_with_client() -> (Arc<Self>, Acceptor, Peer) {
         let (mock, acceptor) = Self::start(&[]).await;
         let mut peer = Peer::handshake(acceptor.local_address()).await;
@@ -56,7 +57,8 @@ impl MockProvider {
         (mock, acceptor)
     }
 
-    /// Makes the next command fail with `error`. Commands that the mock does not record are unaffected.
+    /// Makes the next command fail with `error`. Commands that the mock does not record are
+    /// unaffected.
     pub(crate) fn fail_next(&self, error: ProviderError) {
         *self.next_error.lock().unwrap() = Some(error);
     }

@@ -1,4 +1,5 @@
-//! Tests for the OpenWire acceptor. Each test sends raw OpenWire commands over TCP to an embedded broker.
+//! Tests for the OpenWire acceptor. Each test sends raw OpenWire commands over TCP to an embedded
+//! broker.
 
 mod acks;
 mod async_sends;

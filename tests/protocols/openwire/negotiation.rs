@@ -1,4 +1,5 @@
-//! Tests the handshake, inactivity monitoring and the handling of errors from the socket's `accept` call.
+//! Tests the handshake, inactivity monitoring and the handling of errors from the socket's `accept`
+//! call.
 
 use corriere_activemq::negotiation::WireFormatOptions;
 use corriere_activemq::primitive::PrimitiveMap;
@@ -12,8 +13,8 @@ use crate::openwire::log::{capture_warnings, logged, logged_for};
 use crate::openwire::peer::{Peer, class_and_message, queue};
 use crate::openwire::server::{Server, broker_config};
 
-/// Sends `input` in place of a valid handshake and asserts that the broker closes the connection. Returns the
-/// class and message of the exception that the broker reported.
+/// Sends `input` in place of a valid handshake and asserts that the broker closes the connection.
+/// Returns the class and message of the exception that the broker reported.
 async fn handshake_error(server: &Server, input: &[u8]) -> (String, String) {
     let mut peer = Peer::connect(server.acceptor.local_address()).await;
     peer.stream.write_all(input).await.unwrap();
@@ -165,7 +166,8 @@ async fn idle_client_is_disconnected_unless_it_sends_keep_alives() {
     };
     let active = async {
         let mut active = server.client().await;
-        // Each round takes a third of the inactivity duration, so 40 rounds outlast the 2.2 s timeout.
+        // Each round takes a third of the inactivity duration, so 40 rounds outlast the 2.2 s
+        // timeout.
         for _ in 0..40 {
             // Reply to each of the broker's keep-alives.
             let ours = active.read().await;
@@ -210,8 +212,8 @@ async fn failed_handshake_is_logged() {
     );
 }
 
-/// A TCP health check connects and disconnects without a handshake. Such checks can run every second, so
-/// logging a warning for each one would flood the log.
+/// A TCP health check connects and disconnects without a handshake. Such checks can run every
+/// second, so logging a warning for each one would flood the log.
 #[tokio::test]
 async fn tcp_health_check_logs_no_warning() {
     capture_warnings();
@@ -228,8 +230,8 @@ async fn tcp_health_check_logs_no_warning() {
     probe.readable().await.unwrap();
     // Closing with the `WireFormatInfo` unread resets the connection.
     drop(probe);
-    // Once a new connection is accepted, the probe's connection has closed and all its log lines have been
-    // written.
+    // Once a new connection is accepted, the probe's connection has closed and all its log lines
+    // have been written.
     for _ in 0..10_000 {
         let mut next = Peer::connect(server.acceptor.local_address()).await;
         next.put(&WireFormatOptions::default().info().unwrap().into())
@@ -285,7 +287,8 @@ async fn exhaust_file_descriptors() {
     let server = Server::start().await;
     let address = server.acceptor.local_address();
     let _waiting = std::net::TcpStream::connect(address).unwrap();
-    // The connection limit prevents clients from using up the descriptors, but the application still can.
+    // The connection limit prevents clients from using up the descriptors, but the application
+    // still can.
     let files: Vec<_> = (0..1_000)
         .map_while(|_| std::fs::File::open("/dev/null").ok())
         .collect();

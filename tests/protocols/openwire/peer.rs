@@ -27,8 +27,8 @@ pub(crate) struct Peer {
     frames: FrameDecoder,
     pub(crate) format: WireFormat,
     pub(crate) connection: ConnectionId,
-    /// Commands that arrived while the client was waiting for a response, kept so that the test can read them
-    /// later.
+    /// Commands that arrived while the client was waiting for a response, kept so that the test can
+    /// read them later.
     buffered: Vec<Structure>,
     last_command: i32,
     last_message: i64,
@@ -122,10 +122,12 @@ impl Peer {
         }
     }
 
-    /// Returns `true` if the broker has nothing more to send in response to the commands sent so far.
+    /// Returns `true` if the broker has nothing more to send in response to the commands sent so
+    /// far.
     ///
-    /// To flush any pending output, this method opens and closes a dummy producer twice. The first round trip
-    /// waits for the broker's pending work, and the second for any follow-up work in the acceptor.
+    /// To flush any pending output, this method opens and closes a dummy producer twice. The first
+    /// round trip waits for the broker's pending work, and the second for any follow-up work in the
+    /// acceptor.
     pub(crate) async fn is_idle(&mut self) -> bool {
         for _ in 0..2 {
             let value = i64::from(self.last_command) + 1_000_000;
@@ -139,9 +141,9 @@ impl Peer {
         self.buffered.is_empty()
     }
 
-    /// Returns `true` if the broker has nothing to send to this client. Unlike `is_idle`, this method sends
-    /// no commands on this connection, so it works even when the acceptor has stopped reading from the
-    /// socket.
+    /// Returns `true` if the broker has nothing to send to this client. Unlike `is_idle`, this
+    /// method sends no commands on this connection, so it works even when the acceptor has stopped
+    /// reading from the socket.
     pub(crate) async fn is_stalled(&mut self, server: &Server) -> bool {
         server.wait_until_stable(|| ()).await;
         self.buffered.is_empty() && timeout(Duration::ZERO, self.read()).await.is_err()
@@ -174,14 +176,15 @@ impl Peer {
         command.set_command_id(id);
         let mut bytes = Vec::new();
         self.format.encode(&command, &mut bytes).unwrap();
-        // Set `response_required`, which follows the size (4 bytes), type (1 byte) and command id (4 bytes).
+        // Set `response_required`, which follows the size (4 bytes), type (1 byte) and command id
+        // (4 bytes).
         bytes[9] = 1;
         self.stream.write_all(&bytes).await.unwrap();
         id
     }
 
-    /// Waits for the response to command `id`. Anything else that arrives in the meantime is buffered for
-    /// later reads.
+    /// Waits for the response to command `id`. Anything else that arrives in the meantime is
+    /// buffered for later reads.
     pub(crate) async fn response(&mut self, id: i32) -> Structure {
         let mut skipped = Vec::new();
         loop {
@@ -341,8 +344,8 @@ impl Peer {
         }
     }
 
-    /// Sends one persistent message per entry of `texts`, waiting for the broker's response to each. Uses
-    /// producer 1 of session 1.
+    /// Sends one persistent message per entry of `texts`, waiting for the broker's response to
+    /// each. Uses producer 1 of session 1.
     pub(crate) async fn send(&mut self, destination: &wire::Destination, texts: &[&str]) {
         for text in texts {
             let message = self.text(destination, text, true);
@@ -375,8 +378,8 @@ impl Peer {
         found
     }
 
-    /// Builds an ack for the dispatches from `first` to `last`, inclusive. The ack's `message_count` assumes
-    /// that no message in that range went to another consumer.
+    /// Builds an ack for the dispatches from `first` to `last`, inclusive. The ack's
+    /// `message_count` assumes that no message in that range went to another consumer.
     pub(crate) fn ack(
         kind: AckType,
         first: &MessageDispatch,

@@ -57,8 +57,8 @@ async fn prefetch_can_be_raised_or_lowered_without_requeuing_dispatched_messages
     peer.dispatches(&["four", "five"]).await;
 }
 
-/// ActiveMQ's client relies on this after a failover. If a consumer still has buffered messages, the client
-/// reopens it with a prefetch of 0 and later restores the original prefetch.
+/// ActiveMQ's client relies on this after a failover. If a consumer still has buffered messages,
+/// the client reopens it with a prefetch of 0 and later restores the original prefetch.
 #[tokio::test]
 async fn pull_consumer_can_switch_to_prefetch() {
     let server = Server::start().await;

@@ -11,8 +11,8 @@ use crate::openwire::log::{capture_warnings, logged};
 use crate::openwire::mock_provider::MockProvider;
 use crate::openwire::peer::{Peer, queue};
 
-/// Makes the mock provider end the most recently opened subscription. Asserts that the acceptor asks the
-/// client to close `consumer`.
+/// Makes the mock provider end the most recently opened subscription. Asserts that the acceptor
+/// asks the client to close `consumer`.
 async fn close_from_provider(mock: &MockProvider, peer: &mut Peer, consumer: &ConsumerId) {
     let subscription = *mock.opened.lock().unwrap().last().unwrap();
     let reason = "its queue was removed".to_owned();

@@ -1,6 +1,6 @@
-//! Tests acks whose message id range or message count does not match what the broker dispatched. Third-party
-//! clients can send such acks. To avoid losing messages, the broker must apply the ack only to messages that
-//! the application is known to have received.
+//! Tests acks whose message id range or message count does not match what the broker dispatched.
+//! Third-party clients can send such acks. To avoid losing messages, the broker must apply the ack
+//! only to messages that the application is known to have received.
 
 use corriere_activemq::structures::{
     AckType, ConsumerInfo, MessageAck, MessageDispatch, TransactionOperation,
@@ -11,8 +11,8 @@ use crate::openwire::server::Server;
 
 const TEXTS: [&str; 5] = ["one", "two", "three", "four", "five"];
 
-/// Connects a client that receives five messages without acknowledging them. Returns the client and the five
-/// dispatches.
+/// Connects a client that receives five messages without acknowledging them. Returns the client and
+/// the five dispatches.
 async fn client_with_five_messages(server: &Server) -> (Peer, Vec<MessageDispatch>) {
     let orders = queue("orders");
     let mut peer = server.client().await;
@@ -78,8 +78,8 @@ async fn range_ack_settles_the_whole_range_even_if_its_message_count_is_too_high
     assert_remaining(&server, &["five"]).await;
 }
 
-/// A client that reorders messages by priority also acknowledges them in priority order. The first message of
-/// an ack range may therefore have been dispatched after the last.
+/// A client that reorders messages by priority also acknowledges them in priority order. The first
+/// message of an ack range may therefore have been dispatched after the last.
 #[tokio::test]
 async fn reversed_ack_range_is_fully_settled_only_if_its_message_count_matches() {
     for (count, rest) in [(2, ["one", "two", "four"].as_slice()), (3, &["one", "two"])] {
@@ -157,13 +157,13 @@ async fn redelivery_ack_with_too_low_a_message_count_applies_only_to_the_ends_of
         .iter()
         .map(|dispatch| dispatch.redelivery_counter)
         .collect();
-    // All messages up to the end of the acked range had been delivered, so the disconnect counts a delivery
-    // attempt for each of them.
+    // All messages up to the end of the acked range had been delivered, so the disconnect counts a
+    // delivery attempt for each of them.
     assert_eq!(counters, [1, 2, 1, 2, 1]);
 }
 
-/// On a topic, the broker must ignore the ack's message count. A client that batches acks does not count
-/// messages whose listener failed, so the count can be lower than the size of the range.
+/// On a topic, the broker must ignore the ack's message count. A client that batches acks does not
+/// count messages whose listener failed, so the count can be lower than the size of the range.
 #[tokio::test]
 async fn topic_ack_settles_the_whole_range_even_if_its_message_count_is_too_low() {
     let server = Server::start().await;
@@ -206,8 +206,8 @@ async fn transacted_ack_applies_to_its_whole_id_range_regardless_of_its_message_
     assert_eq!(server.stats(&queue("orders")).acknowledged, 5);
 }
 
-/// Clients send individual acks out of order when they use non-blocking redelivery or reorder messages by
-/// priority.
+/// Clients send individual acks out of order when they use non-blocking redelivery or reorder
+/// messages by priority.
 #[tokio::test]
 async fn out_of_order_individual_acks_commit_or_roll_back_with_their_transaction() {
     for commits in [true, false] {

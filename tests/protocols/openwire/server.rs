@@ -77,7 +77,8 @@ impl Server {
         Peer::handshake(self.acceptor.local_address()).await
     }
 
-    /// Returns a test client that has already opened an OpenWire connection with a unique connection id.
+    /// Returns a test client that has already opened an OpenWire connection with a unique
+    /// connection id.
     pub(crate) async fn client(&self) -> Peer {
         let mut peer = self.peer().await;
         peer.open_connection().await;
@@ -101,9 +102,9 @@ impl Server {
 
     /// Waits until the value returned by `watched` stops changing, and returns that value.
     ///
-    /// The value is considered stable once it is unchanged across 50 request-response round trips on a
-    /// separate connection. The acceptor shares the test's thread, so each round trip gives the acceptor a
-    /// chance to finish pending I/O.
+    /// The value is considered stable once it is unchanged across 50 request-response round trips
+    /// on a separate connection. The acceptor shares the test's thread, so each round trip gives
+    /// the acceptor a chance to finish pending I/O.
     pub(crate) async fn wait_until_stable<T: PartialEq>(
         &self,
         mut watched: impl FnMut() -> T,
@@ -123,7 +124,8 @@ impl Server {
         panic!("value never stabilised");
     }
 
-    /// Waits until the destination's pending message count equals `pending` and no messages are in flight.
+    /// Waits until the destination's pending message count equals `pending` and no messages are in
+    /// flight.
     pub(crate) async fn wait_for_pending(&self, destination: &wire::Destination, pending: u64) {
         self.wait_until("the pending message count", |_| {
             let stats = self.stats(destination);

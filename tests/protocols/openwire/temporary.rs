@@ -27,8 +27,8 @@ fn change(
     }
 }
 
-/// Reads the next dispatch, which must be a destination advisory addressed to `consumer`. Returns the
-/// destination, whether it was added or removed, and the advisory message.
+/// Reads the next dispatch, which must be a destination advisory addressed to `consumer`. Returns
+/// the destination, whether it was added or removed, and the advisory message.
 async fn advisory(
     peer: &mut Peer,
     consumer: &ConsumerId,

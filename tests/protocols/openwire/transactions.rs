@@ -114,8 +114,9 @@ async fn commit_fails_if_an_async_send_in_the_transaction_failed() {
     assert_eq!(server.stats(&queue("orders")).enqueued, 0);
 }
 
-/// After a failover, a client replays acks for messages that it received on its previous connection. The new
-/// connection does not know those messages and cannot apply the acks, so the commit must fail.
+/// After a failover, a client replays acks for messages that it received on its previous
+/// connection. The new connection does not know those messages and cannot apply the acks, so the
+/// commit must fail.
 #[tokio::test]
 async fn commit_fails_if_the_transaction_acknowledged_an_unknown_message() {
     let server = Server::start().await;
@@ -173,9 +174,9 @@ async fn commit_fails_if_the_transaction_acknowledged_an_unknown_message() {
     );
 }
 
-/// After a failover, ActiveMQ's client may begin its transaction again without replaying the acks. The broker
-/// rejects the commit of the empty transaction, because the client would otherwise assume that its acks were
-/// applied.
+/// After a failover, ActiveMQ's client may begin its transaction again without replaying the acks.
+/// The broker rejects the commit of the empty transaction, because the client would otherwise
+/// assume that its acks were applied.
 #[tokio::test]
 async fn committing_an_empty_transaction_fails_after_failover() {
     let server = Server::start().await;

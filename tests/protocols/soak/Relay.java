@@ -10,7 +10,8 @@ import org.apache.activemq.ActiveMQConnectionFactory;
 import org.apache.activemq.transport.reliable.ReliableTransport;
 
 /**
- * Moves messages from LANE-in to LANE-out in transactions, over TLS and over UDP, until its standard input closes.
+ * Moves messages from LANE-in to LANE-out in transactions, over TLS and over UDP, until its
+ * standard input closes.
  * Arguments: the CA certificate, the password, the TLS port and the UDP port.
  */
 @SuppressWarnings("deprecation")

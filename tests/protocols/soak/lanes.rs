@@ -67,9 +67,11 @@ enum Manner {
     Steady,
     /// The consumer pauses, so a backlog builds up.
     Slow,
-    /// The producer drops its connection during a send, and the consumer before it has processed a message.
+    /// The producer drops its connection during a send, and the consumer before it has processed a
+    /// message.
     Crashing,
-    /// The producer sends large batches and never rolls back. These lanes share the rate of the run equally.
+    /// The producer sends large batches and never rolls back. These lanes share the rate of the run
+    /// equally.
     Bulk,
 }
 
@@ -260,8 +262,8 @@ impl Lane {
         }
     }
 
-    /// Returns whether a successful acknowledgement rules out another delivery. Only the OpenWire consumers wait
-    /// until theirs are durable, and a saga's outbox sends at least once.
+    /// Returns whether a successful acknowledgement rules out another delivery. Only the OpenWire
+    /// consumers wait until theirs are durable, and a saga's outbox sends at least once.
     fn forbids_repeats(&self) -> bool {
         self.consumer == Protocol::OpenWire && self.route != Route::Saga
     }
@@ -326,7 +328,8 @@ pub(super) enum Role {
     Consumer,
 }
 
-/// Runs a client of the lane `index` until the task is aborted. An error that no kill explains is a violation.
+/// Runs a client of the lane `index` until the task is aborted. An error that no kill explains is a
+/// violation.
 pub(super) async fn run_client(run: Arc<Run>, index: usize, role: Role, mut random: Random) {
     let (lane, ledger) = (&LANES[index], &run.ledgers[index]);
     loop {

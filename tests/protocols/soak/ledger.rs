@@ -1,4 +1,5 @@
-//! Checks the messages of one lane while it runs. It remembers only the recent sends, so its memory is bounded.
+//! Checks the messages of one lane while it runs. It remembers only the recent sends, so its memory
+//! is bounded.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -23,7 +24,8 @@ pub(super) struct Batch {
 
 struct Entry {
     sent: Instant,
-    /// Whether the whole batch must arrive: it is confirmed, or it is a transaction of which a part has arrived.
+    /// Whether the whole batch must arrive: it is confirmed, or it is a transaction of which a part
+    /// has arrived.
     is_due: bool,
     rolls_back: bool,
     is_reported: bool,
@@ -112,7 +114,8 @@ impl Ledger {
         }
     }
 
-    /// Records the messages in `input`, which can contain a protocol's framing, and returns the violations.
+    /// Records the messages in `input`, which can contain a protocol's framing, and returns the
+    /// violations.
     pub(super) fn process(&mut self, input: &str) -> Vec<String> {
         let mut violations = Vec::new();
         for candidate in input.split(START).skip(1) {
@@ -158,7 +161,8 @@ impl Ledger {
         }
     }
 
-    /// Returns the number and part of an intact message of this lane. `candidate` is what follows [`START`].
+    /// Returns the number and part of an intact message of this lane. `candidate` is what follows
+    /// [`START`].
     fn identify(&self, candidate: &str) -> Option<(u64, u32)> {
         let mut fields = candidate.split('_').skip(1);
         let number: u64 = fields.next()?.parse().ok()?;
@@ -169,7 +173,8 @@ impl Ledger {
         is_intact.then_some((number, part))
     }
 
-    /// Returns a violation for each batch that has been incomplete for `limit`, and forgets the old batches.
+    /// Returns a violation for each batch that has been incomplete for `limit`, and forgets the old
+    /// batches.
     pub(super) fn audit(&mut self, now: Instant, limit: Duration) -> Vec<String> {
         let mut violations = Vec::new();
         for (number, entry) in &mut self.entries {

@@ -1,8 +1,9 @@
-//! The mixed soak: a load over every protocol against one `corriere` server or a cluster, with users and TLS.
+//! The mixed soak: a load over every protocol against one `corriere` server or a cluster, with
+//! users and TLS.
 //!
-//! Each [lane](lanes) has one producer and one consumer, and a [ledger] that checks them while they run. The leader
-//! is killed with SIGKILL several times, and then left alone so that [`samples`] can show a leak. A violation is
-//! printed at once, and fails the test only at the end.
+//! Each [lane](lanes) has one producer and one consumer, and a [ledger] that checks them while they
+//! run. The leader is killed with SIGKILL several times, and then left alone so that [`samples`]
+//! can show a leak. A violation is printed at once, and fails the test only at the end.
 //!
 //! | Variable | Meaning | Default |
 //! | --- | --- | --- |
@@ -42,14 +43,16 @@ use ledger::Ledger;
 use samples::Samples;
 use server::{Endpoints, Server};
 
-/// How long anything may take. Without a minimum rate, this is the only limit on time, so that the test can
-/// share a busy machine.
+/// How long anything may take. Without a minimum rate, this is the only limit on time, so that the
+/// test can share a busy machine.
 const STALL_LIMIT: Duration = Duration::from_secs(300);
-/// The share of the run that has kills. The last broker can warm up before the final third is measured.
+/// The share of the run that has kills. The last broker can warm up before the final third is
+/// measured.
 const SHARE_WITH_KILLS: f64 = 0.55;
 /// The run has one kill for each such period, and at least one.
 const SECONDS_PER_KILL: u64 = 300;
-/// On a busy machine, the password checks of all clients at once would outlast their handshake timeouts.
+/// On a busy machine, the password checks of all clients at once would outlast their handshake
+/// timeouts.
 const CONCURRENT_LOGINS: usize = 4;
 const MAXIMUM_PRINTED_VIOLATIONS: u64 = 1_000;
 

@@ -22,7 +22,8 @@ const JARS: [&str; 6] = [
     "slf4j-nop",
 ];
 
-/// Starts the relays of the lanes `java` and `udp`. The source is embedded, so that the test binary can be copied.
+/// Starts the relays of the lanes `java` and `udp`. The source is embedded, so that the test binary
+/// can be copied.
 pub(super) fn start_java(output: &Path, endpoints: &Endpoints) -> KillOnDrop {
     let source = output.join("Relay.java");
     fs::write(&source, include_str!("Relay.java")).unwrap();

@@ -15,7 +15,8 @@ use super::Run;
 use super::ledger::Ledger;
 use super::server::Server;
 
-/// The name and the title of each series. The first [`RESOURCES`] have a value for each member, and must not grow.
+/// The name and the title of each series. The first [`RESOURCES`] have a value for each member, and
+/// must not grow.
 const SERIES: [(&str, &str); 5] = [
     (
         "memory",
@@ -193,16 +194,16 @@ impl Samples {
     }
 }
 
-/// Returns the mean without the lowest and the highest tenth. It ignores spikes, and unlike a median it does not jump
-/// by a whole journal segment.
+/// Returns the mean without the lowest and the highest tenth. It ignores spikes, and unlike a
+/// median it does not jump by a whole journal segment.
 fn trimmed_mean(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let kept = &values[values.len() / 10..values.len() - values.len() / 10];
     kept.iter().sum::<f64>() / kept.len() as f64
 }
 
-/// Returns the anonymous memory in MiB and the number of descriptors. `VmRSS` could hide a leak, because it falls
-/// whenever the kernel evicts unused program code.
+/// Returns the anonymous memory in MiB and the number of descriptors. `VmRSS` could hide a leak,
+/// because it falls whenever the kernel evicts unused program code.
 fn measure_process(id: u32) -> Option<(f64, f64)> {
     let status = fs::read_to_string(format!("/proc/{id}/status")).ok()?;
     let kib = |name: &str| {

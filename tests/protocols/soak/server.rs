@@ -25,8 +25,9 @@ pub(super) const PASSWORD: &str = "secret";
 /// How long a member stays down. The others hold an election at once if they find its port closed.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The broker's ports, which stay the same across restarts, and its certificates. The members of a cluster share
-/// the client ports, because only the leader opens them. Clients thus see what they would behind a load balancer.
+/// The broker's ports, which stay the same across restarts, and its certificates. The members of a
+/// cluster share the client ports, because only the leader opens them. Clients thus see what they
+/// would behind a load balancer.
 pub(super) struct Endpoints {
     pub(super) certificates: Certificates,
     pub(super) openwire: u16,
@@ -84,7 +85,8 @@ impl Endpoints {
         .await?)
     }
 
-    /// Returns a member's configuration. It redelivers without limit, because a dead letter would look lost.
+    /// Returns a member's configuration. It redelivers without limit, because a dead letter would
+    /// look lost.
     fn configuration(&self, member: usize) -> String {
         let Self {
             openwire,

@@ -18,7 +18,8 @@ use tokio::sync::Semaphore;
 
 use super::support::{Handler, Setup, outage, sorted, start, tally, wait_for_count};
 
-/// Makes a copy of the listener's only dead letter, as a crash between a handler and the removal would leave it.
+/// Makes a copy of the listener's only dead letter, as a crash between a handler and the removal
+/// would leave it.
 async fn retry_twice(app: &Application, handler: &Handler, name: &str) {
     let letters = app.service();
     wait_for_count(&letters, "orders", 1).await;

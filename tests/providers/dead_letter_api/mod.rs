@@ -158,7 +158,8 @@ async fn activemq_gets_no_queue_from_a_summary_and_can_retry_a_letter_that_faile
 #[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
 async fn dead_letters_on_artemis() {
     let server = Artemis::start();
-    // The scenarios share one dead-letter queue, in which Artemis gives each group to one consumer at a time.
+    // The scenarios share one dead-letter queue, in which Artemis gives each group to one consumer
+    // at a time.
     with_browser(|| Setup::remote(server.url()).without_groups()).await;
     Box::pin(scenarios::letters_are_listed_edited_and_deleted(
         Setup::remote(server.url()),

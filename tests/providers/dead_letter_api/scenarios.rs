@@ -601,7 +601,8 @@ pub(super) async fn count_is_unknown_behind_many_letters_of_others(setup: Setup)
         loop {
             let summary = app.service().dead("orders").causes().await.unwrap();
             let advice = summary.advice.unwrap_or_default();
-            // On a busy machine, the collector can run out of time before it has passed 1,000 letters.
+            // On a busy machine, the collector can run out of time before it has passed 1,000
+            // letters.
             let has_reason =
                 advice.contains("letters of others") || advice.contains("did not respond");
             if !summary.is_complete && has_reason {

@@ -214,13 +214,15 @@ enum Obstacle {
     Delayed,
     /// Retries that wait for their turn.
     DueRetries,
-    /// Consumed messages that an open transaction, which has written but not sent, keeps from being removed.
+    /// Consumed messages that an open transaction, which has written but not sent, keeps from being
+    /// removed.
     DeadRows,
     /// The same, for messages that were delayed.
     DeadDelays,
 }
 
-/// The pages that the provider's exchanges have read, for each row that they had to park and for each message after that.
+/// The pages that the provider's exchanges have read, for each row that they had to park and for
+/// each message after that.
 #[derive(Debug)]
 struct Pages {
     parking: f64,
@@ -317,7 +319,8 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
         total - before
     };
     let parking = receive(10).await / backlog as f64;
-    // The median leaves out a one-time cost of about 2,000 pages, which falls into the runs with either backlog at random.
+    // The median leaves out a one-time cost of about 2,000 pages, which falls into the runs with
+    // either backlog at random.
     let mut samples = Vec::new();
     for _ in 0..SAMPLES {
         samples.push(receive(MESSAGES / SAMPLES).await / (MESSAGES / SAMPLES) as f64);

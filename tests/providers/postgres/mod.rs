@@ -1,4 +1,5 @@
-//! What is specific to PostgreSQL. Most tests share one server, and each has a schema or a database of its own.
+//! What is specific to PostgreSQL. Most tests share one server, and each has a schema or a database
+//! of its own.
 
 mod claims;
 mod failovers;
@@ -48,7 +49,8 @@ impl Schema {
         ))
     }
 
-    /// Returns a process with a short lease, which dies for the database when its proxy goes offline.
+    /// Returns a process with a short lease, which dies for the database when its proxy goes
+    /// offline.
     async fn mortal_process(self) -> (Peer, FaultProxy) {
         self.process_behind_proxy(SHORT_LEASE).await
     }
@@ -149,7 +151,8 @@ impl Calls {
     }
 }
 
-/// Starts a listener of [`jobs`]. It fails a text that starts with "fail", and never finishes one that starts with "hang".
+/// Starts a listener of [`jobs`]. It fails a text that starts with "fail", and never finishes one
+/// that starts with "hang".
 fn listen(peer: &Peer, options: &str, concurrency: &str) -> (ListenerContainer, Calls) {
     let calls = Calls::default();
     let log = calls.clone();

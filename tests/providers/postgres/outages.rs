@@ -11,7 +11,8 @@ fn reconnect(proxy: &FaultProxy) {
     proxy.set_target(&format!("tcp://127.0.0.1:{}", shared_postgres().port()));
 }
 
-/// Runs three rounds of grouped jobs in two processes, and terminates their oldest session after each `pause`.
+/// Runs three rounds of grouped jobs in two processes, and terminates their oldest session after
+/// each `pause`.
 async fn run_jobs_while_sessions_end(database: &str, job: Duration, pause: Duration) {
     let (server, calls) = (shared_postgres(), Calls::default());
     let url = server.create(database);
@@ -64,7 +65,8 @@ async fn jobs_of_25_seconds_run_once_while_a_session_is_terminated_every_two_sec
     .await;
 }
 
-/// Runs `operation`, and cuts its connection while the server has its statement, which commits afterwards.
+/// Runs `operation`, and cuts its connection while the server has its statement, which commits
+/// afterwards.
 async fn lose_the_answer<T>(
     schema: Schema,
     proxy: &FaultProxy,

@@ -540,7 +540,8 @@ async fn send_that_waits_for_a_duplicate_id_delays_only_its_destination() {
         send("healthy", message("healthy")).await.unwrap();
         holder.execute("ROLLBACK").await.unwrap();
     };
-    // The blocked send would fail if the healthy one, after which the lock ends, had to wait for it.
+    // The blocked send would fail if the healthy one, after which the lock ends, had to wait for
+    // it.
     let (blocked, later, ()) = or_timeout(futures_util::future::join3(
         send("jobs", duplicate),
         send("jobs", message("later")),

@@ -19,7 +19,8 @@ use crate::peer::{Peer, eventually, shared_postgres};
 
 const PAGE: &str = include_str!("../../../docs/guide/tutorial.md");
 
-/// Returns the `config.toml` of a reader who chose the row `broker` of the page's table, with a server at `url`.
+/// Returns the `config.toml` of a reader who chose the row `broker` of the page's table, with a
+/// server at `url`.
 fn config(broker: &str, url: Option<&str>) -> String {
     let row = PAGE
         .lines()

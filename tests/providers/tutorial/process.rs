@@ -5,10 +5,12 @@
     reason = "listeners must take arguments by value"
 )]
 
-// Included as text, because its items are private. A test of the guide compares the file with the tutorial.
+// Included as text, because its items are private. A test of the guide compares the file with the
+// tutorial.
 include!("service.rs");
 
-/// The variable that makes this binary run the service. If it is not empty, the service also prints the dead letters.
+/// The variable that makes this binary run the service. If it is not empty, the service also prints
+/// the dead letters.
 pub(super) const PRINTS_LETTERS: &str = "CORRIERE_TEST_SHOP_PRINTS_LETTERS";
 
 /// Does what the tutorial's `main` does, but leaves out the other listeners of this binary.

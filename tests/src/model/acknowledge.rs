@@ -56,7 +56,8 @@ impl Model {
             AckKind::Standard | AckKind::Durable | AckKind::Individual | AckKind::Unmatched => {
                 self.settle_range(&key, ack, transaction.as_ref());
             }
-            // The remaining kinds report facts that a rollback cannot undo, so they apply immediately.
+            // The remaining kinds report facts that a rollback cannot undo, so they apply
+            // immediately.
             AckKind::Poison { cause } => self.poison_range(&key, ack, cause),
             AckKind::Undeliverable { reason } => {
                 self.reject_undeliverable(&key, ack, &Cause::failure(Arc::clone(reason)));
@@ -102,8 +103,9 @@ impl Model {
         ExpectedResponse::Done
     }
 
-    /// Applies `ack` to each unacknowledged delivery in its range. Outside a transaction, the deliveries are
-    /// settled immediately. Inside `transaction`, they stay locked until it commits or rolls back.
+    /// Applies `ack` to each unacknowledged delivery in its range. Outside a transaction, the
+    /// deliveries are settled immediately. Inside `transaction`, they stay locked until it commits
+    /// or rolls back.
     fn settle_range(
         &mut self,
         key: &SubscriptionKey,
@@ -132,8 +134,8 @@ impl Model {
         }
     }
 
-    /// Handles an `Undeliverable` ack by dead-lettering the messages in its range, with their delivery counts
-    /// unchanged. The subscription regains the credit that those messages used.
+    /// Handles an `Undeliverable` ack by dead-lettering the messages in its range, with their
+    /// delivery counts unchanged. The subscription regains the credit that those messages used.
     ///
     /// A message that is already in a DLQ is requeued instead, with a delay of at least 60 s.
     fn reject_undeliverable(&mut self, key: &SubscriptionKey, ack: &Ack, cause: &Cause) {
@@ -186,8 +188,8 @@ impl Model {
             released.push((entry.queue_key.clone(), entry.position));
             entry.is_postponed = cause.kind == CauseKind::Postponed;
             entry.takes_turns = entry.is_postponed && !blocks;
-            // The first conversion failure is recorded but neither counted nor delayed. A resource failure is
-            // never counted and uses the initial redelivery delay.
+            // The first conversion failure is recorded but neither counted nor delayed. A resource
+            // failure is never counted and uses the initial redelivery delay.
             let (is_counted, failures) = match cause.kind {
                 CauseKind::Failure => (true, Some(entry.failed_deliveries + 1)),
                 CauseKind::Conversion if entry.conversion_failed => {
@@ -219,8 +221,8 @@ impl Model {
             };
             self.requeue(index, requeue);
         }
-        // Always requeue the prefetched messages and start a new epoch, because the client discards its
-        // prefetch buffer whenever it requests a redelivery.
+        // Always requeue the prefetched messages and start a new epoch, because the client discards
+        // its prefetch buffer whenever it requests a redelivery.
         if is_open {
             self.recall(key);
             if let Some(subscription) = self.subscription_mut(key) {
@@ -239,7 +241,8 @@ impl Model {
         }
     }
 
-    /// Reserves a queue's retries for a new listener with one worker, unless the queue has another consumer.
+    /// Reserves a queue's retries for a new listener with one worker, unless the queue has another
+    /// consumer.
     pub(super) fn inherit_retries(&mut self, key: &SubscriptionKey) {
         let Some(heir) = self.subscription(key).cloned() else {
             return;
@@ -281,8 +284,8 @@ impl Model {
         self.first_unacked(key, |number| is_in_range(ack, number))
     }
 
-    /// Finds the oldest unacknowledged delivery on subscription `key` whose delivery number satisfies
-    /// `predicate`. Returns its index in `entries`.
+    /// Finds the oldest unacknowledged delivery on subscription `key` whose delivery number
+    /// satisfies `predicate`. Returns its index in `entries`.
     pub(super) fn first_unacked(
         &self,
         key: &SubscriptionKey,
@@ -299,8 +302,8 @@ impl Model {
         })
     }
 
-    /// Returns the redelivery policy of the subscription to which entry `index` was dispatched. Falls back to
-    /// the destination's policy if there is no such subscription.
+    /// Returns the redelivery policy of the subscription to which entry `index` was dispatched.
+    /// Falls back to the destination's policy if there is no such subscription.
     pub(super) fn holder_policy(&self, index: usize) -> corriere_core::RedeliveryPolicy {
         let entry = &self.entries[index];
         let holder = entry

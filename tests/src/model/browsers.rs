@@ -1,5 +1,5 @@
-//! Models queue browsers. A browser sees a snapshot of the queue, in queue order. Messages removed after the
-//! snapshot are skipped.
+//! Models queue browsers. A browser sees a snapshot of the queue, in queue order. Messages removed
+//! after the snapshot are skipped.
 
 use corriere_broker::machine::{ConnectionKey, Effects, RequestId};
 use corriere_core::provider::Dispatch;
@@ -18,7 +18,8 @@ pub struct Browser {
     /// The session that owns the browser.
     pub session: Session,
     queue: Destination,
-    /// The position of the newest message when the browser was opened. Later messages are not browsed.
+    /// The position of the newest message when the browser was opened. Later messages are not
+    /// browsed.
     end: u64,
     /// The queue position of the last browsed message, as `(priority band, enqueue order)`.
     last_position: Option<(u8, u64)>,
@@ -45,8 +46,8 @@ impl Browser {
 
 /// The queue entries that a browser may be shown during one state machine step.
 ///
-/// `certain` holds the entries that were in the queue for the whole step. `possible` holds those entries plus
-/// any that were added or removed during the step.
+/// `certain` holds the entries that were in the queue for the whole step. `possible` holds those
+/// entries plus any that were added or removed during the step.
 struct Candidates<'a> {
     certain: Vec<&'a Entry>,
     possible: Vec<&'a Entry>,
@@ -115,8 +116,8 @@ impl Model {
         Some(ExpectedResponse::Done)
     }
 
-    /// Starts a drain request for a browser. The request completes when the browser runs out of credit or
-    /// messages. Returns `false` if the browser does not exist.
+    /// Starts a drain request for a browser. The request completes when the browser runs out of
+    /// credit or messages. Returns `false` if the browser does not exist.
     pub(super) fn drain_browser(
         &mut self,
         connection: ConnectionKey,
@@ -150,8 +151,9 @@ impl Model {
 
     /// Checks the messages that the broker dispatched to browsers in this step.
     ///
-    /// A single step can show a message to a browser and then remove it from the queue. `before` therefore
-    /// holds a snapshot of the model's entries, taken right after the step's input was applied.
+    /// A single step can show a message to a browser and then remove it from the queue. `before`
+    /// therefore holds a snapshot of the model's entries, taken right after the step's input was
+    /// applied.
     pub(super) fn check_browsers(&mut self, effects: &Effects, before: &[Entry]) -> CheckResult {
         let mut browsers = std::mem::take(&mut self.browsers);
         let mut result = Ok(());
@@ -256,9 +258,9 @@ impl Model {
         Ok(position)
     }
 
-    /// Returns the entries that `browser` has not yet visited, in queue order. `before` holds the entries
-    /// from before the current step. An entry that was added or removed during the step is only a `possible`
-    /// candidate.
+    /// Returns the entries that `browser` has not yet visited, in queue order. `before` holds the
+    /// entries from before the current step. An entry that was added or removed during the step is
+    /// only a `possible` candidate.
     fn candidates<'a>(&'a self, browser: &Browser, before: &'a [Entry]) -> Candidates<'a> {
         let wanted = |entry: &&Entry| browser.is_remaining(entry);
         let contains = |entries: &[Entry], entry: &Entry| {

@@ -14,8 +14,8 @@ use super::session::{CommitPhase, Connection, Producer, Session, Subscription};
 use super::{ExpectedResponse, Model};
 
 impl Model {
-    /// Applies `input` to the model. Must be called before the same input is passed to the broker's state
-    /// machine.
+    /// Applies `input` to the model. Must be called before the same input is passed to the broker's
+    /// state machine.
     pub fn apply(&mut self, now: Timestamp, input: &Input) {
         self.now = self.now.max(now);
         self.current_ack = None;
@@ -80,8 +80,8 @@ impl Model {
         self.reset_fairness(input);
     }
 
-    /// Fires all timers that are due. Blocked sends time out before any message expires. In the opposite
-    /// order, an expiry could free memory and admit a send that should have timed out.
+    /// Fires all timers that are due. Blocked sends time out before any message expires. In the
+    /// opposite order, an expiry could free memory and admit a send that should have timed out.
     fn fire_timers(&mut self) {
         self.time_out_blocked_sends();
         let first = self.positions + 1;
@@ -263,7 +263,8 @@ impl Model {
                 {
                     ExpectedResponse::RolledBack
                 } else if is_known && self.targets_missing_temporary(&send.message) {
-                    // The transaction stays valid, because no consumer could have received the message.
+                    // The transaction stays valid, because no consumer could have received the
+                    // message.
                     self.temporary_coverage[0] += 1;
                     ExpectedResponse::InvalidDestination
                 } else if is_known {
@@ -453,10 +454,10 @@ impl Model {
     /// Closes a subscription. What happens to its messages depends on their state:
     ///
     /// - Prefetched messages are requeued with their delivery counts unchanged.
-    /// - Messages awaiting redelivery to this subscription can go to any consumer once their delay has
-    ///   elapsed.
-    /// - Messages that the application has received stay in flight, so that the session can still acknowledge
-    ///   them.
+    /// - Messages awaiting redelivery to this subscription can go to any consumer once their delay
+    ///   has elapsed.
+    /// - Messages that the application has received stay in flight, so that the session can still
+    ///   acknowledge them.
     fn close_subscription(&mut self, key: &SubscriptionKey, last_delivered: u64) {
         let Some(subscription) = self.subscription_mut(key) else {
             return;
@@ -482,8 +483,9 @@ impl Model {
         }
     }
 
-    /// Requeues the subscription's prefetched messages without incrementing their delivery counts. Unless the
-    /// subscription is closed, a message that was reserved for redelivery to it stays reserved.
+    /// Requeues the subscription's prefetched messages without incrementing their delivery counts.
+    /// Unless the subscription is closed, a message that was reserved for redelivery to it stays
+    /// reserved.
     pub(super) fn recall(&mut self, key: &SubscriptionKey) {
         let Some(subscription) = self.subscription(key) else {
             return;
@@ -546,8 +548,8 @@ impl Model {
         self.sessions.retain(|other| other != session);
     }
 
-    /// Closes all of the connection's resources and discards its blocked sends. The broker is no longer
-    /// required to answer the connection's pending requests.
+    /// Closes all of the connection's resources and discards its blocked sends. The broker is no
+    /// longer required to answer the connection's pending requests.
     fn close_connection(&mut self, key: ConnectionKey) {
         self.blocked_sends
             .retain(|pending| pending.connection != key);
@@ -616,8 +618,8 @@ impl Model {
 }
 
 impl Subscription {
-    /// Records that the application has received all deliveries up to `number`, which is clamped to the last
-    /// dispatched delivery.
+    /// Records that the application has received all deliveries up to `number`, which is clamped to
+    /// the last dispatched delivery.
     pub(super) fn mark_delivered(&mut self, number: u64) {
         self.last_delivered = self.last_delivered.max(number.min(self.last_dispatched));
     }
@@ -628,8 +630,8 @@ impl Subscription {
         number <= self.last_delivered || self.individually_delivered.contains(&number)
     }
 
-    /// Returns whether the subscription has credit for one more message. `unsettled` lists the numbers of its
-    /// unacknowledged deliveries.
+    /// Returns whether the subscription has credit for one more message. `unsettled` lists the
+    /// numbers of its unacknowledged deliveries.
     #[must_use]
     pub fn has_credit(&self, unsettled: &[u64]) -> bool {
         match self.credit {

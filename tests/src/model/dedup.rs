@@ -10,12 +10,12 @@ use super::session::{Origin, PendingSend, TransactedSend};
 use super::{ExpectedResponse, Model};
 
 impl Model {
-    /// Checks whether `pending` duplicates an earlier send. If so, records the expected broker response and
-    /// returns `true`.
+    /// Checks whether `pending` duplicates an earlier send. If so, records the expected broker
+    /// response and returns `true`.
     ///
-    /// A duplicate normally gets the same response as the original send. However, the outcome of the original
-    /// send is unknown while its transaction is prepared or still completing. During that time, the broker
-    /// rejects duplicates.
+    /// A duplicate normally gets the same response as the original send. However, the outcome of
+    /// the original send is unknown while its transaction is prepared or still completing. During
+    /// that time, the broker rejects duplicates.
     pub(super) fn handle_duplicate(&mut self, pending: &PendingSend) -> bool {
         let PendingSend {
             connection,
@@ -74,8 +74,9 @@ impl Model {
         &mut self.stats_mut(&first).duplicates
     }
 
-    /// Returns whether the broker would detect a resend of this topic message as a duplicate. Detection
-    /// requires that both the original and the resend are stored for a durable subscription.
+    /// Returns whether the broker would detect a resend of this topic message as a duplicate.
+    /// Detection requires that both the original and the resend are stored for a durable
+    /// subscription.
     #[must_use]
     pub fn would_detect_resend(&self, sender: ConnectionKey, message: &Message) -> bool {
         let id = id_of(message);
@@ -92,7 +93,8 @@ impl Model {
         self.would_be_stored(sender, message) && (has_stored || is_storing())
     }
 
-    /// Returns whether `pending` duplicates an earlier send, in which case it needs no broker memory.
+    /// Returns whether `pending` duplicates an earlier send, in which case it needs no broker
+    /// memory.
     pub(super) fn is_duplicate(&self, pending: &PendingSend) -> bool {
         let id = id_of(&pending.message);
         let is_original = |send: &TransactedSend| send.is_stored() && id_of(&send.message) == id;
@@ -128,8 +130,8 @@ impl TransactedSend {
     }
 }
 
-/// Returns whether the broker writes `message` to the store. The message must be persistent, and must go to a
-/// non-temporary queue or to at least one durable subscription (`durable_targets`).
+/// Returns whether the broker writes `message` to the store. The message must be persistent, and
+/// must go to a non-temporary queue or to at least one durable subscription (`durable_targets`).
 pub(super) fn is_stored(message: &Message, durable_targets: &[QueueKey]) -> bool {
     let headers = message.headers();
     let is_persistent_queue = |to: &Destination| !to.is_topic() && !to.is_temporary();

@@ -14,9 +14,9 @@ impl Model {
     /// Checks the messages that the broker dispatched in one step.
     ///
     /// Each subscription must receive its messages in order, but the order across subscriptions is
-    /// unspecified. The check is therefore greedy: it finds a subscription whose next dispatch is valid,
-    /// applies that dispatch to the model, and repeats. No backtracking is needed, because each queued
-    /// message goes to only one subscription.
+    /// unspecified. The check is therefore greedy: it finds a subscription whose next dispatch is
+    /// valid, applies that dispatch to the model, and repeats. No backtracking is needed, because
+    /// each queued message goes to only one subscription.
     pub(super) fn check_deliveries(&mut self, effects: &Effects) -> CheckResult {
         let mut remaining: Vec<(SubscriptionKey, &Dispatch)> = effects
             .deliveries
@@ -55,7 +55,8 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that the model allows `dispatch`. Returns the index of the dispatched message in `entries`.
+    /// Checks that the model allows `dispatch`. Returns the index of the dispatched message in
+    /// `entries`.
     fn check_dispatch(
         &self,
         key: &SubscriptionKey,
@@ -71,7 +72,8 @@ impl Model {
         if !self.has_credit(subscription) {
             violation!("{name} exceeds the credit of {subscription:?}");
         }
-        // The model leaves open when a postponed message has its turn. Until then, the others pass it.
+        // The model leaves open when a postponed message has its turn. Until then, the others pass
+        // it.
         let has_turn = |entry: &Entry| {
             !entry.takes_turns
                 || entry.reserved_for.is_some()
@@ -145,11 +147,11 @@ impl Model {
         Ok(index)
     }
 
-    /// Finds the sibling of entry `index` that matches the dispatched message `copy`. Returns `None` if entry
-    /// `index` itself matches.
+    /// Finds the sibling of entry `index` that matches the dispatched message `copy`. Returns
+    /// `None` if entry `index` itself matches.
     ///
-    /// Two DLQ entries are siblings if different subscriptions dead-lettered the same topic message at the
-    /// same time. The broker may dispatch siblings in either order.
+    /// Two DLQ entries are siblings if different subscriptions dead-lettered the same topic message
+    /// at the same time. The broker may dispatch siblings in either order.
     fn find_sibling(&self, index: usize, copy: &Message) -> Option<usize> {
         let entry = &self.entries[index];
         let expected = entry.dead_letter.as_ref()?;
@@ -170,9 +172,9 @@ impl Model {
         })
     }
 
-    /// Returns the index of the entry that the broker dispatched as `copy`, given that the model expected
-    /// entry `index`. If the broker chose an equally valid dead letter instead (see [`Self::find_sibling`]),
-    /// swaps the queue positions of the two entries.
+    /// Returns the index of the entry that the broker dispatched as `copy`, given that the model
+    /// expected entry `index`. If the broker chose an equally valid dead letter instead (see
+    /// [`Self::find_sibling`]), swaps the queue positions of the two entries.
     fn swap_with_sibling(&mut self, index: usize, copy: &Message) -> usize {
         let Some(sibling) = self.find_sibling(index, copy) else {
             return index;
@@ -183,8 +185,8 @@ impl Model {
         sibling
     }
 
-    /// Returns the index of the entry that `subscription` should receive next, whether or not it currently
-    /// has credit.
+    /// Returns the index of the entry that `subscription` should receive next, whether or not it
+    /// currently has credit.
     pub(super) fn next_for(&self, subscription: &Subscription) -> Option<usize> {
         self.next_matching(subscription, |_| true)
     }
@@ -199,7 +201,8 @@ impl Model {
                 entry.is_queued() && entry.queue_key == subscription.queue_key && predicate(entry)
             })
         };
-        // Reserved messages come first, in their original order, and block new messages until they are due.
+        // Reserved messages come first, in their original order, and block new messages until they
+        // are due.
         let reserved = queued()
             .filter(|(_, entry)| entry.reserved_for == Some(subscription.key))
             .min_by_key(|(_, entry)| entry.position);

@@ -98,13 +98,15 @@ impl Model {
         }
     }
 
-    /// Returns whether `queue_key` belongs to a durable subscription that is being replaced by a new one with
-    /// the same name. The old subscription keeps its messages until the new one has been persisted.
+    /// Returns whether `queue_key` belongs to a durable subscription that is being replaced by a
+    /// new one with the same name. The old subscription keeps its messages until the new one has
+    /// been persisted.
     pub(super) fn is_being_replaced(&self, queue_key: &QueueKey) -> bool {
         matches!(queue_key, QueueKey::Durable { generation, .. } if self.replaced.iter().any(|durable_sub| durable_sub.generation == *generation))
     }
 
-    /// Converts `recipient`, the store's name for a queue or durable subscription, to the model's key.
+    /// Converts `recipient`, the store's name for a queue or durable subscription, to the model's
+    /// key.
     pub(super) fn queue_key_of(&self, recipient: &Recipient) -> QueueKey {
         match recipient {
             Recipient::Queue(queue) => QueueKey::Queue(queue.clone()),
@@ -270,8 +272,8 @@ impl Model {
         self.create_durable_sub(name, topic, no_local, true);
     }
 
-    /// Records that the store batch `batch` persists the new durable subscription `name`. Fails if no client
-    /// requested that subscription.
+    /// Records that the store batch `batch` persists the new durable subscription `name`. Fails if
+    /// no client requested that subscription.
     pub(super) fn record_create_batch(
         &mut self,
         name: &SubscriptionName,
@@ -311,7 +313,8 @@ impl Model {
         }
     }
 
-    /// Detaches the consumer `key` from its durable subscription. The subscription keeps its backlog.
+    /// Detaches the consumer `key` from its durable subscription. The subscription keeps its
+    /// backlog.
     pub(super) fn deactivate(&mut self, key: &SubscriptionKey) {
         for durable_sub in self
             .durable_subs
@@ -350,8 +353,8 @@ impl Model {
             .find(|durable_sub| durable_sub.generation == generation)
     }
 
-    /// Marks the durable subscription `name` as replaced. The old subscription is removed only after its
-    /// replacement has been persisted.
+    /// Marks the durable subscription `name` as replaced. The old subscription is removed only
+    /// after its replacement has been persisted.
     fn replace_durable_sub(&mut self, name: &SubscriptionName) {
         let index = self
             .durable_subs
@@ -359,16 +362,16 @@ impl Model {
             .position(|durable_sub| durable_sub.name == *name)
             .expect("durable subscription exists");
         let mut durable_sub = self.durable_subs.remove(index);
-        // Pending subscribe requests still complete after the store write, even though their consumers have
-        // closed.
+        // Pending subscribe requests still complete after the store write, even though their
+        // consumers have closed.
         for (key, request_id) in std::mem::take(&mut durable_sub.pending_opens) {
             self.requests.expect_eventually(key.0, request_id);
         }
         self.replaced.push(durable_sub);
     }
 
-    /// Discards the earlier generations of the durable subscription `name`, with their messages. Only
-    /// generations older than `generation` are discarded.
+    /// Discards the earlier generations of the durable subscription `name`, with their messages.
+    /// Only generations older than `generation` are discarded.
     fn remove_replaced(&mut self, name: &SubscriptionName, generation: u64) {
         let is_older = |durable_sub: &DurableSub| {
             durable_sub.name == *name && durable_sub.generation < generation

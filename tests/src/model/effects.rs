@@ -1,5 +1,5 @@
-//! Checks that, after each input, the broker's state machine emits the effects that the reference model
-//! expects.
+//! Checks that, after each input, the broker's state machine emits the effects that the reference
+//! model expects.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ use super::store::appended;
 use super::{Batch, CheckResult, Model, PendingEnqueue, Violation, violation};
 
 impl Model {
-    /// Checks the state machine's effects and reported state against the model. Call this after passing the
-    /// same input to [`Model::apply`] and to the state machine.
+    /// Checks the state machine's effects and reported state against the model. Call this after
+    /// passing the same input to [`Model::apply`] and to the state machine.
     ///
     /// # Errors
     /// Returns the first violated invariant.
@@ -42,7 +42,8 @@ impl Model {
             });
         }
         self.record_loads(effects)?;
-        // Match dead letters first: their stored size determines how much memory is free for blocked sends.
+        // Match dead letters first: their stored size determines how much memory is free for
+        // blocked sends.
         self.complete_ready_transactions();
         self.retry_deferred_dead_letters(effects);
         // The appends of transactions that the broker went on to reject in this step.
@@ -103,10 +104,12 @@ impl Model {
         self.check_stats(|destination| machine.stats(destination))
     }
 
-    /// Adopts the order in which the broker dead-lettered the non-persistent messages that expired in this step.
+    /// Adopts the order in which the broker dead-lettered the non-persistent messages that expired
+    /// in this step.
     ///
-    /// The order is unspecified among different queues and subscriptions, but each queue keeps its own order.
-    /// Persistent dead letters do not need this, because they take the order of their store batches.
+    /// The order is unspecified among different queues and subscriptions, but each queue keeps its
+    /// own order. Persistent dead letters do not need this, because they take the order of their
+    /// store batches.
     fn observe_expiry_order(&mut self, machine: &Machine) -> CheckResult {
         let numbers = std::mem::take(&mut self.expired_together);
         let mut by_dlq = BTreeMap::<Destination, Vec<usize>>::new();
@@ -258,8 +261,8 @@ impl Model {
         Ok(ids)
     }
 
-    /// Assigns the store id `stored` to the send in transaction `key` that produced `message`. Fails if the
-    /// broker stored a message that the transaction never sent.
+    /// Assigns the store id `stored` to the send in transaction `key` that produced `message`.
+    /// Fails if the broker stored a message that the transaction never sent.
     fn record_transacted_append(
         &mut self,
         key: &super::TransactionKey,
@@ -287,11 +290,11 @@ impl Model {
         Ok(())
     }
 
-    /// Finds the store batch that writes each pending enqueue whose origin satisfies `predicate`. Enforces
-    /// two rules:
+    /// Finds the store batch that writes each pending enqueue whose origin satisfies `predicate`.
+    /// Enforces two rules:
     ///
-    /// - The broker must submit a persistent message to the store in the same step in which it accepts the
-    ///   message.
+    /// - The broker must submit a persistent message to the store in the same step in which it
+    ///   accepts the message.
     /// - The broker must write a dead letter and remove the original message in the same batch.
     fn match_enqueues(&mut self, predicate: impl Fn(&Origin) -> bool) -> CheckResult {
         let mut index = 0;
@@ -427,8 +430,8 @@ fn is_published_to(
     })
 }
 
-/// Returns whether `operations` copies or moves a single message and does nothing else. A copy is one enqueue
-/// with the given `reason`. A move also removes the message `source`.
+/// Returns whether `operations` copies or moves a single message and does nothing else. A copy is
+/// one enqueue with the given `reason`. A move also removes the message `source`.
 fn is_transfer_batch(
     operations: &[StoreOperation],
     reason: EnqueueReason,

@@ -9,8 +9,8 @@ use corriere_core::{Destination, Timestamp};
 use super::entry::{QueueKey, SubscriptionKey};
 use super::{CheckResult, Model, violation};
 
-/// Counts how many messages each consumer of a queue has received during an uninterrupted series of sends.
-/// `check_fairness` compares these counts.
+/// Counts how many messages each consumer of a queue has received during an uninterrupted series of
+/// sends. `check_fairness` compares these counts.
 #[derive(Debug)]
 pub(super) struct FairnessRun {
     queue: Destination,
@@ -45,8 +45,8 @@ impl FairnessRun {
 }
 
 impl Model {
-    /// Resets the per-consumer dispatch counts if `input` interrupts a series of sends. Fair dispatch is
-    /// checked only within such a series.
+    /// Resets the per-consumer dispatch counts if `input` interrupts a series of sends. Fair
+    /// dispatch is checked only within such a series.
     pub(super) fn reset_fairness(&mut self, input: &Input) {
         let only_sends = match input {
             Input::Command { command, .. } => {
@@ -93,8 +93,8 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that dispatch is fair: a consumer with credit may lag behind another consumer by at most one
-    /// message.
+    /// Checks that dispatch is fair: a consumer with credit may lag behind another consumer by at
+    /// most one message.
     pub(super) fn check_fairness(&mut self) -> CheckResult {
         for run in &mut self.fairness_runs {
             let queue_key = QueueKey::Queue(run.queue.clone());
@@ -146,8 +146,8 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that the wakeup time requested by the state machine is no later than the next send timeout,
-    /// redelivery or expiry.
+    /// Checks that the wakeup time requested by the state machine is no later than the next send
+    /// timeout, redelivery or expiry.
     pub(super) fn check_wake(&self, wake_at: Option<Timestamp>) -> CheckResult {
         let Some(due) = self.next_due() else {
             return Ok(());
@@ -177,8 +177,8 @@ impl Model {
         deadlines.chain(delays).chain(expirations).min()
     }
 
-    /// Checks that the message counters of each destination balance. If the store is idle, also compares the
-    /// counters with the model.
+    /// Checks that the message counters of each destination balance. If the store is idle, also
+    /// compares the counters with the model.
     pub(super) fn check_stats(
         &self,
         stats_of: impl Fn(&Destination) -> Option<DestinationStats>,
@@ -203,8 +203,8 @@ impl Model {
         Ok(())
     }
 
-    /// Checks for leaked transactions, messages, memory and requests. Call this after the test has consumed
-    /// all messages.
+    /// Checks for leaked transactions, messages, memory and requests. Call this after the test has
+    /// consumed all messages.
     ///
     /// # Errors
     /// Returns a violation describing the first leak.

@@ -78,9 +78,9 @@ impl Model {
 
     /// Routes a message to its queues, or to all subscriptions of its topic.
     ///
-    /// Each durable subscription in `durable_targets` that still exists gets its own copy. The copies have
-    /// consecutive store ids starting at `stored`, in the order of `durable_targets`. If `sender` is `None`,
-    /// the message is routed only to `durable_targets`.
+    /// Each durable subscription in `durable_targets` that still exists gets its own copy. The
+    /// copies have consecutive store ids starting at `stored`, in the order of `durable_targets`.
+    /// If `sender` is `None`, the message is routed only to `durable_targets`.
     pub(super) fn publish(
         &mut self,
         destination: &Destination,
@@ -174,8 +174,8 @@ impl Model {
         is_due
     }
 
-    /// Requeues an in-flight entry at its original position. Dead-letters the entry instead if it has reached
-    /// the redelivery limit.
+    /// Requeues an in-flight entry at its original position. Dead-letters the entry instead if it
+    /// has reached the redelivery limit.
     pub(super) fn requeue(&mut self, index: usize, requeue: Requeue) {
         let entry = &mut self.entries[index];
         entry.holder = None;
@@ -208,8 +208,8 @@ impl Model {
         }
     }
 
-    /// Moves a message to its DLQ, or discards it if the destination's policy requires that. A failed message
-    /// that is already in a DLQ stays there and is no longer dispatched.
+    /// Moves a message to its DLQ, or discards it if the destination's policy requires that. A
+    /// failed message that is already in a DLQ stays there and is no longer dispatched.
     pub(super) fn dead_letter(&mut self, index: usize, cause: DeadLetterCause, deliveries: u32) {
         if !matches!(cause, DeadLetterCause::Expired) && self.is_dlq(&self.entries[index].queue_key)
         {
@@ -287,8 +287,8 @@ impl Model {
         Destination::queue(&name).expect("the name is not empty")
     }
 
-    /// Returns a new id for an in-memory message. Queue entries with the same id share one message, which
-    /// counts towards memory usage only once.
+    /// Returns a new id for an in-memory message. Queue entries with the same id share one message,
+    /// which counts towards memory usage only once.
     pub(super) fn next_instance(&mut self) -> u64 {
         self.instances += 1;
         self.instances

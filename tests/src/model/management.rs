@@ -1,4 +1,5 @@
-//! Models the admin operations that purge, move or copy queued messages, or retry dead-lettered messages.
+//! Models the admin operations that purge, move or copy queued messages, or retry dead-lettered
+//! messages.
 
 use std::sync::Arc;
 
@@ -32,8 +33,8 @@ const DEAD_LETTER_PROPERTIES: [&str; 9] = [
     "JMSXDeliveryCount",
 ];
 
-/// An admin request to copy a message, whose outcome the model does not know yet. Whether the copy fits in
-/// memory depends on which message bodies the broker pages out.
+/// An admin request to copy a message, whose outcome the model does not know yet. Whether the copy
+/// fits in memory depends on which message bodies the broker pages out.
 #[derive(Debug)]
 pub(super) struct PendingCopy {
     request_id: RequestId,
@@ -87,8 +88,9 @@ impl Model {
         }
     }
 
-    /// Returns the index of the first entry in `queue` that holds `message`. Skips the queue positions in
-    /// `seen`, because the same non-persistent message can be in a queue more than once.
+    /// Returns the index of the first entry in `queue` that holds `message`. Skips the queue
+    /// positions in `seen`, because the same non-persistent message can be in a queue more than
+    /// once.
     fn find_browsed(
         &self,
         queue: &Destination,
@@ -143,7 +145,8 @@ impl Model {
             AdminAction::Move(to) => (2, Some(to.clone())),
             AdminAction::Copy(to) => (3, Some(to.clone())),
         };
-        // A dead letter from a topic returns only to the durable subscription that has failed on it.
+        // A dead letter from a topic returns only to the durable subscription that has failed on
+        // it.
         let is_for_subscription =
             matches!(action, AdminAction::Retry) && to.as_ref().is_some_and(Destination::is_topic);
         let subscription = if is_for_subscription {
@@ -201,8 +204,8 @@ impl Model {
 
     /// Applies the admin copy requests that the broker accepted in this step.
     ///
-    /// With paging enabled, the model cannot predict which copies fit in memory. The outcome is therefore
-    /// read from `effects`.
+    /// With paging enabled, the model cannot predict which copies fit in memory. The outcome is
+    /// therefore read from `effects`.
     pub(super) fn apply_observed_copies(&mut self, effects: &Effects) -> CheckResult {
         for PendingCopy {
             request_id,
@@ -237,11 +240,11 @@ impl Model {
         Ok(())
     }
 
-    /// Adds a moved or copied message to its target destination. A message that must be persisted becomes
-    /// visible only after its store write completes.
+    /// Adds a moved or copied message to its target destination. A message that must be persisted
+    /// becomes visible only after its store write completes.
     ///
-    /// For a move, `source_entry` is the entry that was removed from the source queue. For a copy, it is
-    /// `None`. With a `subscription`, the message reaches nobody else.
+    /// For a move, `source_entry` is the entry that was removed from the source queue. For a copy,
+    /// it is `None`. With a `subscription`, the message reaches nobody else.
     fn transfer(
         &mut self,
         request_id: RequestId,
@@ -316,8 +319,8 @@ impl Model {
         self.update_admin_result(request_id, |counts| counts.done += 1);
     }
 
-    /// Undoes a move or copy that failed because the store was full. A moved message returns to its source
-    /// queue unchanged.
+    /// Undoes a move or copy that failed because the store was full. A moved message returns to its
+    /// source queue unchanged.
     pub(super) fn undo_transfer(
         &mut self,
         request_id: RequestId,
@@ -367,8 +370,8 @@ impl Model {
         Ok(())
     }
 
-    /// Returns whether messages can be routed to `to`. The destination must exist, and a topic must also have
-    /// a subscription.
+    /// Returns whether messages can be routed to `to`. The destination must exist, and a topic must
+    /// also have a subscription.
     fn is_routable(&self, to: &Destination) -> bool {
         let has_subscribers = || {
             let mut open = self
@@ -389,7 +392,8 @@ impl Model {
         exists && (!to.is_topic() || has_subscribers())
     }
 
-    /// Returns the durable subscription that a dead letter names, if it still has the letter's topic.
+    /// Returns the durable subscription that a dead letter names, if it still has the letter's
+    /// topic.
     fn failed_subscription(&self, letter: &Message) -> Option<QueueKey> {
         let text = |name| letter.properties().get(name).and_then(Value::as_str);
         let (name, client_id, topic) = (

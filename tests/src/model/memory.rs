@@ -13,15 +13,15 @@ use super::session::{Origin, PendingEnqueue, PendingSend, TransactedSend};
 use super::{CheckResult, ExpectedResponse, Model, Violation, violation};
 
 impl Model {
-    /// Returns the total size in bytes of all live messages, including uncommitted sends. A shared message is
-    /// included only once.
+    /// Returns the total size in bytes of all live messages, including uncommitted sends. A shared
+    /// message is included only once.
     #[must_use]
     pub fn memory_used(&self) -> u64 {
         self.memory_of(|_| true, |_| true, |_| true)
     }
 
-    /// Returns the total size in bytes of the messages that the broker must keep in memory and cannot page
-    /// out to the store.
+    /// Returns the total size in bytes of the messages that the broker must keep in memory and
+    /// cannot page out to the store.
     pub(super) fn memory_pinned(&self) -> u64 {
         self.memory_of(
             |entry| !entry.is_stored() || entry.holder.is_some(),
@@ -39,9 +39,9 @@ impl Model {
         )
     }
 
-    /// Sums the message sizes of the entries that pass `entry_filter` and the uncommitted sends that pass
-    /// `send_filter`. Messages that are being stored or moved count if their destination passes
-    /// `pending_filter`.
+    /// Sums the message sizes of the entries that pass `entry_filter` and the uncommitted sends
+    /// that pass `send_filter`. Messages that are being stored or moved count if their destination
+    /// passes `pending_filter`.
     fn memory_of(
         &self,
         entry_filter: impl Fn(&Entry) -> bool,
@@ -55,7 +55,8 @@ impl Model {
             .iter()
             .filter(|enqueue| pending_filter(&enqueue.queue));
         let enqueue = enqueue.map(|enqueue| (enqueue.instance, &enqueue.message));
-        // A source entry may have to be restored, so its body stays in memory unless it can be paged in.
+        // A source entry may have to be restored, so its body stays in memory unless it can be
+        // paged in.
         let sources = self
             .pending_enqueues
             .iter()
@@ -104,8 +105,8 @@ impl Model {
             .sum()
     }
 
-    /// Returns whether a message of `size` bytes fits within the memory limit. As an exception, a message of
-    /// any size fits when no memory is in use.
+    /// Returns whether a message of `size` bytes fits within the memory limit. As an exception, a
+    /// message of any size fits when no memory is in use.
     pub(super) fn fits(&self, size: usize) -> bool {
         let used = self.memory_used();
         used == 0 || used + size as u64 <= self.config.memory_limit
@@ -144,8 +145,8 @@ impl Model {
         let last = self.blocked_sends.len() - 1;
         self.blocked_sends[last].is_blocked_on_store = self.must_wait_for_store(last);
         if self.blocked_sends[last].is_blocked_on_store || self.supports_paging {
-            // With paging enabled, the model cannot predict whether the send fits. `admit_observed` follows
-            // the broker's decision.
+            // With paging enabled, the model cannot predict whether the send fits. `admit_observed`
+            // follows the broker's decision.
             self.requests.expect_pending(connection, request_id);
             return;
         }
@@ -160,10 +161,10 @@ impl Model {
         }
     }
 
-    /// Returns whether `send` may exceed the memory limit. This is allowed, up to a higher limit, if the send
-    /// comes from a handler or goes to an empty destination with an idle consumer. The broker's exception for
-    /// destinations with low memory usage is not modelled, because it does not apply at the tests' small
-    /// limits.
+    /// Returns whether `send` may exceed the memory limit. This is allowed, up to a higher limit,
+    /// if the send comes from a handler or goes to an empty destination with an idle consumer. The
+    /// broker's exception for destinations with low memory usage is not modelled, because it does
+    /// not apply at the tests' small limits.
     fn may_overdraw(&self, send: &PendingSend) -> bool {
         let (used, limit) = (self.memory_used(), self.config.memory_limit);
         let to = send.message.headers().destination.as_ref();
@@ -176,7 +177,8 @@ impl Model {
             && used + send.message.size() as u64 + held.min(limit / 2) <= 2 * limit
     }
 
-    /// Returns whether a send's destination has a consumer whose queue is empty, except for quarantined messages.
+    /// Returns whether a send's destination has a consumer whose queue is empty, except for
+    /// quarantined messages.
     fn has_idle_consumer(&self, send: &PendingSend) -> bool {
         let to = send.message.headers().destination.as_ref();
         self.subscriptions
@@ -205,13 +207,14 @@ impl Model {
             })
     }
 
-    /// Resumes the sends that were blocked by producer flow control and now fit within the memory limit.
+    /// Resumes the sends that were blocked by producer flow control and now fit within the memory
+    /// limit.
     pub(super) fn admit_blocked(&mut self) {
         while self.admit_first() {}
     }
 
-    /// Returns whether the send at `index` is blocked by a full store. A full store blocks sends that must be
-    /// persisted, and all later sends from the same producer.
+    /// Returns whether the send at `index` is blocked by a full store. A full store blocks sends
+    /// that must be persisted, and all later sends from the same producer.
     fn must_wait_for_store(&self, index: usize) -> bool {
         let pending = &self.blocked_sends[index];
         self.store_is_full
@@ -240,8 +243,8 @@ impl Model {
         }
     }
 
-    /// Blocks a send again after the store rejected it for lack of space. The send regains its original
-    /// position in `blocked_sends`.
+    /// Blocks a send again after the store rejected it for lack of space. The send regains its
+    /// original position in `blocked_sends`.
     pub(super) fn reblock(&mut self, mut pending: PendingSend) {
         if !self.connection_is_open(pending.connection) {
             return;
@@ -261,8 +264,8 @@ impl Model {
         self.on_store_full();
     }
 
-    /// Clears the store-full state if the store has reported free space and no message writes are still
-    /// pending. The broker is then expected to tell the store to accept appends again.
+    /// Clears the store-full state if the store has reported free space and no message writes are
+    /// still pending. The broker is then expected to tell the store to accept appends again.
     pub(super) fn resume_store_if_ready(&mut self) {
         let is_send =
             |operation: &StoreOperation| operation.enqueue_reason() == Some(EnqueueReason::Sent);
@@ -281,9 +284,9 @@ impl Model {
         }
     }
 
-    /// Admits one blocked send, or ends its wait for store space. In the second case, the send keeps its
-    /// position in `blocked_sends` and may still have to wait for memory. Returns `false` if no send can
-    /// proceed.
+    /// Admits one blocked send, or ends its wait for store space. In the second case, the send
+    /// keeps its position in `blocked_sends` and may still have to wait for memory. Returns `false`
+    /// if no send can proceed.
     pub(super) fn admit_first(&mut self) -> bool {
         let from_store = (0..self.blocked_sends.len()).find(|index| {
             self.blocked_sends[*index].is_blocked_on_store && !self.must_wait_for_store(*index)
@@ -304,16 +307,17 @@ impl Model {
         };
         let next = self.blocked_sends.remove(next);
         self.admit(next);
-        // A commit or prepare that waited only for this send takes effect before the next admission.
+        // A commit or prepare that waited only for this send takes effect before the next
+        // admission.
         self.complete_ready_transactions();
         true
     }
 
     /// Returns the index of the next blocked send to admit.
     ///
-    /// A send is regular if it is not oversized and does not come from a handler. If a regular send does not
-    /// fit in memory, later regular sends to the same destination must wait. Other sends can overtake it only
-    /// if `may_overdraw` lets them exceed the memory limit.
+    /// A send is regular if it is not oversized and does not come from a handler. If a regular send
+    /// does not fit in memory, later regular sends to the same destination must wait. Other sends
+    /// can overtake it only if `may_overdraw` lets them exceed the memory limit.
     fn next_admitted(&self) -> Option<usize> {
         let mut full = Vec::new();
         for (index, pending) in self.blocked_sends.iter().enumerate() {
@@ -340,7 +344,8 @@ impl Model {
         !send.is_from_handler && !self.is_oversized(&send.message)
     }
 
-    /// Returns whether the blocked send at `index` is waiting behind an earlier send from the same producer.
+    /// Returns whether the blocked send at `index` is waiting behind an earlier send from the same
+    /// producer.
     fn follows_own_send(&self, index: usize) -> bool {
         let pending = &self.blocked_sends[index];
         self.blocked_sends[..index].iter().any(|earlier| {
@@ -376,9 +381,9 @@ impl Model {
         }
     }
 
-    /// Reads from `effects` which blocked sends the broker accepted, checks their order, and applies them to
-    /// the model. This is needed when paging is enabled, because the model cannot predict how much memory
-    /// paging frees.
+    /// Reads from `effects` which blocked sends the broker accepted, checks their order, and
+    /// applies them to the model. This is needed when paging is enabled, because the model cannot
+    /// predict how much memory paging frees.
     pub(super) fn admit_observed(&mut self, effects: &Effects) -> CheckResult {
         let is_accepted = |pending: &PendingSend| {
             let is_confirmed = effects.confirmations.iter().any(|(request_id, outcome)| {
@@ -434,8 +439,9 @@ impl Model {
         Ok(())
     }
 
-    /// Fails a blocked send that the broker rejected because its transaction cannot fit in memory. Returns
-    /// `false` if there is no such send. Adds what the transaction appended earlier in the step to `appends`.
+    /// Fails a blocked send that the broker rejected because its transaction cannot fit in memory.
+    /// Returns `false` if there is no such send. Adds what the transaction appended earlier in the
+    /// step to `appends`.
     pub(super) fn reject_oversized_transaction(
         &mut self,
         effects: &Effects,
@@ -462,7 +468,8 @@ impl Model {
         Ok(true)
     }
 
-    /// Returns whether `pending` belongs to the transaction `key` and takes it beyond the memory limit.
+    /// Returns whether `pending` belongs to the transaction `key` and takes it beyond the memory
+    /// limit.
     fn overfills_transaction(&self, pending: &PendingSend, key: &TransactionKey) -> bool {
         let own = self
             .transactions
@@ -475,8 +482,9 @@ impl Model {
             && (bytes + pending.message.size()) as u64 > self.config.memory_limit
     }
 
-    /// Records the current non-durable subscribers of each uncommitted topic message that the broker has just
-    /// bound to them. The model cannot predict when the broker runs short of memory.
+    /// Records the current non-durable subscribers of each uncommitted topic message that the
+    /// broker has just bound to them. The model cannot predict when the broker runs short of
+    /// memory.
     pub(super) fn observe_bound_sends(&mut self, machine: &Machine) -> CheckResult {
         let mut transactions = std::mem::take(&mut self.transactions);
         for transaction in transactions.iter_mut().filter(|it| !it.is_recovered) {
@@ -501,15 +509,15 @@ impl Model {
         Ok(())
     }
 
-    /// Returns how many uncommitted topic messages were bound to their subscribers, and how many transactions
-    /// were rejected because they could not fit in memory.
+    /// Returns how many uncommitted topic messages were bound to their subscribers, and how many
+    /// transactions were rejected because they could not fit in memory.
     #[must_use]
     pub fn large_transaction_coverage(&self) -> [u64; 2] {
         [self.bound_sends, self.oversized_transactions]
     }
 
-    /// Returns whether later sends must wait until the blocked send `pending` fits in memory (head-of-line
-    /// blocking).
+    /// Returns whether later sends must wait until the blocked send `pending` fits in memory
+    /// (head-of-line blocking).
     fn blocks_later_sends(&self, pending: &PendingSend) -> bool {
         let index = self
             .blocked_sends

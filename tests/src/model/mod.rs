@@ -1,10 +1,11 @@
 //! A simple, slow reference model of the broker's delivery semantics, written independently of the
 //! implementation.
 //!
-//! The model is a test oracle. It receives the same inputs as `corriere_broker::machine::Machine` and checks
-//! the machine's effects. The model predicts dispatch order, delivery numbers, delivery counts and liveness.
-//! Some decisions have several valid outcomes, such as which consumer gets a message. In those cases, the
-//! model only checks that the machine's choice is valid. All state is held in vectors and scanned linearly.
+//! The model is a test oracle. It receives the same inputs as `corriere_broker::machine::Machine`
+//! and checks the machine's effects. The model predicts dispatch order, delivery numbers, delivery
+//! counts and liveness. Some decisions have several valid outcomes, such as which consumer gets a
+//! message. In those cases, the model only checks that the machine's choice is valid. All state is
+//! held in vectors and scanned linearly.
 //!
 //! For each step, call `model.apply(..)`, `machine.step(..)` and `model.check(..)`, in that order.
 
@@ -95,13 +96,14 @@ pub struct Model {
     browser_drains: Vec<(RequestId, SubscriptionKey)>,
     temporaries: Vec<Temporary>,
     durable_subs: Vec<DurableSub>,
-    /// Durable subscriptions that a resubscribe has replaced. Each is kept until the subscription that
-    /// replaces it has been stored.
+    /// Durable subscriptions that a resubscribe has replaced. Each is kept until the subscription
+    /// that replaces it has been stored.
     replaced: Vec<DurableSub>,
     durable_sub_coverage: [u64; 4],
     /// Connections that watch for temporary destination events.
     watchers: Vec<ConnectionKey>,
-    /// The events that the broker must emit for the current input, each with the connection to notify.
+    /// The events that the broker must emit for the current input, each with the connection to
+    /// notify.
     expected_events: Vec<(ConnectionKey, Event)>,
     /// Prefetch overrides set through the admin API, oldest first.
     prefetches: Vec<(Destination, u32)>,
@@ -116,9 +118,9 @@ pub struct Model {
     /// Whether message bodies may be paged out.
     supports_paging: bool,
     loading: Vec<StoredId>,
-    /// Messages that were put back in their source queue after a failed move. The model tolerates a duplicate
-    /// load request for these messages, because the move made the broker abandon any load that was in
-    /// progress.
+    /// Messages that were put back in their source queue after a failed move. The model tolerates a
+    /// duplicate load request for these messages, because the move made the broker abandon any load
+    /// that was in progress.
     restored: Vec<StoredId>,
     /// Whether sends are blocked on a full store.
     store_is_full: bool,
@@ -133,20 +135,21 @@ pub struct Model {
     admin_requests: Vec<(RequestId, OperationCounts)>,
     pending_copies: Vec<PendingCopy>,
     admin_coverage: [u64; 7],
-    /// Subscribe, prefetch and drain requests whose response is deferred. The broker responds once it has
-    /// dispatched all currently available messages to the subscription.
+    /// Subscribe, prefetch and drain requests whose response is deferred. The broker responds once
+    /// it has dispatched all currently available messages to the subscription.
     awaiting_dispatch: Vec<(SubscriptionKey, RequestId)>,
-    /// The id of the request being applied in this step, if it removes messages (an ack, unsubscribe or admin
-    /// request). The broker must write the removals before it responds.
+    /// The id of the request being applied in this step, if it removes messages (an ack,
+    /// unsubscribe or admin request). The broker must write the removals before it responds.
     current_ack: Option<RequestId>,
     stats: Vec<(Destination, DestinationStats)>,
     fairness_runs: Vec<FairnessRun>,
     send_count: u64,
-    /// The instance ids of the messages whose sends were accepted in this step. Used only when paging is
-    /// enabled.
+    /// The instance ids of the messages whose sends were accepted in this step. Used only when
+    /// paging is enabled.
     ///
-    /// The dispatch order check allows other messages to overtake these messages. Within one step, the broker
-    /// can dispatch another message first and only then free enough memory to accept these sends.
+    /// The dispatch order check allows other messages to overtake these messages. Within one step,
+    /// the broker can dispatch another message first and only then free enough memory to accept
+    /// these sends.
     just_admitted: Vec<u64>,
     instances: u64,
     positions: u64,
@@ -171,7 +174,8 @@ pub struct Model {
 }
 
 impl Model {
-    /// Creates the model of an empty broker. Set `supports_paging` if the store can load message bodies.
+    /// Creates the model of an empty broker. Set `supports_paging` if the store can load message
+    /// bodies.
     #[must_use]
     pub fn new(config: BrokerConfig, supports_paging: bool) -> Self {
         Self {
@@ -274,27 +278,29 @@ impl Model {
             .map(|batch| (batch.id, &*batch.operations))
     }
 
-    /// Returns the number of sends that the broker accepted without blocking even though they exceeded the
-    /// memory limit.
+    /// Returns the number of sends that the broker accepted without blocking even though they
+    /// exceeded the memory limit.
     #[must_use]
     pub fn overdrafts(&self) -> u64 {
         self.overdrafts
     }
 
-    /// Returns how many sends overtook a blocked send because their own message fit in memory. This happens,
-    /// for example, if the blocked message is larger than the entire memory limit.
+    /// Returns how many sends overtook a blocked send because their own message fit in memory. This
+    /// happens, for example, if the blocked message is larger than the entire memory limit.
     #[must_use]
     pub fn oversized_overtakes(&self) -> u64 {
         self.oversized_overtakes
     }
 
-    /// Returns how many sends had to wait again because the store ran out of space while writing them.
+    /// Returns how many sends had to wait again because the store ran out of space while writing
+    /// them.
     #[must_use]
     pub fn reblocked_sends(&self) -> u64 {
         self.reblocked_sends
     }
 
-    /// Returns how many resends were rejected because the outcome of the original send was not yet known.
+    /// Returns how many resends were rejected because the outcome of the original send was not yet
+    /// known.
     #[must_use]
     pub fn in_doubt(&self) -> u64 {
         self.in_doubt

@@ -1,5 +1,6 @@
-//! Models the paging of message bodies between memory and the store. The model does not predict which bodies
-//! the broker pages out. It only checks that the resulting loads and dispatches are valid.
+//! Models the paging of message bodies between memory and the store. The model does not predict
+//! which bodies the broker pages out. It only checks that the resulting loads and dispatches are
+//! valid.
 
 use std::sync::Arc;
 
@@ -43,7 +44,8 @@ impl Model {
         Ok(())
     }
 
-    /// Applies the results of loading message bodies. An entry is quarantined if its body failed to load.
+    /// Applies the results of loading message bodies. An entry is quarantined if its body failed to
+    /// load.
     pub(super) fn on_loaded(&mut self, messages: &[(StoredId, Result<Arc<Message>, StoreError>)]) {
         for (stored, outcome) in messages {
             if !self.loading.contains(stored) {
@@ -70,15 +72,17 @@ impl Model {
         }
     }
 
-    /// Expects the response to `request_id` only after subscription `key` has been sent all available
-    /// messages. This includes messages whose bodies are still being loaded from the store.
+    /// Expects the response to `request_id` only after subscription `key` has been sent all
+    /// available messages. This includes messages whose bodies are still being loaded from the
+    /// store.
     pub(super) fn expect_after_dispatch(&mut self, key: SubscriptionKey, request_id: RequestId) {
         self.requests.expect_pending(key.0, request_id);
         self.awaiting_dispatch.push((key, request_id));
     }
 
-    /// Completes each deferred request in `awaiting_dispatch`, unless its subscription is still waiting for a
-    /// message body to load. The model then expects the broker's response in the current step.
+    /// Completes each deferred request in `awaiting_dispatch`, unless its subscription is still
+    /// waiting for a message body to load. The model then expects the broker's response in the
+    /// current step.
     pub(super) fn complete_dispatch_waits(&mut self) {
         for (key, request_id) in std::mem::take(&mut self.awaiting_dispatch) {
             let waits = self.subscription(&key).is_some_and(|subscription| {
@@ -110,17 +114,17 @@ impl Model {
             .is_some_and(|stored| self.loading.contains(&stored))
     }
 
-    /// Returns whether dispatch of entry `index` may be delayed by paging. This is the case while the body of
-    /// any message in the same queue is being loaded from the store.
+    /// Returns whether dispatch of entry `index` may be delayed by paging. This is the case while
+    /// the body of any message in the same queue is being loaded from the store.
     pub(super) fn awaits_page_in(&self, index: usize) -> bool {
         let queue_key = &self.entries[index].queue_key;
         (0..self.entries.len())
             .any(|other| self.entries[other].queue_key == *queue_key && self.is_loading(other))
     }
 
-    /// Defers a pending move to the DLQ until the message body has been paged in. The message returns to its
-    /// source queue in the meantime. `index` identifies the move in `pending_enqueues`. Returns `false` if
-    /// the move cannot be deferred.
+    /// Defers a pending move to the DLQ until the message body has been paged in. The message
+    /// returns to its source queue in the meantime. `index` identifies the move in
+    /// `pending_enqueues`. Returns `false` if the move cannot be deferred.
     pub(super) fn defer_until_loaded(&mut self, index: usize) -> bool {
         let is_stored = self.pending_enqueues[index]
             .source_entry
@@ -136,8 +140,8 @@ impl Model {
         self.undo_dead_letter(enqueue)
     }
 
-    /// Schedules a retry of a DLQ move that the store rejected for lack of space. If the message is in the
-    /// store, it waits in its source queue until the retry.
+    /// Schedules a retry of a DLQ move that the store rejected for lack of space. If the message is
+    /// in the store, it waits in its source queue until the retry.
     pub(super) fn defer_dead_letter(&mut self, mut moved: PendingEnqueue) {
         self.deferred_dead_letters += 1;
         if let Some(entry) = moved
@@ -202,9 +206,9 @@ impl Model {
         true
     }
 
-    /// Updates the model for the suspected poison messages that the broker dead-lettered in `effects`. A
-    /// suspect is a message that was recovered after a restart and has already reached the redelivery limit,
-    /// because its consumer kept crashing.
+    /// Updates the model for the suspected poison messages that the broker dead-lettered in
+    /// `effects`. A suspect is a message that was recovered after a restart and has already reached
+    /// the redelivery limit, because its consumer kept crashing.
     pub(super) fn dead_letter_crash_suspects(&mut self, effects: &Effects) {
         for operation in effects.store.iter().flat_map(|batch| &batch.operations) {
             let stored = match operation {

@@ -1,5 +1,5 @@
-//! Models destination policies. The most specific matching policy applies, with the broker configuration as
-//! fallback.
+//! Models destination policies. The most specific matching policy applies, with the broker
+//! configuration as fallback.
 
 use corriere_broker::{DeadLetterStrategy, DestinationPolicy};
 use corriere_core::internal::RedeliveryOverridesInternals;
@@ -41,8 +41,8 @@ impl Model {
         )
     }
 
-    /// Returns the prefetch that the broker assigns to consumers of `destination` that did not set their own.
-    /// A value set through the admin API takes precedence over the destination policy.
+    /// Returns the prefetch that the broker assigns to consumers of `destination` that did not set
+    /// their own. A value set through the admin API takes precedence over the destination policy.
     pub(super) fn prefetch_for(&self, destination: &Destination) -> Option<u32> {
         let admin_override = self
             .prefetches
@@ -69,7 +69,8 @@ impl Model {
         policy.unwrap_or(self.config.dead_letter_non_persistent)
     }
 
-    /// Returns whether the queue's name marks it as a DLQ under any of the configured dead-letter strategies.
+    /// Returns whether the queue's name marks it as a DLQ under any of the configured dead-letter
+    /// strategies.
     pub(super) fn is_dlq(&self, queue_key: &QueueKey) -> bool {
         let QueueKey::Queue(queue) = queue_key else {
             return false;

@@ -42,8 +42,8 @@ impl Model {
         self.expect_after_dispatch(key, request_id);
     }
 
-    /// Sets the prefetch of `queue` as the admin API does. Only consumers that did not set their own prefetch
-    /// are affected.
+    /// Sets the prefetch of `queue` as the admin API does. Only consumers that did not set their
+    /// own prefetch are affected.
     pub(super) fn set_prefetch(&mut self, queue: &Destination, prefetch: u32) {
         self.prefetches.push((queue.clone(), prefetch));
         let consumers = self
@@ -58,12 +58,12 @@ impl Model {
         }
     }
 
-    /// Applies the broker's configured prefetch size to subscription `key`, unless the client set a size
-    /// explicitly. Returns `true` if the size changed, in which case the broker must send a `PrefetchChanged`
-    /// event.
+    /// Applies the broker's configured prefetch size to subscription `key`, unless the client set a
+    /// size explicitly. Returns `true` if the size changed, in which case the broker must send a
+    /// `PrefetchChanged` event.
     ///
-    /// If the subscription has a limited prefetch extension (extra deliveries allowed beyond the prefetch
-    /// size), the extension limit is reset to half the new size, rounded up.
+    /// If the subscription has a limited prefetch extension (extra deliveries allowed beyond the
+    /// prefetch size), the extension limit is reset to half the new size, rounded up.
     pub(super) fn adopt_prefetch(&mut self, key: &SubscriptionKey) -> bool {
         let Some(subscription) = self
             .subscription(key)
@@ -110,8 +110,8 @@ impl Model {
         true
     }
 
-    /// Clears `is_reported_slow` for each consumer that has credit again, so that the consumer is reported
-    /// the next time it stalls.
+    /// Clears `is_reported_slow` for each consumer that has credit again, so that the consumer is
+    /// reported the next time it stalls.
     pub(super) fn reset_slow_flags(&mut self) {
         for index in 0..self.subscriptions.len() {
             if self.has_credit(&self.subscriptions[index]) {
@@ -120,8 +120,8 @@ impl Model {
         }
     }
 
-    /// Checks the broker's `SlowConsumer` events. A stalled consumer must be reported exactly once per stall,
-    /// and only if messages are waiting for it.
+    /// Checks the broker's `SlowConsumer` events. A stalled consumer must be reported exactly once
+    /// per stall, and only if messages are waiting for it.
     pub(super) fn check_slow_consumers(&mut self, effects: &Effects) -> CheckResult {
         let mut reported = Vec::new();
         for (connection, event) in &effects.slow_consumers {
@@ -171,8 +171,8 @@ impl Model {
         Ok(())
     }
 
-    /// Returns the number of unacknowledged messages if the consumer is stalled. A consumer is stalled when
-    /// the application has received a full prefetch window without acknowledging it.
+    /// Returns the number of unacknowledged messages if the consumer is stalled. A consumer is
+    /// stalled when the application has received a full prefetch window without acknowledging it.
     fn stalled(&self, subscription: &Subscription) -> Option<u64> {
         let Credit::Window {
             extension: Some(1..),
@@ -196,8 +196,9 @@ impl Model {
             .then_some(unsettled.len() as u64)
     }
 
-    /// Returns whether a queued message is held up by this subscription. That is the case if the message is
-    /// reserved for this subscription, or if no consumer of the queue has credit to take it.
+    /// Returns whether a queued message is held up by this subscription. That is the case if the
+    /// message is reserved for this subscription, or if no consumer of the queue has credit to take
+    /// it.
     fn has_backlog(&self, subscription: &Subscription) -> bool {
         let Some(index) = self.next_for(subscription) else {
             return false;

@@ -13,7 +13,8 @@ use super::{CheckResult, violation};
 pub enum ExpectedResponse {
     /// Success.
     Done,
-    /// The request refers to a session, subscription or other resource that does not exist on its connection.
+    /// The request refers to a session, subscription or other resource that does not exist on its
+    /// connection.
     NotFound,
     /// The destination is invalid for this operation.
     InvalidDestination,
@@ -27,7 +28,8 @@ pub enum ExpectedResponse {
     Prepared(bool),
     /// The response to XA recover, which lists the ids of the prepared transactions.
     Recovered(Vec<Xid>),
-    /// The broker rejects a resent message because the outcome of the original send is not known yet.
+    /// The broker rejects a resent message because the outcome of the original send is not known
+    /// yet.
     InDoubt,
     /// The transaction was rolled back.
     RolledBack,
@@ -90,7 +92,8 @@ enum State {
     AfterBatches(Vec<BatchId>),
     /// The request must succeed by the time all pending message loads have finished.
     AfterLoads,
-    /// The request's connection has closed, so the broker may send any response or not respond at all.
+    /// The request's connection has closed, so the broker may send any response or not respond at
+    /// all.
     Dropped,
 }
 
@@ -99,7 +102,8 @@ enum State {
 pub(super) struct PendingRequests(Vec<PendingRequest>);
 
 impl PendingRequests {
-    /// Records that the broker must answer the request with `response` while it processes the current input.
+    /// Records that the broker must answer the request with `response` while it processes the
+    /// current input.
     pub(super) fn expect_now(
         &mut self,
         connection: ConnectionKey,
@@ -109,8 +113,8 @@ impl PendingRequests {
         self.set(connection, request_id, State::Due(response));
     }
 
-    /// Expects the broker to answer the request with `response` in the current step. Does nothing if the
-    /// request's connection has closed.
+    /// Expects the broker to answer the request with `response` in the current step. Does nothing
+    /// if the request's connection has closed.
     pub(super) fn expect_if_connected(
         &mut self,
         request_id: RequestId,
@@ -125,8 +129,8 @@ impl PendingRequests {
         }
     }
 
-    /// Marks the request as blocked. Any response is a violation until another `expect_*` call sets a new
-    /// expectation.
+    /// Marks the request as blocked. Any response is a violation until another `expect_*` call sets
+    /// a new expectation.
     pub(super) fn expect_pending(&mut self, connection: ConnectionKey, request_id: RequestId) {
         self.set(connection, request_id, State::Blocked);
     }
@@ -143,13 +147,14 @@ impl PendingRequests {
         }
     }
 
-    /// Records that the request must succeed by the time the store has finished loading all requested
-    /// messages.
+    /// Records that the request must succeed by the time the store has finished loading all
+    /// requested messages.
     pub(super) fn expect_after_loads(&mut self, connection: ConnectionKey, request_id: RequestId) {
         self.set(connection, request_id, State::AfterLoads);
     }
 
-    /// Records that the broker must not respond to the request until store batch `batch` has completed.
+    /// Records that the broker must not respond to the request until store batch `batch` has
+    /// completed.
     pub(super) fn wait_for(&mut self, request_id: RequestId, batch: BatchId) {
         for request in self
             .0
@@ -176,8 +181,8 @@ impl PendingRequests {
         self.0.clear();
     }
 
-    /// Allows the broker to leave the pending requests of `connection` unanswered, because the connection has
-    /// closed.
+    /// Allows the broker to leave the pending requests of `connection` unanswered, because the
+    /// connection has closed.
     pub(super) fn forget(&mut self, connection: ConnectionKey) {
         for request in self
             .0
@@ -188,7 +193,8 @@ impl PendingRequests {
         }
     }
 
-    /// Checks that `outcome` is the response expected for `request_id`, and stops tracking the request.
+    /// Checks that `outcome` is the response expected for `request_id`, and stops tracking the
+    /// request.
     pub(super) fn check_response(
         &mut self,
         request_id: RequestId,
@@ -217,8 +223,9 @@ impl PendingRequests {
         }
     }
 
-    /// Checks that the broker has sent every response that was due for the input it just processed. `is_idle`
-    /// means that no store write is pending, and `is_loading` that a message load is in flight.
+    /// Checks that the broker has sent every response that was due for the input it just processed.
+    /// `is_idle` means that no store write is pending, and `is_loading` that a message load is in
+    /// flight.
     pub(super) fn check(&self, is_idle: bool, is_loading: bool) -> CheckResult {
         for request in &self.0 {
             match &request.state {

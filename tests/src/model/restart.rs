@@ -14,11 +14,12 @@ impl Model {
     /// - Of the pending store batches, only the first `surviving_batches` are persisted.
     /// - `attempts` lists the delivery attempts that the broker recorded before the crash.
     /// - `marked` lists the messages that the broker marked as dispatched.
-    /// - `now` is the time of the restart. It may be in the past, to simulate a clock that was set back.
+    /// - `now` is the time of the restart. It may be in the past, to simulate a clock that was set
+    ///   back.
     ///
     /// # Errors
-    /// Returns a violation if `attempts` omits a delivery or contains a delivery count that is too high, or if
-    /// `marked` omits a message that a consumer holds.
+    /// Returns a violation if `attempts` omits a delivery or contains a delivery count that is too
+    /// high, or if `marked` omits a message that a consumer holds.
     pub fn restart(
         &mut self,
         surviving_batches: usize,
@@ -189,8 +190,8 @@ impl Model {
     ///
     /// - No entry in `attempts` may exceed the message's actual delivery count.
     /// - `attempts` must include each consumer's most recent redelivery.
-    /// - A message on its first delivery must instead be in `marked`, the list of messages marked as
-    ///   dispatched.
+    /// - A message on its first delivery must instead be in `marked`, the list of messages marked
+    ///   as dispatched.
     fn check_attempts(&self, attempts: &[Attempt], marked: &[StoredId]) -> CheckResult {
         for attempt in attempts {
             let entry = self
@@ -204,7 +205,8 @@ impl Model {
                     // A prepared transaction accounts for its own deliveries when it is resolved.
                     && !holder.locked_by.as_ref().is_some_and(|key| self.is_prepared(key))
             });
-            // The last delivery of a message that waits to be dead-lettered is counted only in its dead letter.
+            // The last delivery of a message that waits to be dead-lettered is counted only in its
+            // dead letter.
             let deliveries = match &entry.pending_dead_letter {
                 Some((_, deliveries)) => entry.failed_deliveries.max(*deliveries),
                 None => entry.failed_deliveries + u32::from(with_application),

@@ -18,7 +18,8 @@ use super::entry::{QueueKey, SubscriptionKey, TransactionKey};
 pub struct Connection {
     /// The connection's key in the state machine.
     pub key: ConnectionKey,
-    /// The connection id. The store combines it with a local transaction id to identify a transaction.
+    /// The connection id. The store combines it with a local transaction id to identify a
+    /// transaction.
     pub identity: ConnectionId,
     /// The JMS client id. Together with a subscription name, it identifies a durable subscription.
     pub client_id: Option<Arc<str>>,
@@ -44,8 +45,8 @@ pub struct Producer {
     pub id: ProducerId,
 }
 
-/// The model's state for a consumer's subscription. A closed subscription is kept until its session closes,
-/// because the session can still acknowledge the messages that the consumer received.
+/// The model's state for a consumer's subscription. A closed subscription is kept until its session
+/// closes, because the session can still acknowledge the messages that the consumer received.
 #[derive(Clone, Debug)]
 pub struct Subscription {
     /// The subscription key.
@@ -62,9 +63,11 @@ pub struct Subscription {
     pub credit: Credit,
     /// Whether the client left the prefetch at its default, which allows the broker to override it.
     pub has_default_credit: bool,
-    /// Whether the consumer has already been reported as slow. Reset when the consumer regains credit.
+    /// Whether the consumer has already been reported as slow. Reset when the consumer regains
+    /// credit.
     pub is_reported_slow: bool,
-    /// The number of messages that may still be dispatched with the credit that the consumer has granted.
+    /// The number of messages that may still be dispatched with the credit that the consumer has
+    /// granted.
     pub granted: u64,
     /// The portion of `granted` that the broker revokes when the pending drain request completes.
     pub draining: u64,
@@ -74,10 +77,11 @@ pub struct Subscription {
     pub epoch: u32,
     /// The delivery number of the latest dispatch.
     pub last_dispatched: u64,
-    /// The delivery number up to which the application is known to have received every delivery (inclusive).
+    /// The delivery number up to which the application is known to have received every delivery
+    /// (inclusive).
     pub last_delivered: u64,
-    /// The sequence numbers of deliveries that the application is known to have received, because an
-    /// individual ack referred to them.
+    /// The sequence numbers of deliveries that the application is known to have received, because
+    /// an individual ack referred to them.
     pub individually_delivered: BTreeSet<u64>,
 }
 
@@ -86,12 +90,13 @@ pub struct Subscription {
 pub struct Transaction {
     /// The transaction key.
     pub key: TransactionKey,
-    /// The connection that owns the transaction. `None` for a prepared XA transaction, which any connection
-    /// may complete.
+    /// The connection that owns the transaction. `None` for a prepared XA transaction, which any
+    /// connection may complete.
     pub owner: Option<ConnectionKey>,
     /// The connection that sent the transaction's messages.
     pub origin: ConnectionKey,
-    /// Whether the client has sent an XA `end`, which dissociates its connection from the transaction.
+    /// Whether the client has sent an XA `end`, which dissociates its connection from the
+    /// transaction.
     pub is_dissociated: bool,
     /// The uncommitted sends, in order.
     pub sends: Vec<TransactedSend>,
@@ -103,8 +108,8 @@ pub struct Transaction {
     pub completion: Option<(RequestId, CommitPhase)>,
     /// The store batch that writes the pending commit or prepare.
     pub completion_batch: Option<BatchId>,
-    /// Whether the transaction was recovered after a restart. A recovered transaction exists in the store
-    /// even if it has no operations.
+    /// Whether the transaction was recovered after a restart. A recovered transaction exists in the
+    /// store even if it has no operations.
     pub is_recovered: bool,
     /// The logical time at which the transaction was prepared, or `None` if it is not prepared.
     pub prepared: Option<u64>,
@@ -126,8 +131,9 @@ pub struct TransactedSend {
     pub message: Arc<Message>,
     /// The durable subscriptions that receive the message.
     pub durable_targets: Vec<QueueKey>,
-    /// Whether the message is delivered only to the durable subscriptions in `durable_targets`, skipping
-    /// non-durable subscribers. Set if the send was recovered from the store after a restart.
+    /// Whether the message is delivered only to the durable subscriptions in `durable_targets`,
+    /// skipping non-durable subscribers. Set if the send was recovered from the store after a
+    /// restart.
     pub is_durable_targets_only: bool,
     /// Identifies the in-memory copy of the message. See [`super::Entry::instance`].
     pub instance: u64,
@@ -135,12 +141,13 @@ pub struct TransactedSend {
     pub stored: Option<StoredId>,
     /// Whether the store has completed the write.
     pub is_written: bool,
-    /// The non-durable subscriptions that receive the message, if the broker chose them before the commit in
-    /// order to page the message out.
+    /// The non-durable subscriptions that receive the message, if the broker chose them before the
+    /// commit in order to page the message out.
     pub bound_targets: Option<Vec<QueueKey>>,
 }
 
-/// A send that is waiting either for producer flow control to unblock it or for its store write to complete.
+/// A send that is waiting either for producer flow control to unblock it or for its store write to
+/// complete.
 #[derive(Clone, Debug)]
 pub struct PendingSend {
     /// A sequence number that orders the sends by their arrival at the broker.
@@ -161,8 +168,8 @@ pub struct PendingSend {
     pub is_blocked_on_store: bool,
     /// Whether the message must be written to the store.
     pub needs_store: bool,
-    /// Whether the sending session had unacknowledged deliveries when the send arrived. The broker then
-    /// assumes that a message handler is sending.
+    /// Whether the sending session had unacknowledged deliveries when the send arrived. The broker
+    /// then assumes that a message handler is sending.
     pub is_from_handler: bool,
 }
 
@@ -179,18 +186,18 @@ pub struct PendingEnqueue {
     pub instance: u64,
     /// The operation that caused the enqueue.
     pub origin: Origin,
-    /// The store batch that writes the message. `None` until the model has found the write in the broker's
-    /// effects.
+    /// The store batch that writes the message. `None` until the model has found the write in the
+    /// broker's effects.
     pub batch: Option<BatchId>,
-    /// Resends of this message that arrived during the store write. They are answered when the write
-    /// completes.
+    /// Resends of this message that arrived during the store write. They are answered when the
+    /// write completes.
     pub resent: Vec<PendingSend>,
-    /// The message's original queue entry, if this send moves or dead-letters a message. The model puts the
-    /// entry back in the source queue if the send cannot proceed, either because the store is full or because
-    /// the message body is not in memory.
+    /// The message's original queue entry, if this send moves or dead-letters a message. The model
+    /// puts the entry back in the source queue if the send cannot proceed, either because the store
+    /// is full or because the message body is not in memory.
     pub source_entry: Option<Box<super::Entry>>,
-    /// Whether the write is waiting to be retried because the store was full. Until the retry, the model does
-    /// not expect to find the write in a store batch.
+    /// Whether the write is waiting to be retried because the store was full. Until the retry, the
+    /// model does not expect to find the write in a store batch.
     pub is_deferred: bool,
 }
 

@@ -36,8 +36,9 @@ pub fn appended_copies(
     copies.into_iter()
 }
 
-/// Reconstructs the send that `operation` stores, as `(first id, destination, message)`. The destination is
-/// composite if there are several queues. Returns `None` unless the operation is an append.
+/// Reconstructs the send that `operation` stores, as `(first id, destination, message)`. The
+/// destination is composite if there are several queues. Returns `None` unless the operation is an
+/// append.
 pub(super) fn appended(
     operation: &StoreOperation,
 ) -> Option<(StoredId, Destination, Arc<Message>)> {
@@ -65,8 +66,8 @@ pub(super) struct Row {
     not_before: Option<Timestamp>,
     /// The start of the redelivery delay that ends at `not_before`.
     since: Timestamp,
-    /// The effective end of the redelivery delay. It is earlier than `not_before` if the clock was set back
-    /// during a restart.
+    /// The effective end of the redelivery delay. It is earlier than `not_before` if the clock was
+    /// set back during a restart.
     delayed_until: Option<Timestamp>,
     conversion_failed: bool,
     possibly_delivered: bool,
@@ -138,10 +139,10 @@ impl StoreModel {
         }
     }
 
-    /// Simulates store recovery at time `now` and returns the recovered state. Delivery counts are raised to
-    /// match `attempts`, the delivery attempts recorded before the crash. Open transactions are discarded
-    /// unless they were prepared. `marked` lists the messages that were marked as dispatched, which are now
-    /// flagged as redelivered.
+    /// Simulates store recovery at time `now` and returns the recovered state. Delivery counts are
+    /// raised to match `attempts`, the delivery attempts recorded before the crash. Open
+    /// transactions are discarded unless they were prepared. `marked` lists the messages that were
+    /// marked as dispatched, which are now flagged as redelivered.
     pub(super) fn recover(
         &mut self,
         attempts: &[Attempt],
@@ -266,8 +267,9 @@ impl StoreModel {
             .collect()
     }
 
-    /// Lists the message copies that `operation` enqueues, as `(store id, recipient, message)`. A durable
-    /// subscription gets a copy only if the subscription was created before the logical time `as_of`.
+    /// Lists the message copies that `operation` enqueues, as `(store id, recipient, message)`. A
+    /// durable subscription gets a copy only if the subscription was created before the logical
+    /// time `as_of`.
     fn copies(
         &self,
         operation: &StoreOperation,
@@ -308,8 +310,8 @@ impl StoreModel {
         }
     }
 
-    /// Returns the time at which the message's redelivery delay ends, adjusted for any clock change at
-    /// restart.
+    /// Returns the time at which the message's redelivery delay ends, adjusted for any clock change
+    /// at restart.
     pub(super) fn delayed_until(&self, stored: StoredId) -> Option<Timestamp> {
         self.rows[self.find(stored)?].1.delayed_until
     }
@@ -479,8 +481,9 @@ impl Row {
 }
 
 impl Model {
-    /// Checks that the store holds exactly the persistent messages that are still in the model's queues, each
-    /// with the correct delivery state. The comparison is skipped while store batches are pending.
+    /// Checks that the store holds exactly the persistent messages that are still in the model's
+    /// queues, each with the correct delivery state. The comparison is skipped while store batches
+    /// are pending.
     pub(super) fn check_store(
         &self,
         totals: impl Fn(&Recipient) -> Option<LifetimeStats>,

@@ -72,8 +72,8 @@ impl Model {
         }
     }
 
-    /// Handles the result of writing a message to the store. The message is enqueued only if the write
-    /// succeeded.
+    /// Handles the result of writing a message to the store. The message is enqueued only if the
+    /// write succeeded.
     fn on_append_completed(
         &mut self,
         batch: BatchId,

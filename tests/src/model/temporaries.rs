@@ -59,8 +59,8 @@ impl Model {
         ExpectedResponse::Created(destination.clone())
     }
 
-    /// Handles a request to delete a temporary destination. The request fails if the connection is not the
-    /// owner or if the destination has consumers.
+    /// Handles a request to delete a temporary destination. The request fails if the connection is
+    /// not the owner or if the destination has consumers.
     pub(super) fn delete_temporary(
         &mut self,
         connection: ConnectionKey,
@@ -79,8 +79,8 @@ impl Model {
         ExpectedResponse::Done
     }
 
-    /// Removes a temporary destination, discards its messages and rejects any blocked sends addressed to it.
-    /// A transaction that has already sent to the destination can still commit.
+    /// Removes a temporary destination, discards its messages and rejects any blocked sends
+    /// addressed to it. A transaction that has already sent to the destination can still commit.
     pub(super) fn remove_temporary(&mut self, destination: &Destination) {
         self.temporaries
             .retain(|temporary| temporary.destination != *destination);

@@ -33,8 +33,8 @@ impl Model {
         })
     }
 
-    /// Converts the store's id for a transaction into the model's key. Returns `None` if the transaction no
-    /// longer exists.
+    /// Converts the store's id for a transaction into the model's key. Returns `None` if the
+    /// transaction no longer exists.
     pub(super) fn resolve_transaction(
         &self,
         transaction: &StoreTransaction,
@@ -97,8 +97,8 @@ impl Model {
         }
     }
 
-    /// Marks a transaction rollback-only and fails its blocked sends. If a commit or prepare is already waiting
-    /// for them, that request fails too.
+    /// Marks a transaction rollback-only and fails its blocked sends. If a commit or prepare is
+    /// already waiting for them, that request fails too.
     pub(super) fn mark_rollback_only(&mut self, key: &TransactionKey) {
         let Some(transaction) = self.transaction_mut(key) else {
             return;
@@ -110,7 +110,8 @@ impl Model {
         self.fail_blocked_sends(key);
     }
 
-    /// Records that the transaction is about to fail for lack of space, unless it has failed already.
+    /// Records that the transaction is about to fail for lack of space, unless it has failed
+    /// already.
     pub(super) fn record_lack_of_space(&mut self, key: &TransactionKey) {
         if let Some(transaction) = self.transaction_mut(key) {
             transaction.is_full |= !transaction.is_rollback_only;
@@ -130,8 +131,8 @@ impl Model {
         }
     }
 
-    /// Handles a commit or prepare request. Any connection may commit a prepared transaction. For other
-    /// transactions, the request must come from the owning connection.
+    /// Handles a commit or prepare request. Any connection may commit a prepared transaction. For
+    /// other transactions, the request must come from the owning connection.
     pub(super) fn request_completion(
         &mut self,
         connection: ConnectionKey,
@@ -160,15 +161,16 @@ impl Model {
         }
         transaction.completion = Some((request_id, phase));
         let is_rollback_only = transaction.is_rollback_only;
-        // `complete_ready_transactions` sets the response once the machine's store batches are known.
+        // `complete_ready_transactions` sets the response once the machine's store batches are
+        // known.
         self.requests.expect_pending(connection, request_id);
         if is_rollback_only {
             self.fail_completion(&key);
         }
     }
 
-    /// Completes each requested commit or prepare that has nothing to wait for: its transaction has no
-    /// blocked sends and needs no store write.
+    /// Completes each requested commit or prepare that has nothing to wait for: its transaction has
+    /// no blocked sends and needs no store write.
     pub(super) fn complete_ready_transactions(&mut self) {
         while let Some(key) = self
             .transactions
@@ -205,8 +207,8 @@ impl Model {
                 .any(|entry| entry.is_locked_by(key) && entry.is_stored())
     }
 
-    /// Applies a prepare or commit after it has become durable. A commit publishes the sent messages in order
-    /// and removes the acknowledged messages.
+    /// Applies a prepare or commit after it has become durable. A commit publishes the sent
+    /// messages in order and removes the acknowledged messages.
     pub(super) fn complete_transaction(&mut self, key: &TransactionKey) {
         let has_acks = self.entries.iter().any(|entry| entry.is_locked_by(key));
         let order = self.instances;
@@ -293,8 +295,8 @@ impl Model {
         }
     }
 
-    /// Records the sequence numbers of the transaction's persisted messages, so that resends are detected as
-    /// duplicates.
+    /// Records the sequence numbers of the transaction's persisted messages, so that resends are
+    /// detected as duplicates.
     fn record_sequences(&mut self, key: &TransactionKey) {
         let Some(transaction) = self
             .transactions
@@ -324,8 +326,8 @@ impl Model {
         self.roll_back(key, None);
     }
 
-    /// Fails the commit of a prepared transaction. The transaction stays prepared, so the commit can be
-    /// retried.
+    /// Fails the commit of a prepared transaction. The transaction stays prepared, so the commit
+    /// can be retried.
     pub(super) fn stay_prepared(&mut self, key: &TransactionKey) {
         let Some(transaction) = self.transaction_mut(key) else {
             return;
@@ -339,8 +341,9 @@ impl Model {
 
     /// Rolls back a transaction by discarding its sends and undoing its acks.
     ///
-    /// Each message that the transaction acknowledged becomes unacknowledged again and stays with its
-    /// consumer. If that consumer has closed, the message is requeued and its delivery count is incremented.
+    /// Each message that the transaction acknowledged becomes unacknowledged again and stays with
+    /// its consumer. If that consumer has closed, the message is requeued and its delivery count is
+    /// incremented.
     pub(super) fn roll_back(&mut self, key: &TransactionKey, cause: Option<&Cause>) {
         let Some(transaction) = self.remove_transaction(key) else {
             return;

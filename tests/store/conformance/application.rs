@@ -12,8 +12,8 @@ use corriere_tests::databases::{Database, PASSWORD};
 use crate::conformance::harness::{Backend, DEADLINE, RUNTIME, assert_fails, wait_until};
 use crate::conformance::operations::{orders, xid};
 
-/// Starts an application whose broker uses the database at `url`. `settings` is appended to the `[broker]`
-/// table.
+/// Starts an application whose broker uses the database at `url`. `settings` is appended to the
+/// `[broker]` table.
 fn start(name: &str, url: &str, settings: &str) -> Result<Application, Error> {
     let config = format!("[broker]\nname = '{name}'\nstore.url = '{url}'\n{settings}");
     let document = Document::from_text("config.toml", &config).unwrap();
@@ -35,8 +35,8 @@ fn journaled(backend: &Backend) -> String {
     )
 }
 
-/// Calls `step(app, is_restarted)` on a new SQLite store and again after a restart. Runs both with and
-/// without a local journal.
+/// Calls `step(app, is_restarted)` on a new SQLite store and again after a restart. Runs both with
+/// and without a local journal.
 fn before_and_after_a_restart(name: &str, step: impl Fn(&Application, bool)) {
     for is_journaled in [false, true] {
         let backend = Backend::sqlite();
@@ -332,7 +332,8 @@ pub(crate) fn sends_time_out_during_an_outage_unless_the_store_is_journaled(serv
     server.stop();
     let standby = std::thread::spawn(move || start(&standby_name, &standby_url, "standby = true"));
     RUNTIME.block_on(send(&buffered)).unwrap().unwrap();
-    // A send that reaches the store before it detects the outage is in doubt, and is stored afterwards.
+    // A send that reaches the store before it detects the outage is in doubt, and is stored
+    // afterwards.
     let mut confirmed = 1;
     wait_until(|| {
         let error = RUNTIME

@@ -1,8 +1,9 @@
 //! The state that a broker keeps in facts and internal queues. A store does not interpret them,
 //! but their encoding is part of the format too.
 //!
-//! The `broker` fixtures hold this state. If a released one does, keep [`assert_state`] true for it. Both functions
-//! start their manual clock at the same fixed time, so nothing in a fixture ever expires.
+//! The `broker` fixtures hold this state. If a released one does, keep [`assert_state`] true for
+//! it. Both functions start their manual clock at the same fixed time, so nothing in a fixture ever
+//! expires.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -37,7 +37,8 @@ impl Cluster {
             let mut options = Options::new(&member.name, members.clone());
             // An election that the test has not asked for would fail the store.
             options.election_timeout = Duration::from_secs(45);
-            // A process that another test is starting can briefly inherit the socket that probed the port.
+            // A process that another test is starting can briefly inherit the socket that probed
+            // the port.
             let mut node = None;
             wait_until(|| {
                 let started = Node::start(Arc::new(Disk), journal.clone(), options.clone());
@@ -55,7 +56,8 @@ impl Cluster {
         }
     }
 
-    /// Returns a store on another member than the last time, so that it has only what was replicated.
+    /// Returns a store on another member than the last time, so that it has only what was
+    /// replicated.
     pub(crate) fn take_over(&self) -> ReplicatedStore {
         if self.has_led.swap(true, Ordering::Relaxed) {
             let is_current = |node: &Node| {

@@ -1,6 +1,8 @@
-//! A short history that uses every store operation and every encoding, and the state that it must leave behind.
+//! A short history that uses every store operation and every encoding, and the state that it must
+//! leave behind.
 //!
-//! The stores in `fixtures` hold this history. If a released one does, keep [`assert_contents`] true for it.
+//! The stores in `fixtures` hold this history. If a released one does, keep [`assert_contents`]
+//! true for it.
 
 use std::sync::Arc;
 
@@ -171,7 +173,8 @@ pub(crate) fn write_history(store: &Store) {
     dispatch(&store.opened);
 }
 
-/// Asserts that a store has recovered the history, and that a prepared transaction can still commit.
+/// Asserts that a store has recovered the history, and that a prepared transaction can still
+/// commit.
 pub(crate) fn assert_contents(store: &Store) {
     let recovered = store.recovered();
     let in_each_round = |ids: &[u64]| {

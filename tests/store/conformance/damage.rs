@@ -1,5 +1,6 @@
-//! Damages a store that has every kind of record, and runs everything that reads it. Nothing may report success on a
-//! wrong result, and a repair must keep whatever the damaged record does not hold.
+//! Damages a store that has every kind of record, and runs everything that reads it. Nothing may
+//! report success on a wrong result, and a repair must keep whatever the damaged record does not
+//! hold.
 //!
 //! `CORRIERE_SEED` repeats a long run, and `CORRIERE_FLIPS` sets its length.
 
@@ -55,8 +56,8 @@ fn write(store: &JournalStore, batch: Vec<StoreOperation>) {
     result.try_recv().unwrap().unwrap();
 }
 
-/// Returns the disk of a broker that has stopped or crashed. The records of the first round have been reclaimed or
-/// relocated, so only the checkpoint has its subscriptions and facts.
+/// Returns the disk of a broker that has stopped or crashed. The records of the first round have
+/// been reclaimed or relocated, so only the checkpoint has its subscriptions and facts.
 fn filled(is_closed: bool) -> SimFileSystem {
     let disk = SimFileSystem::new();
     let store = open(&disk, STORE).unwrap();
@@ -104,7 +105,8 @@ fn filled(is_closed: bool) -> SimFileSystem {
         );
         store.close().unwrap();
     } else {
-        // Damage to the last write before a crash cannot be told from a torn write, so that write holds nothing.
+        // Damage to the last write before a crash cannot be told from a torn write, so that write
+        // holds nothing.
         write(&store, vec![delete("absent")]);
         write(&store, vec![delete("absent")]);
     }
@@ -118,7 +120,8 @@ struct Contents {
     order: Vec<u64>,
     states: BTreeMap<u64, DeliveryState>,
     subscriptions: BTreeSet<String>,
-    /// The subscriptions whose next subscriber would discard the backlog if the settings were wrong.
+    /// The subscriptions whose next subscriber would discard the backlog if the settings were
+    /// wrong.
     trusted: BTreeSet<String>,
     facts: Vec<Fact>,
     /// Each prepared branch, with the messages that it has acknowledged.
@@ -217,7 +220,8 @@ impl Contents {
         missing
     }
 
-    /// Asserts that `found` is the same as `self`, apart from messages whose read reported an error.
+    /// Asserts that `found` is the same as `self`, apart from messages whose read reported an
+    /// error.
     fn assert_matches(&self, found: &Self, damage: &Damage) {
         let missing = self.missing_from(found);
         assert_eq!(

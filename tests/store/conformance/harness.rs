@@ -68,7 +68,8 @@ impl Backend {
         }
     }
 
-    /// Adds a local journal whose checkpoints are frequent enough to overlap with a test's operations.
+    /// Adds a local journal whose checkpoints are frequent enough to overlap with a test's
+    /// operations.
     pub(crate) fn journaled(mut self) -> Self {
         let options = self
             .journal
@@ -142,7 +143,8 @@ impl Store {
         RUNTIME.block_on(SqlStore::connect(options)).map(Self::new)
     }
 
-    /// Submits all batches at once, and returns the index and result of each in the order of completion.
+    /// Submits all batches at once, and returns the index and result of each in the order of
+    /// completion.
     pub(crate) fn pipeline(
         &self,
         batches: Vec<Vec<StoreOperation>>,
@@ -220,8 +222,9 @@ impl Store {
         self.inner.close().unwrap();
     }
 
-    /// Returns the recovered state with every message listed individually. If the store reported a range of
-    /// messages only as a `PageSummary`, this method scans the range and checks it against the summary.
+    /// Returns the recovered state with every message listed individually. If the store reported a
+    /// range of messages only as a `PageSummary`, this method scans the range and checks it against
+    /// the summary.
     pub(crate) fn recovered(&self) -> Recovered {
         let mut recovered = self.opened.recovered.clone();
         for it in &mut recovered.queues {
@@ -294,7 +297,8 @@ pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Asserts that `result` is an error that mentions `expected` and does not reveal the database password.
+/// Asserts that `result` is an error that mentions `expected` and does not reveal the database
+/// password.
 #[track_caller]
 pub(crate) fn assert_fails<T>(result: Result<T, impl std::error::Error>, expected: &str) {
     let error = result.map(drop).expect_err(expected);

@@ -1,5 +1,5 @@
-//! Applies the same random operations and crashes to the store under test and to a reference journal store,
-//! and compares the results.
+//! Applies the same random operations and crashes to the store under test and to a reference
+//! journal store, and compares the results.
 
 use corriere_broker_store::{
     Addressee, DeliveryState, EnqueueReason, Hold, Recipient, RemoveReason, StoreOperation,
@@ -85,8 +85,8 @@ fn dead_letters() -> Destination {
 struct History {
     random: Random,
     last_id: u64,
-    /// The store ids of the messages that were in any queue or subscription when the current test round
-    /// began.
+    /// The store ids of the messages that were in any queue or subscription when the current test
+    /// round began.
     visible: Vec<u64>,
     prepared: Vec<u64>,
 }

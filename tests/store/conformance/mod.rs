@@ -1,7 +1,7 @@
 //! Conformance tests for message stores, and failure tests for the SQL store.
 //!
-//! The conformance tests run against the journal store, the replicated store, and the SQL store on each supported
-//! database. The SQL store is tested with and without its local journal.
+//! The conformance tests run against the journal store, the replicated store, and the SQL store on
+//! each supported database. The SQL store is tested with and without its local journal.
 
 #![cfg(unix)]
 
@@ -51,8 +51,8 @@ fn journaled_sqlite_passes_the_conformance_suite() {
     run_suite(|_| Backend::sqlite().journaled());
 }
 
-/// Defines the tests that run against a database server. Each test starts its own server and runs several
-/// scenarios against it.
+/// Defines the tests that run against a database server. Each test starts its own server and runs
+/// several scenarios against it.
 macro_rules! server_tests {
     ($server:ident) => {
         mod $server {

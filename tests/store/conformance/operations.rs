@@ -23,8 +23,8 @@ fn events() -> Destination {
     Destination::topic("events").unwrap()
 }
 
-/// Returns one of three subscription names. They differ only in case or trailing space, which some SQL
-/// collations ignore.
+/// Returns one of three subscription names. They differ only in case or trailing space, which some
+/// SQL collations ignore.
 pub(crate) fn subscription(number: usize) -> SubscriptionName {
     SubscriptionName {
         client_id: "o'brien? \0 {now} 📦".into(),

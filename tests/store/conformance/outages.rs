@@ -1,4 +1,5 @@
-//! Tests how the SQL store handles fencing, rejected writes, and connections that fail during a commit.
+//! Tests how the SQL store handles fencing, rejected writes, and connections that fail during a
+//! commit.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -194,8 +195,8 @@ pub(crate) fn standby_takes_over_from_a_master_that_is_cut_off_while_it_holds_th
 enum Fault {
     LoseRequest,
     LoseResponse,
-    /// A network partition. The proxy stops forwarding and refuses new connections, but keeps its connection
-    /// to the database open.
+    /// A network partition. The proxy stops forwarding and refuses new connections, but keeps its
+    /// connection to the database open.
     Partition,
 }
 

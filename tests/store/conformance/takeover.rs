@@ -1,5 +1,5 @@
-//! Failover test. Runs a master and a standby broker as separate processes, and injects faults while clients
-//! send and receive.
+//! Failover test. Runs a master and a standby broker as separate processes, and injects faults
+//! while clients send and receive.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read};
@@ -140,8 +140,8 @@ impl Cluster {
         self.nodes.iter().position(|node| node.url.get().is_some())
     }
 
-    /// Waits until the master broker has confirmed more sends, then removes the master from `nodes` and
-    /// returns it.
+    /// Waits until the master broker has confirmed more sends, then removes the master from `nodes`
+    /// and returns it.
     #[track_caller]
     fn take_master(&mut self) -> Node {
         self.wait_for_progress();
@@ -193,7 +193,8 @@ impl Node {
         }
     }
 
-    /// Returns once every thread has stopped. On a busy machine, they can serve a request after `kill` has returned.
+    /// Returns once every thread has stopped. On a busy machine, they can serve a request after
+    /// `kill` has returned.
     fn pause(&self) {
         kill(self.pid(), Signal::SIGSTOP).unwrap();
         waitpid(self.pid(), Some(WaitPidFlag::WUNTRACED)).unwrap();
@@ -232,8 +233,8 @@ async fn produce(template: JmsTemplate, oracle: Arc<Mutex<Oracle>>) -> anyhow::R
     Ok(())
 }
 
-/// Receives until the broker stops. The consumer is slower than the producers, so that the queue has a
-/// backlog whenever a fault is injected.
+/// Receives until the broker stops. The consumer is slower than the producers, so that the queue
+/// has a backlog whenever a fault is injected.
 async fn consume(url: String, oracle: Arc<Mutex<Oracle>>) -> anyhow::Result<()> {
     let acknowledged = oracle.lock().unwrap().acknowledged.clone();
     let connection = ConnectionFactory::from_url(&url)?
@@ -252,7 +253,8 @@ async fn consume(url: String, oracle: Arc<Mutex<Oracle>>) -> anyhow::Result<()> 
             oracle.resurrected.extend(acknowledged.get(&number));
             oracle.is_draining
         };
-        // An acknowledgement covers the earlier messages too, so occasional ones keep the prefetch window open.
+        // An acknowledgement covers the earlier messages too, so occasional ones keep the prefetch
+        // window open.
         if !is_draining || number % 10 == 0 {
             delivery.acknowledge().await?;
             oracle.lock().unwrap().acknowledged.insert(number);

@@ -1,6 +1,8 @@
-//! Opens the stores in `tests/store/fixtures`, which earlier builds have written, and refuses newer ones.
+//! Opens the stores in `tests/store/fixtures`, which earlier builds have written, and refuses newer
+//! ones.
 //!
-//! `CONFIG_DOCS=overwrite cargo test --workspace --all-features --test stores upgrades::` rewrites the fixtures of [`GENERATION`].
+//! `CONFIG_DOCS=overwrite cargo test --workspace --all-features --test stores upgrades::` rewrites
+//! the fixtures of [`GENERATION`].
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -26,7 +28,8 @@ use crate::conformance::broker_state::{assert_state, write_state};
 use crate::conformance::contents::{ROUNDS, assert_contents, dispatch, round, write_history};
 use crate::conformance::harness::{Backend, DEADLINE, RUNTIME, Store, assert_fails, wait_until};
 
-/// The number of the newest fixtures. A release freezes them, so raise it for the first change of a format after that.
+/// The number of the newest fixtures. A release freezes them, so raise it for the first change of a
+/// format after that.
 const GENERATION: u32 = 2;
 /// The number of the oldest fixtures that can be opened.
 const OLDEST: u32 = 2;
@@ -63,8 +66,8 @@ fn fixture(kind: &str, generation: u32) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("store/fixtures/{kind}-{generation}.gz"))
 }
 
-/// Replaces the newest fixture with the directory that `write` fills, if that was asked for. A fixture is a line with
-/// the length and the path of each file, followed by its contents.
+/// Replaces the newest fixture with the directory that `write` fills, if that was asked for. A
+/// fixture is a line with the length and the path of each file, followed by its contents.
 fn regenerate(kind: &str, write: fn(&Path)) {
     if !std::env::var("CONFIG_DOCS").is_ok_and(|value| value == "overwrite") {
         return;
@@ -117,7 +120,8 @@ fn journal_options(directory: &Path) -> JournalOptions {
     options
 }
 
-/// Leaves the first round in the checkpoint, and the second one in the records that recovery replays.
+/// Leaves the first round in the checkpoint, and the second one in the records that recovery
+/// replays.
 fn write_journal(directory: &Path) {
     let mut options = journal_options(directory);
     options.resident_messages = 8;

@@ -1,4 +1,5 @@
-//! An in-memory store into which bugs can be injected, to verify that the test oracles detect each bug.
+//! An in-memory store into which bugs can be injected, to verify that the test oracles detect each
+//! bug.
 //!
 //! Unlike `corriere_broker_simulation::FakeStore`, it simulates a disk that crashes and recovers.
 
@@ -44,13 +45,15 @@ pub(crate) enum StoreBug {
     ForgetsPrepared,
     /// Reports a batch as complete before writing it.
     ConfirmsEarly,
-    /// Stores a topic message for only the first of the durable subscriptions that should receive it.
+    /// Stores a topic message for only the first of the durable subscriptions that should receive
+    /// it.
     KeepsOneCopy,
     /// Loses durable subscriptions in a crash.
     ForgetsSubscriptions,
     /// Ignores unsubscribes, so deleted durable subscriptions reappear after recovery.
     IgnoresUnsubscribe,
-    /// After a crash, restores a recreated durable subscription with its old topic and `no_local` flag.
+    /// After a crash, restores a recreated durable subscription with its old topic and `no_local`
+    /// flag.
     IgnoresRecreate,
     /// Loses the `no_local` flag.
     ForgetsNoLocal,
@@ -78,8 +81,8 @@ pub(crate) const STORE_BUGS: &[StoreBug] = &[
     StoreBug::ForgetsSelectors,
 ];
 
-/// An in-memory store with a deliberate bug. It implements both the message store and the [`Disk`] that the
-/// store is opened from.
+/// An in-memory store with a deliberate bug. It implements both the message store and the [`Disk`]
+/// that the store is opened from.
 #[derive(Clone, Debug)]
 pub(crate) struct BuggyStore {
     bug: StoreBug,
@@ -122,8 +125,8 @@ impl BuggyStore {
 }
 
 impl State {
-    /// Simulates one disk operation. Returns `false` if the scheduled crash occurs at this operation or has
-    /// already occurred.
+    /// Simulates one disk operation. Returns `false` if the scheduled crash occurs at this
+    /// operation or has already occurred.
     fn try_operation(&mut self) -> bool {
         if self.has_crashed {
             return false;

@@ -37,8 +37,8 @@ pub(crate) struct Clients {
     pub(crate) connections: Vec<Connection>,
     pub(crate) sessions: Vec<Session>,
     pub(crate) consumers: Vec<Consumer>,
-    /// XA branches that await a commit or rollback. Includes branches whose prepare is still pending and
-    /// branches recovered after a restart.
+    /// XA branches that await a commit or rollback. Includes branches whose prepare is still
+    /// pending and branches recovered after a restart.
     pub(crate) branches: Vec<Branch>,
     /// An upper bound on the memory of the non-persistent messages sent since the last restart.
     pub(crate) non_persistent_bytes: u64,
@@ -83,8 +83,8 @@ pub(crate) struct Consumer {
 #[derive(Clone, Debug)]
 pub(crate) struct Branch {
     xid: Xid,
-    /// The id of the request that prepared this branch. `None` if the broker recovered the branch after a
-    /// restart.
+    /// The id of the request that prepared this branch. `None` if the broker recovered the branch
+    /// after a restart.
     prepare: Option<RequestId>,
 }
 
@@ -98,7 +98,8 @@ pub(crate) struct MessageSpec {
 }
 
 impl Clients {
-    /// Drops all client state after a restart, and starts tracking the XA branches that the broker recovered.
+    /// Drops all client state after a restart, and starts tracking the XA branches that the broker
+    /// recovered.
     pub(crate) fn reset(&mut self, recovered: &Recovered) {
         let branches = recovered.prepared.iter().map(|branch| Branch {
             xid: branch.xid.clone(),
@@ -277,8 +278,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Checks message group exclusivity: no other consumer of the queue may hold a message from the same
-    /// group as `dispatch`.
+    /// Checks message group exclusivity: no other consumer of the queue may hold a message from the
+    /// same group as `dispatch`.
     fn check_group(&mut self, from: &Origin, dispatch: &Dispatch) -> CheckResult {
         let Some(group) = dispatch
             .message
@@ -308,8 +309,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Returns the session's open transaction, beginning one if necessary. Returns `None` if the session is
-    /// not transacted.
+    /// Returns the session's open transaction, beginning one if necessary. Returns `None` if the
+    /// session is not transacted.
     fn transaction(&mut self, session: usize) -> Result<Option<TransactionId>, Violation> {
         let Session {
             connection,
@@ -338,7 +339,8 @@ impl Harness {
         let session = &mut self.clients.sessions[session];
         session.transaction = Some(transaction.clone());
         if mode == TransactionMode::Xa {
-            // Branches may commit in any order, so give each its own producer id for the ordering check.
+            // Branches may commit in any order, so give each its own producer id for the ordering
+            // check.
             session.identity = format!("crash-xid:{number}").into();
             session.sequence = 0;
         }
@@ -400,7 +402,8 @@ impl Harness {
         } else {
             DeliveryMode::NonPersistent
         };
-        // The broker names the original destination in every forwarded copy, and in no other message.
+        // The broker names the original destination in every forwarded copy, and in no other
+        // message.
         let mut expected = message.clone();
         if is_forwarded {
             let source = Value::String(format!("queue://{FORWARDING_QUEUE}").into());
@@ -448,7 +451,8 @@ impl Harness {
             };
             let number = dispatch.number;
             self.oracle.record_delivered(&state.from, &id_of(&dispatch));
-            // Attempts are recorded only for flagged messages, which short histories rarely produce otherwise.
+            // Attempts are recorded only for flagged messages, which short histories rarely produce
+            // otherwise.
             if dispatch.delivery_count == 1 && number % 2 == 1 {
                 self.oracle.record_flag(&state.from, &id_of(&dispatch));
                 dispatch.delivery_count = 2;
@@ -472,8 +476,8 @@ impl Harness {
             let has_crashed = self.has_crashed();
             let state = &mut self.clients.consumers[consumer];
             state.last_delivered = number;
-            // A crash while the delivery attempt is being recorded may lose both this record and the previous
-            // one.
+            // A crash while the delivery attempt is being recorded may lose both this record and
+            // the previous one.
             if !has_crashed {
                 state.unacked.push_back(dispatch);
             }
@@ -531,8 +535,8 @@ impl Harness {
         self.submit(connection, request_id, Command::Acknowledge(ack))
     }
 
-    /// Reports that the consumer with index `consumer` failed to process `dispatches`, and asks the broker to
-    /// redeliver them. `delay` is the redelivery delay in milliseconds.
+    /// Reports that the consumer with index `consumer` failed to process `dispatches`, and asks the
+    /// broker to redeliver them. `delay` is the redelivery delay in milliseconds.
     pub(crate) fn redeliver(
         &mut self,
         consumer: usize,
@@ -621,9 +625,9 @@ impl Harness {
 
     /// Records in the oracle which message each consumer is currently processing.
     ///
-    /// If the broker process is then killed, the oracle expects recovery to flag every unacknowledged message
-    /// as redelivered. If a consumer was processing a redelivery, the recovered delivery count must also
-    /// include that attempt.
+    /// If the broker process is then killed, the oracle expects recovery to flag every
+    /// unacknowledged message as redelivered. If a consumer was processing a redelivery, the
+    /// recovered delivery count must also include that attempt.
     pub(crate) fn record_in_flight_attempts(&mut self) {
         for consumer in &self.clients.consumers {
             consumer
@@ -649,8 +653,8 @@ impl Harness {
         self.clients.consumers[consumer].buffer.drain(..).collect()
     }
 
-    /// Simulates handing a message to the application: records it as delivered and adds it to the consumer's
-    /// unacknowledged messages. `dispatch` must come from `take_buffer`.
+    /// Simulates handing a message to the application: records it as delivered and adds it to the
+    /// consumer's unacknowledged messages. `dispatch` must come from `take_buffer`.
     pub(crate) fn push_unacked(&mut self, consumer: usize, dispatch: Dispatch) {
         let state = &mut self.clients.consumers[consumer];
         self.oracle.record_delivered(&state.from, &id_of(&dispatch));

@@ -1,5 +1,5 @@
-//! Checks that the random operation sequences exercise every broker behaviour, so that the crash tests cannot
-//! pass vacuously.
+//! Checks that the random operation sequences exercise every broker behaviour, so that the crash
+//! tests cannot pass vacuously.
 
 /// Coverage counters that record how often each event of interest occurred across all test runs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,14 +17,15 @@ pub(crate) struct Coverage {
     pub(crate) unconfirmed_batches: u64,
     /// The number of messages loaded from the store for delivery to a consumer.
     pub(crate) loads: u64,
-    /// The number of times the broker scanned the store to reload a page of queue entries that were not in
-    /// memory.
+    /// The number of times the broker scanned the store to reload a page of queue entries that were
+    /// not in memory.
     pub(crate) scans: u64,
     /// The number of dispatches to consumers that have a selector.
     pub(crate) selected: u64,
     /// The number of times a grouped message was dispatched from a queue that had another consumer.
     pub(crate) contested_groups: u64,
-    /// The number of transactions whose topic messages were paged out before a commit, prepare or rollback.
+    /// The number of transactions whose topic messages were paged out before a commit, prepare or
+    /// rollback.
     pub(crate) paged_transactions: u64,
     pub(crate) attempts: u64,
     /// The number of messages that the application was processing when a crash occurred.

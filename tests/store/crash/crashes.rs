@@ -1,5 +1,5 @@
-//! Crash recovery tests. A workload is replayed many times, crashing the broker at a different disk operation
-//! each time.
+//! Crash recovery tests. A workload is replayed many times, crashing the broker at a different disk
+//! operation each time.
 
 use corriere_broker::machine::StepLimits;
 use corriere_broker_simulation::CrashMode;
@@ -13,8 +13,8 @@ use crate::crash::runner::{Crash, Failure, crashes, random_crash_mode, random_st
 const DEFAULT_SEED: u64 = 1;
 /// The number of long histories when `CORRIERE_CASES` is not set.
 const LONG_HISTORIES: u64 = 50;
-/// The number of actions in a history for the exhaustive crash test. The history is kept short because it is
-/// rerun for every disk operation that it performs.
+/// The number of actions in a history for the exhaustive crash test. The history is kept short
+/// because it is rerun for every disk operation that it performs.
 const SHORT_HISTORY_LEN: usize = 70;
 const LONG_HISTORY_LEN: usize = 260;
 /// How many more histories the exhaustive crash test runs, at most, to cover every event.
@@ -50,8 +50,8 @@ impl Case {
         )
     }
 
-    /// Runs the test case and returns its coverage and the number of disk operations. If an invariant is
-    /// violated, panics with the trace of the shortest failing prefix of the history.
+    /// Runs the test case and returns its coverage and the number of disk operations. If an
+    /// invariant is violated, panics with the trace of the shortest failing prefix of the history.
     fn assert_no_violation(&self) -> (Coverage, u64) {
         self.run().unwrap_or_else(|failure| {
             let (length, failure) = self.shrink(failure);
@@ -66,7 +66,8 @@ impl Case {
         })
     }
 
-    /// Finds the shortest prefix of the history that still fails. Returns the prefix length and the failure.
+    /// Finds the shortest prefix of the history that still fails. Returns the prefix length and the
+    /// failure.
     fn shrink(&self, original: Failure) -> (usize, Failure) {
         let actions = self.actions();
         for length in 0..actions.len() {
@@ -100,7 +101,8 @@ fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages(
     let mut remaining = env_u64("CORRIERE_CASES").unwrap_or(900);
     let mut coverage = Coverage::default();
     let mut incomplete = 0;
-    // One history need not contain every event, so the test continues until the histories together do.
+    // One history need not contain every event, so the test continues until the histories together
+    // do.
     for history in 0.. {
         let seed = Random::with_stream(seed, history).next();
         let operations = count_operations(seed, SHORT_HISTORY_LEN);

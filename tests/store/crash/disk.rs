@@ -1,5 +1,5 @@
-//! Storage abstractions for the crash tests: a store whose background work is driven by the test, and a
-//! simulated disk whose contents outlive a crash.
+//! Storage abstractions for the crash tests: a store whose background work is driven by the test,
+//! and a simulated disk whose contents outlive a crash.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -9,8 +9,8 @@ use corriere_broker_journal::{JournalOptions, JournalStore};
 use corriere_broker_simulation::{CrashMode, Fault, SimFileSystem};
 use corriere_broker_store::{MessageStore, StoreError};
 
-/// A store that is driven manually. It performs background work only when the test calls one of these
-/// methods.
+/// A store that is driven manually. It performs background work only when the test calls one of
+/// these methods.
 pub(crate) trait SteppedStore: Debug {
     fn store(&self) -> Arc<dyn MessageStore>;
 
@@ -69,8 +69,8 @@ pub(crate) struct JournalDisk {
 }
 
 impl JournalDisk {
-    /// Creates an empty disk. Pass a small `max_file_length` so that even a short history fills and recycles
-    /// journal segments.
+    /// Creates an empty disk. Pass a small `max_file_length` so that even a short history fills and
+    /// recycles journal segments.
     pub(crate) fn new(max_file_length: u64) -> Self {
         let mut options = JournalOptions::new(Path::new("/data/broker").to_owned());
         options.max_file_length = max_file_length;
@@ -80,7 +80,8 @@ impl JournalDisk {
         }
     }
 
-    /// If `seed` is odd, makes the journal page out its index aggressively and compact on every write.
+    /// If `seed` is odd, makes the journal page out its index aggressively and compact on every
+    /// write.
     pub(crate) fn with_maintenance(mut self, seed: u64) -> Self {
         if seed % 2 == 1 {
             self.options.resident_messages = 0;

@@ -1,5 +1,5 @@
-//! The final phase of every crash test. It commits or rolls back all prepared XA branches, consumes the
-//! backlog and closes the store gracefully. The reopened store must then contain no messages.
+//! The final phase of every crash test. It commits or rolls back all prepared XA branches, consumes
+//! the backlog and closes the store gracefully. The reopened store must then contain no messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::crash::history::{Target, TransactionMode};
 use crate::crash::oracle::{CheckResult, Location, Origin, Violation};
 use crate::crash::runner::{config, destination};
 
-/// The maximum number of receive loop iterations when consuming the backlog, as a guard against an endless
-/// loop.
+/// The maximum number of receive loop iterations when consuming the backlog, as a guard against an
+/// endless loop.
 const MAX_ROUNDS: u64 = 10_000;
 /// An upper bound on the memory of the message that `check_sends_resume` sends.
 const PROBE_BYTES: u64 = 1_024;
@@ -41,8 +41,8 @@ pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
     run_until_idle(harness)?;
     harness.close(connection, false)?;
     run_until_idle(harness)?;
-    // Reopen the store, so that the oracle sees the resolved XA branches and any messages that the broker has
-    // dead-lettered.
+    // Reopen the store, so that the oracle sees the resolved XA branches and any messages that the
+    // broker has dead-lettered.
     harness.reopen()?;
     consume_all(harness)?;
     harness.reopen()?;
@@ -94,15 +94,16 @@ pub(crate) fn check_sends_resume(harness: &mut Harness) -> CheckResult {
         &spec,
     )?;
     run_until_idle(harness)?;
-    // This broker has no temporary storage and is too small for a reserve. It cannot free the memory of messages
-    // that are not in the store, and flow control then rightly waits for whoever holds them.
+    // This broker has no temporary storage and is too small for a reserve. It cannot free the
+    // memory of messages that are not in the store, and flow control then rightly waits for whoever
+    // holds them.
     while harness.oracle.outcome(RequestId(request_id)).is_none()
         && harness.end_holder_of_unstored_messages(connection)?
     {
         run_until_idle(harness)?;
     }
-    // That leaves the non-persistent messages in queues and durable subscriptions. If they can fill the memory,
-    // the send may time out, but not for lack of disk space.
+    // That leaves the non-persistent messages in queues and durable subscriptions. If they can fill
+    // the memory, the send may time out, but not for lack of disk space.
     let may_be_full = harness.clients.non_persistent_bytes + PROBE_BYTES > config().memory_limit;
     if may_be_full && harness.oracle.outcome(RequestId(request_id)).is_none() {
         harness.advance(1_000)?;
@@ -129,8 +130,9 @@ fn run_until_idle(harness: &mut Harness) -> CheckResult {
     Err(Violation("a store batch never completed".to_owned()))
 }
 
-/// Consumes the backlog with new consumers and checks that each message arrives exactly once and in order.
-/// Messages that are parked in a DLQ are not expected, because the broker no longer dispatches them.
+/// Consumes the backlog with new consumers and checks that each message arrives exactly once and in
+/// order. Messages that are parked in a DLQ are not expected, because the broker no longer
+/// dispatches them.
 fn consume_all(harness: &mut Harness) -> CheckResult {
     let expected: BTreeMap<MessageId, Location> = harness
         .oracle
@@ -229,8 +231,8 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
     Ok(())
 }
 
-/// Checks that `dispatch` is not out of order. Messages with the same queue, producer and priority must be
-/// delivered in the order in which they were sent.
+/// Checks that `dispatch` is not out of order. Messages with the same queue, producer and priority
+/// must be delivered in the order in which they were sent.
 fn check_order(
     order: &mut BTreeMap<(String, u8, Arc<str>), u64>,
     from: &Origin,

@@ -1,6 +1,6 @@
-//! Fault injection tests. A short workload is replayed many times, with an I/O error or a full disk injected
-//! at a different point each time. A failed write must stop the store, and a full disk must block producers.
-//! In both cases, no data may be missing after a restart.
+//! Fault injection tests. A short workload is replayed many times, with an I/O error or a full disk
+//! injected at a different point each time. A failed write must stop the store, and a full disk
+//! must block producers. In both cases, no data may be missing after a restart.
 
 use std::io::ErrorKind;
 
@@ -14,7 +14,8 @@ use crate::crash::history::history;
 use crate::crash::runner::{FaultReport, crashes, run_with_fault};
 
 const HISTORY_LEN: usize = 90;
-/// How many further histories may run to reach a rare operation, such as the truncation for a large message.
+/// How many further histories may run to reach a rare operation, such as the truncation for a large
+/// message.
 const SPARE_HISTORIES: u64 = 50;
 
 /// Runs the random history generated from `seed`, and injects `disk_fault` at the action with index
@@ -67,8 +68,8 @@ fn crash_mode(number: u64) -> CrashMode {
     }
 }
 
-/// Injects an I/O error into each disk call of type `operation` in turn: the first run of a history fails the
-/// first such call, the next run fails the second, and so on.
+/// Injects an I/O error into each disk call of type `operation` in turn: the first run of a history
+/// fails the first such call, the next run fails the second, and so on.
 fn fail_each(operation: Operation) {
     let mut coverage = Coverage::default();
     let mut injected = 0;
@@ -166,7 +167,8 @@ fn full_disk_blocks_producers_but_not_consumers() {
     println!("{coverage:?}");
 }
 
-/// In this history, a durable and a non-durable subscriber hold a prefetched message that is larger than the memory limit.
+/// In this history, a durable and a non-durable subscriber hold a prefetched message that is larger
+/// than the memory limit.
 #[test]
 fn sends_resume_after_a_full_disk_although_consumers_hold_all_the_memory() {
     let (seed, disk_fault) = (13_984_104_490_236_757_490, DiskFault::FreeSpace(212_992));
@@ -179,7 +181,8 @@ fn sends_resume_after_a_full_disk_although_consumers_hold_all_the_memory() {
     );
 }
 
-/// In this history, an open transaction holds a topic message that is not stored and exceeds the memory limit.
+/// In this history, an open transaction holds a topic message that is not stored and exceeds the
+/// memory limit.
 #[test]
 fn sends_resume_once_a_transaction_that_holds_all_the_memory_ends() {
     let (seed, disk_fault) = (9_844_548_244_485_643_222, DiskFault::FreeSpace(1 << 40));

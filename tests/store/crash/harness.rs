@@ -1,8 +1,8 @@
 //! Connects the broker's state machine to a store, simulated clients and the test oracle.
 //!
-//! The harness replaces the broker runtime. It submits batches, loads messages, records delivery attempts and
-//! passes store completions to the state machine. Runs are deterministic, because the harness is
-//! single-threaded and takes every step from a pre-generated operation sequence.
+//! The harness replaces the broker runtime. It submits batches, loads messages, records delivery
+//! attempts and passes store completions to the state machine. Runs are deterministic, because the
+//! harness is single-threaded and takes every step from a pre-generated operation sequence.
 
 mod restart;
 
@@ -67,8 +67,8 @@ pub(crate) struct Harness {
     pub(crate) machine: Machine,
     pub(crate) now: Timestamp,
     wake_at: Option<Timestamp>,
-    /// The messages that were parked at the last restart. A parked message has reached the redelivery limit
-    /// in a DLQ and is no longer dispatched.
+    /// The messages that were parked at the last restart. A parked message has reached the
+    /// redelivery limit in a DLQ and is no longer dispatched.
     pub(crate) parked: Vec<corriere_core::MessageId>,
     pub(crate) oracle: Oracle,
     pub(crate) clients: Clients,
@@ -77,8 +77,9 @@ pub(crate) struct Harness {
     submitted: Vec<SubmittedBatch>,
     /// The delivery attempt records written to the store since the last restart.
     attempt_writes: Vec<AttemptWrite>,
-    /// The ids of all messages that the broker ever marked as dispatched in the store. An id stays in this
-    /// set after the store clears the mark, because the mark can reappear after a power failure.
+    /// The ids of all messages that the broker ever marked as dispatched in the store. An id stays
+    /// in this set after the store clears the mark, because the mark can reappear after a power
+    /// failure.
     marked: BTreeSet<StoredId>,
     /// The number of messages that are being loaded from the store.
     loading: usize,
@@ -89,8 +90,8 @@ pub(crate) struct Harness {
     crashes: VecDeque<Crash>,
     /// The kind of crash that `restart` simulates if no crash was scheduled.
     pub(crate) crash_mode: CrashMode,
-    /// If `true`, the recovered state is not compared with the store model. Used to test that the client-side
-    /// oracle detects bugs on its own.
+    /// If `true`, the recovered state is not compared with the store model. Used to test that the
+    /// client-side oracle detects bugs on its own.
     pub(crate) clients_only: bool,
     /// A fault to inject at the next restart.
     pub(crate) disk_fault: Option<DiskFault>,
@@ -175,8 +176,8 @@ impl Harness {
         })
     }
 
-    /// Returns whether the broker is down, either because the scheduled crash has occurred or because the
-    /// store reported a fatal error.
+    /// Returns whether the broker is down, either because the scheduled crash has occurred or
+    /// because the store reported a fatal error.
     pub(crate) fn has_crashed(&self) -> bool {
         self.has_failed
             || self
@@ -466,8 +467,8 @@ impl Harness {
         self.process_store_output()
     }
 
-    /// Advances the simulated clock by `millis`. Whenever the clock reaches a wakeup time requested by the
-    /// state machine, applies an `Input::Tick`.
+    /// Advances the simulated clock by `millis`. Whenever the clock reaches a wakeup time requested
+    /// by the state machine, applies an `Input::Tick`.
     pub(crate) fn advance(&mut self, millis: u64) -> CheckResult {
         let end = Timestamp(self.now.0 + millis);
         while let Some(wake_at) = self.wake_at.filter(|wake_at| *wake_at <= end)

@@ -1,15 +1,15 @@
 //! Generates random sequences of client and store actions (histories).
 //!
-//! An action refers to a connection or session through a [`Pick`], which selects among the resources that
-//! exist when the action runs. Every action is therefore valid in any state, and a failing history can be
-//! shortened freely.
+//! An action refers to a connection or session through a [`Pick`], which selects among the
+//! resources that exist when the action runs. Every action is therefore valid in any state, and a
+//! failing history can be shortened freely.
 
 use corriere_tests::random::Random;
 
 use crate::crash::selection::random_selector;
 
-/// A random index into the existing connections, sessions or other resources. An out-of-range index wraps
-/// around.
+/// A random index into the existing connections, sessions or other resources. An out-of-range index
+/// wraps around.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pick(pub(crate) u16);
 
@@ -62,8 +62,8 @@ pub(crate) enum Action {
     SubscribeDurable {
         session: Pick,
         name: u8,
-        /// The subscription's topic, `no_local` flag and selector. With `None`, an existing subscription
-        /// keeps its current values.
+        /// The subscription's topic, `no_local` flag and selector. With `None`, an existing
+        /// subscription keeps its current values.
         definition: Option<(Target, bool, Option<&'static str>)>,
         prefetch: u8,
         maximum_redeliveries: u8,
@@ -108,8 +108,8 @@ pub(crate) enum Action {
     Prepare {
         session: Pick,
     },
-    /// Commits or rolls back a prepared XA transaction. The chosen connection need not be the one that
-    /// prepared it.
+    /// Commits or rolls back a prepared XA transaction. The chosen connection need not be the one
+    /// that prepared it.
     ResolvePrepared {
         prepared: Pick,
         connection: Pick,
@@ -164,8 +164,8 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
         size,
         ttl_ms,
     };
-    // Start with a dead letter, a durable subscription recreated with `no_local`, and a delivered message
-    // that stays unacknowledged.
+    // Start with a dead letter, a durable subscription recreated with `no_local`, and a delivered
+    // message that stays unacknowledged.
     let (session, name, prefetch, maximum_redeliveries) = (Pick(0), 1, 5, 6);
     let subscribe_durable = |definition| Action::SubscribeDurable {
         session,
@@ -363,8 +363,8 @@ fn definition(random: &mut Random) -> Option<(Target, bool, Option<&'static str>
     })
 }
 
-/// Returns a random message body size. Most sizes are small. Some fill much of a journal segment, and a few
-/// are so large that the store writes the body to a file of its own.
+/// Returns a random message body size. Most sizes are small. Some fill much of a journal segment,
+/// and a few are so large that the store writes the body to a file of its own.
 fn size(random: &mut Random) -> u32 {
     let (low, high) = match random.below(20) {
         0..13 => (0, 300),

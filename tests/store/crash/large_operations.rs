@@ -1,11 +1,13 @@
 //! Random histories of operations that need several store batches, on the real journal.
 //!
-//! In each round, a *worker* receives every message of one destination, and then starts one large operation. A
-//! *bystander* sends and receives a few messages while the operation is stored. The worker's connection may be lost
-//! and the broker may crash between any two steps. The [`Ledger`] knows only what the clients have seen.
+//! In each round, a *worker* receives every message of one destination, and then starts one large
+//! operation. A *bystander* sends and receives a few messages while the operation is stored. The
+//! worker's connection may be lost and the broker may crash between any two steps. The [`Ledger`]
+//! knows only what the clients have seen.
 //!
-//! Everything runs on one thread, and the clock stands still. `CORRIERE_SEED` sets the seed. `CORRIERE_CASES` adds a
-//! history for every 25 cases, and from 100 cases a transaction of 250,000 messages.
+//! Everything runs on one thread, and the clock stands still. `CORRIERE_SEED` sets the seed.
+//! `CORRIERE_CASES` adds a history for every 25 cases, and from 100 cases a transaction of 250,000
+//! messages.
 
 mod ledger;
 
@@ -60,7 +62,8 @@ fn config() -> BrokerConfig {
     }
 }
 
-/// What the worker does with its messages. A transaction acknowledges all of them, and sends new ones.
+/// What the worker does with its messages. A transaction acknowledges all of them, and sends new
+/// ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operation {
     Commit,
@@ -104,7 +107,8 @@ struct History {
     bystander: ConnectionKey,
     /// The messages that the worker's consumer has received, in order.
     received: Vec<u64>,
-    /// The delivery number and the message of each delivery that the bystander has not acknowledged.
+    /// The delivery number and the message of each delivery that the bystander has not
+    /// acknowledged.
     unacknowledged: Vec<(u64, u64)>,
     /// The unanswered requests, each with the change that its response confirms.
     requests: BTreeMap<RequestId, Change>,
@@ -319,8 +323,8 @@ impl History {
         }
     }
 
-    /// Begins a transaction, sends `count` messages, and starts to acknowledge the received ones. A message is
-    /// persistent if `pattern`, repeated, says so.
+    /// Begins a transaction, sends `count` messages, and starts to acknowledge the received ones. A
+    /// message is persistent if `pattern`, repeated, says so.
     fn work(
         &mut self,
         transaction: &TransactionId,
@@ -451,7 +455,8 @@ impl History {
         self.end_round();
     }
 
-    /// Acts as a transaction manager, which repeats its decision if a fault leaves the branch in doubt.
+    /// Acts as a transaction manager, which repeats its decision if a fault leaves the branch in
+    /// doubt.
     fn two_phase(&mut self, commits: bool, pattern: &[bool], mut faults: Faults) {
         let xid = Xid {
             format: 1,
@@ -517,8 +522,8 @@ impl History {
         self.interleave(Faults::default());
     }
 
-    /// Lets the broker finish the submitted commands, amid the bystander's commands and the faults. After a fault,
-    /// the worker has a new connection without a consumer.
+    /// Lets the broker finish the submitted commands, amid the bystander's commands and the faults.
+    /// After a fault, the worker has a new connection without a consumer.
     fn interleave(&mut self, faults: Faults) {
         for turn in 0..TURNS {
             if faults.disconnect == Some(turn) {

@@ -1,10 +1,11 @@
 //! Random histories that mix the broker's features under tiny limits, on the real journal.
 //!
-//! Each history draws its work budget, batch size, memory limit and index cache, so that a few messages reach the paths
-//! that continue in a task, page, spill and block. Users with quotas send to selectors, wildcards, a virtual topic,
-//! subscriptions and a mailbox, also in transactions and on schedules. They retain and repeat messages, and leave wills.
-//! Ticks, I/O, a full store, lost connections and crashes come between any two steps.
-//! No send times out, so work that the broker forgets fails the history.
+//! Each history draws its work budget, batch size, memory limit and index cache, so that a few
+//! messages reach the paths that continue in a task, page, spill and block. Users with quotas send
+//! to selectors, wildcards, a virtual topic, subscriptions and a mailbox, also in transactions and
+//! on schedules. They retain and repeat messages, and leave wills. Ticks, I/O, a full store, lost
+//! connections and crashes come between any two steps. No send times out, so work that the broker
+//! forgets fails the history.
 //!
 //! `CORRIERE_SEED` sets the first seed, and `CORRIERE_CASES` the number of histories.
 
@@ -483,7 +484,8 @@ impl History {
         }
     }
 
-    /// Sends a message with a new duplicate id, and repeats the confirmed ones. Nobody may receive a repetition.
+    /// Sends a message with a new duplicate id, and repeats the confirmed ones. Nobody may receive
+    /// a repetition.
     fn send_with_duplicate_id(&mut self, sender: usize) {
         for (sender, original) in self.repeatable.clone() {
             if self.model.is_confirmed(original) {

@@ -1,12 +1,12 @@
-//! Crash tests that run random operation sequences and inject a crash or an I/O error at every write and
-//! fsync.
+//! Crash tests that run random operation sequences and inject a crash or an I/O error at every
+//! write and fsync.
 //!
-//! Every operation that was reported as successful must survive recovery. The recovered store must contain a
-//! prefix of the submitted batches.
+//! Every operation that was reported as successful must survive recovery. The recovered store must
+//! contain a prefix of the submitted batches.
 //!
-//! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets the number of crashes. By default, the
-//! tests try every crash point in a few short sequences. They also try random crash points in 50 long
-//! sequences.
+//! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets the number of crashes. By
+//! default, the tests try every crash point in a few short sequences. They also try random crash
+//! points in 50 long sequences.
 
 mod buggy_store;
 mod clients;

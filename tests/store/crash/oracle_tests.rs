@@ -1,4 +1,5 @@
-//! Tests the oracles themselves: a correct store must pass, and every injected store bug must be detected.
+//! Tests the oracles themselves: a correct store must pass, and every injected store bug must be
+//! detected.
 
 use crate::crash::buggy_store::{BuggyStore, STORE_BUGS, StoreBug};
 use crate::crash::coverage::Coverage;
@@ -7,8 +8,8 @@ use crate::crash::runner::{crashes, random_crash_mode, run_with_oracles};
 use corriere_broker::machine::StepLimits;
 use corriere_tests::random::{Random, env_u64};
 
-/// Runs random histories against a store that has `bug`, and returns the first violation as an error. If
-/// `clients_only` is set, the comparison with the store model is skipped.
+/// Runs random histories against a store that has `bug`, and returns the first violation as an
+/// error. If `clients_only` is set, the comparison with the store model is skipped.
 fn run_with_bug(bug: StoreBug, histories: u64, clients_only: bool) -> Result<Coverage, String> {
     let mut coverage = Coverage::default();
     for number in 0..histories {

@@ -20,8 +20,8 @@ use crate::crash::oracle::{CheckResult, Definition, Violation};
 /// Specifies when a crash occurs and which data survives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Crash {
-    /// The 1-based number of the disk operation that the crash interrupts. Numbering restarts after each
-    /// crash.
+    /// The 1-based number of the disk operation that the crash interrupts. Numbering restarts after
+    /// each crash.
     pub(crate) operation: u64,
     pub(crate) crash_mode: CrashMode,
     /// The random seed that decides how much of the interrupted write reaches the disk.
@@ -78,8 +78,8 @@ pub(crate) fn config() -> BrokerConfig {
     }
 }
 
-/// Runs `actions` with the given crashes, then drains the broker. Returns the coverage counters and the
-/// number of disk operations.
+/// Runs `actions` with the given crashes, then drains the broker. Returns the coverage counters and
+/// the number of disk operations.
 pub(crate) fn run(
     disk: Box<dyn Disk>,
     actions: &[Action],
@@ -114,8 +114,8 @@ pub(crate) fn run_with_oracles(
     }
 }
 
-/// Runs the first `fault_start` actions normally, restarts the broker with `disk_fault` injected, and then
-/// runs the remaining actions.
+/// Runs the first `fault_start` actions normally, restarts the broker with `disk_fault` injected,
+/// and then runs the remaining actions.
 pub(crate) fn run_with_fault(
     disk: Box<dyn Disk>,
     actions: &[Action],
@@ -190,8 +190,8 @@ fn drive_with_fault(
     Ok((failures, bytes))
 }
 
-/// Returns whether a disk log line reports a failed write or fsync of a journal segment. Spare segments,
-/// which are preallocated but not yet in use, are ignored.
+/// Returns whether a disk log line reports a failed write or fsync of a journal segment. Spare
+/// segments, which are preallocated but not yet in use, are ignored.
 fn is_segment_failure(line: &str) -> bool {
     let is_write = line.contains(" write ") || line.contains(" sync /");
     is_write && line.contains(" fails: ") && line.contains(".journal") && !line.contains("spare")
@@ -231,8 +231,9 @@ fn drive_with_crashes(
     Ok(operations)
 }
 
-/// Generates a schedule of one to three crashes. The first crash interrupts disk operation number `first`.
-/// Each later crash interrupts a random operation after the restart, usually among the first `operations`.
+/// Generates a schedule of one to three crashes. The first crash interrupts disk operation number
+/// `first`. Each later crash interrupts a random operation after the restart, usually among the
+/// first `operations`.
 pub(crate) fn crashes(
     first: u64,
     operations: u64,

@@ -14,8 +14,8 @@ pub(crate) fn random_selector(random: &mut Random) -> Option<&'static str> {
     random.one_in(3).then(|| *random.pick(&SELECTORS))
 }
 
-/// Sets a random `color` property. Also assigns half of the messages to a message group, and makes some of
-/// those close the group.
+/// Sets a random `color` property. Also assigns half of the messages to a message group, and makes
+/// some of those close the group.
 pub(crate) fn set_properties(message: &mut Message, random: &mut Random) {
     message
         .set_property("color", *random.pick(&COLORS))

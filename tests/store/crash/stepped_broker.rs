@@ -1,5 +1,5 @@
-//! The state machine with a journal and temporary storage. Unlike the harness of the other crash tests, it does no
-//! work per step that grows with the number of messages.
+//! The state machine with a journal and temporary storage. Unlike the harness of the other crash
+//! tests, it does no work per step that grows with the number of messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

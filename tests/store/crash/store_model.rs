@@ -1,7 +1,8 @@
 //! A reference model of the store that replays batches in memory.
 //!
-//! After a crash or torn write, the recovered state must match a prefix of the submitted batches. No batch
-//! may be partially applied. The prefix must include every batch that the store reported as durable.
+//! After a crash or torn write, the recovered state must match a prefix of the submitted batches.
+//! No batch may be partially applied. The prefix must include every batch that the store reported
+//! as durable.
 
 mod diff;
 
@@ -68,8 +69,8 @@ enum Staged {
     Operation(StoreOperation),
     /// Records the sequence number of a message for duplicate detection.
     Sent(Arc<Message>),
-    /// Adds a copy of a message to a queue, or to a durable subscription unless the subscription has since been
-    /// removed or recreated. `generation` is `None` for a queue.
+    /// Adds a copy of a message to a queue, or to a durable subscription unless the subscription
+    /// has since been removed or recreated. `generation` is `None` for a queue.
     Copy {
         stored: StoredId,
         to: Addressee,
@@ -98,8 +99,8 @@ impl StoreModel {
         }
     }
 
-    /// Updates the model after the store has rejected `batch`. None of the batch's operations are applied.
-    /// Any transaction that the batch tried to commit or prepare is aborted.
+    /// Updates the model after the store has rejected `batch`. None of the batch's operations are
+    /// applied. Any transaction that the batch tried to commit or prepare is aborted.
     pub(crate) fn reject(&mut self, batch: &[StoreOperation]) {
         for operation in batch {
             match operation {
@@ -305,11 +306,11 @@ impl StoreModel {
         });
     }
 
-    /// Copies the recovered delivery states into the model. Returns the number of messages whose failure
-    /// count changed.
+    /// Copies the recovered delivery states into the model. Returns the number of messages whose
+    /// failure count changed.
     ///
-    /// A recovered state can differ from the model's, because the store also recovers the delivery attempts
-    /// that were in progress at the time of the crash.
+    /// A recovered state can differ from the model's, because the store also recovers the delivery
+    /// attempts that were in progress at the time of the crash.
     pub(crate) fn adopt_attempts(&mut self, recovered: &Recovered) -> u64 {
         let states: BTreeMap<_, _> = recovered
             .queues
@@ -333,8 +334,8 @@ impl StoreModel {
         counted
     }
 
-    /// Looks up the message stored as `target` in the queues and pending transactions, and returns its
-    /// message id.
+    /// Looks up the message stored as `target` in the queues and pending transactions, and returns
+    /// its message id.
     pub(crate) fn id_of(&self, target: StoredId) -> Option<MessageId> {
         let backlogs = self
             .subscriptions
@@ -409,7 +410,8 @@ impl ModelMessage {
 
 /// Methods that `BuggyStore` uses to emulate a store and to inject bugs.
 impl StoreModel {
-    /// Returns the model's contents as the `Recovered` state that `MessageStore::open` would return.
+    /// Returns the model's contents as the `Recovered` state that `MessageStore::open` would
+    /// return.
     pub(crate) fn recovered(&self) -> Recovered {
         let queues = self
             .queues
@@ -504,8 +506,8 @@ impl StoreModel {
             if self.subscriptions.iter().any(|existing| existing.name == *subscription))
     }
 
-    /// Counts a delivery that a crash interrupted as failed, by raising the message's `failed_deliveries` to
-    /// at least `delivery`, the delivery count of that attempt.
+    /// Counts a delivery that a crash interrupted as failed, by raising the message's
+    /// `failed_deliveries` to at least `delivery`, the delivery count of that attempt.
     pub(crate) fn apply_attempt(&mut self, stored: StoredId, delivery: u32) {
         for message in self
             .messages_mut()

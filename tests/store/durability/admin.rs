@@ -1,5 +1,5 @@
-//! Tests that admin operations never lose or duplicate messages, even if the broker restarts, crashes or runs
-//! low on memory.
+//! Tests that admin operations never lose or duplicate messages, even if the broker restarts,
+//! crashes or runs low on memory.
 
 use std::time::Duration;
 

@@ -8,8 +8,8 @@ use corriere_core::Destination;
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, queue, send_text};
 
-/// Starts a broker and stores 50 messages that span several journal segments. No checkpoint covers the
-/// messages.
+/// Starts a broker and stores 50 messages that span several journal segments. No checkpoint covers
+/// the messages.
 async fn start_with_fifty_messages(env: &mut TestEnv) -> RunningBroker {
     env.options.max_file_length = 16 * 1024;
     env.options.cleanup_interval = Duration::from_secs(3_600);

@@ -41,7 +41,8 @@ async fn prefetched_and_unacked_messages_are_marked_as_redelivered_after_a_grace
     }
 }
 
-/// If the broker is killed with several messages unacknowledged, all of them are flagged as redelivered.
+/// If the broker is killed with several messages unacknowledged, all of them are flagged as
+/// redelivered.
 #[tokio::test]
 async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
     for shutdown in [
@@ -61,7 +62,8 @@ async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
             first_deliveries(1..=5)
         );
         or_timeout(session.close()).await.unwrap();
-        // This send forces an fsync of the delivery counts that were written when the session closed.
+        // This send forces an fsync of the delivery counts that were written when the session
+        // closed.
         broker.send(&queue("other"), 1..=1).await;
         let session = broker.session(Client).await;
         let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
@@ -185,8 +187,8 @@ async fn restart_does_not_increase_the_delivery_count_of_prefetched_messages() {
     }
 }
 
-/// Returns the expected summaries of ten messages. `m1` to `m5` have delivery count `first`, and `m6` to
-/// `m10` have delivery count `second`.
+/// Returns the expected summaries of ten messages. `m1` to `m5` have delivery count `first`, and
+/// `m6` to `m10` have delivery count `second`.
 fn with_counts(first: u32, second: u32) -> Vec<DeliverySummary> {
     (1..=10)
         .map(|number| {

@@ -84,7 +84,8 @@ async fn duplicate_ids_are_remembered_until_they_expire_or_are_evicted_from_the_
     env.clock.advance(env.config.duplicate_id_window);
     for _ in 0..20 {
         env.clock.advance(Duration::from_millis(1));
-        // This gives the expiry, which takes ten turns, one turn without waiting for the timer task.
+        // This gives the expiry, which takes ten turns, one turn without waiting for the timer
+        // task.
         _ = broker.broker.fire_scheduled(&queue("q"));
         send(&session, "q", "m2500").await.unwrap();
     }

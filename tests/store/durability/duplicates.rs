@@ -20,8 +20,8 @@ impl DeliverySink for NullSink {
     fn notify(&self, _: Event) {}
 }
 
-/// A producer that keeps the same id across connections, so that the broker can detect its resends as
-/// duplicates.
+/// A producer that keeps the same id across connections, so that the broker can detect its resends
+/// as duplicates.
 struct Sender {
     connection: Arc<dyn ProviderConnection>,
 }

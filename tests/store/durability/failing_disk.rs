@@ -20,7 +20,8 @@ fn inject_fault(env: &TestEnv, operation: Operation, nth: u64) {
     });
 }
 
-/// Sends up to `SENDS` messages. Returns the number of successful sends and the first error, if any.
+/// Sends up to `SENDS` messages. Returns the number of successful sends and the first error, if
+/// any.
 async fn send_until_error(broker: &RunningBroker) -> (usize, Option<JmsError>) {
     let session = broker.session(Auto).await;
     for number in 1..=SENDS {
@@ -39,7 +40,8 @@ async fn send_until_error(broker: &RunningBroker) -> (usize, Option<JmsError>) {
 async fn send_fails_on_an_io_error_but_earlier_messages_survive_a_restart() {
     for operation in FAULTS {
         let mut failures = 0;
-        // If the journal's background thread runs first, it takes every fault of a round. Repeat in that case.
+        // If the journal's background thread runs first, it takes every fault of a round. Repeat in
+        // that case.
         for attempt in 0..1_000_u64 {
             if attempt >= 8 && failures > 0 {
                 break;
@@ -204,8 +206,8 @@ async fn close_does_not_hang_on_failing_disk() {
 
 #[tokio::test]
 async fn broker_stops_without_losing_stored_messages_if_the_journal_panics() {
-    // Test a panic on both threads. The writer thread flushes the first send, but after some fast fsyncs the
-    // sending thread does the flushing.
+    // Test a panic on both threads. The writer thread flushes the first send, but after some fast
+    // fsyncs the sending thread does the flushing.
     for (operation, warm_up) in FAULTS
         .into_iter()
         .flat_map(|operation| [(operation, false), (operation, true)])

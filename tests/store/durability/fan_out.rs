@@ -1,5 +1,5 @@
-//! Tests that a send with several recipients is atomic and stored once, and that virtual topic queues and
-//! wildcard subscriptions still receive messages after a crash.
+//! Tests that a send with several recipients is atomic and stored once, and that virtual topic
+//! queues and wildcard subscriptions still receive messages after a crash.
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
@@ -64,7 +64,8 @@ async fn send_reaches_all_of_its_destinations_or_none_if_the_broker_crashes() {
                 Shutdown::PowerCut(step)
             },
         );
-        // This message reaches every recipient only if the bindings were recovered, even those without messages.
+        // This message reaches every recipient only if the bindings were recovered, even those
+        // without messages.
         broker
             .send(&queue("a,b,topic://VirtualTopic.t"), 1..=1)
             .await;
@@ -125,7 +126,8 @@ fn consumer_queues(count: usize) -> Vec<Destination> {
         .collect()
 }
 
-/// Sends 20 messages of 1 MiB and one of 6 MiB to a virtual topic with the consumer queues `queues`.
+/// Sends 20 messages of 1 MiB and one of 6 MiB to a virtual topic with the consumer queues
+/// `queues`.
 async fn publish(
     broker: &RunningBroker,
     queues: &[Destination],
@@ -150,7 +152,8 @@ async fn publish(
     sent
 }
 
-/// Lets a consumer of each queue hold all of `sent` at the same time. Returns the memory that this took.
+/// Lets a consumer of each queue hold all of `sent` at the same time. Returns the memory that this
+/// took.
 async fn consume_at_once(
     broker: &RunningBroker,
     queues: &[Destination],

@@ -1,5 +1,5 @@
-//! Tests that consumers can drain the broker after small messages have filled the disk, and that sends then
-//! succeed again.
+//! Tests that consumers can drain the broker after small messages have filled the disk, and that
+//! sends then succeed again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +25,8 @@ fn name(message: &Message) -> String {
     text(message).trim_end_matches('.').to_owned()
 }
 
-/// Sends from all producers until the store is full. Returns the messages that were sent successfully.
+/// Sends from all producers until the store is full. Returns the messages that were sent
+/// successfully.
 async fn fill(
     env: &TestEnv,
     broker: &RunningBroker,
@@ -84,8 +85,8 @@ async fn consume(
     received
 }
 
-/// Runs one cycle per entry of `shutdowns`. Each cycle fills the disk with messages and then consumes them
-/// all. If the entry is `Some`, the broker is restarted after each of the two steps.
+/// Runs one cycle per entry of `shutdowns`. Each cycle fills the disk with messages and then
+/// consumes them all. If the entry is `Some`, the broker is restarted after each of the two steps.
 async fn fill_and_drain(mut env: TestEnv, shutdowns: &[Option<Shutdown>]) {
     env.options.cleanup_interval = Duration::from_millis(100);
     env.config.memory_limit = 256 << 20;

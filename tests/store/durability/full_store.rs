@@ -92,7 +92,8 @@ async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
             break error;
         }
     };
-    // If the store has already rejected an earlier send of the transaction, that failure is reported instead.
+    // If the store has already rejected an earlier send of the transaction, that failure is
+    // reported instead.
     assert!(
         is_full(&error) || error.to_string().contains("the store is full"),
         "{error:?}"
@@ -213,8 +214,8 @@ async fn store_capacity_does_not_shrink_when_it_is_repeatedly_filled_and_drained
     broker.stop();
 }
 
-/// In this test, the store is full because the disk has run out of space, not because `store_limit` was
-/// reached.
+/// In this test, the store is full because the disk has run out of space, not because `store_limit`
+/// was reached.
 #[tokio::test]
 async fn only_sends_fail_when_the_disk_is_full() {
     let mut env = small_store();

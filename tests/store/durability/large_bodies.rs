@@ -13,7 +13,8 @@ use crate::durability::support::{
 const MIB: usize = 1 << 20;
 const MEMORY_LIMIT_BYTES: u64 = 32 * MIB as u64;
 
-/// Builds a message whose body is a non-repeating byte pattern. The body's checksum is stored in a property.
+/// Builds a message whose body is a non-repeating byte pattern. The body's checksum is stored in a
+/// property.
 fn body(size: usize) -> Message {
     let pattern: Vec<u8> = (0..65_521_u32)
         .map(|index| (index ^ (index >> 8)) as u8)
@@ -33,7 +34,8 @@ fn checksum(bytes: &[u8]) -> String {
     format!("{} bytes, {:08x}", bytes.len(), crc32c::crc32c(bytes))
 }
 
-/// Asserts that the checksum of the message body equals the checksum stored in the message's properties.
+/// Asserts that the checksum of the message body equals the checksum stored in the message's
+/// properties.
 fn assert_intact(message: &Message, stage: &str) {
     let found = checksum(message.as_bytes().unwrap().as_bytes());
     assert_eq!(property(message, "checksum"), Some(found), "{stage}");
@@ -53,8 +55,8 @@ async fn send(session: &Session, message: &Message, options: &SendOptions) {
         .unwrap();
 }
 
-/// Asserts that the broker stays within its memory limit. If a message of `size` bytes exceeds the limit, the
-/// broker may use enough memory for that one message.
+/// Asserts that the broker stays within its memory limit. If a message of `size` bytes exceeds the
+/// limit, the broker may use enough memory for that one message.
 fn assert_bounded(broker: &RunningBroker, size: usize, stage: &str) {
     let used = broker.broker.memory_used();
     let bound = MEMORY_LIMIT_BYTES.max(size as u64 + 4_096);

@@ -19,8 +19,8 @@ fn totals(broker: &RunningBroker, destination: &Destination) -> (u64, u64, u64) 
     (enqueued, acknowledged, dead_lettered)
 }
 
-/// Sends 12 messages, of which two are rolled back and one is non-persistent. Then acknowledges three
-/// messages and dead-letters another.
+/// Sends 12 messages, of which two are rolled back and one is non-persistent. Then acknowledges
+/// three messages and dead-letters another.
 async fn run_workload(broker: &RunningBroker, q: &Destination) {
     let sender = broker.session(Auto).await;
     for _ in 0..5 {

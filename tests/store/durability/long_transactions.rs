@@ -9,11 +9,13 @@ use crate::durability::support::{
     Shutdown, TestEnv, eventually, next, or_timeout, queue, send_text, size_from_env, text,
 };
 
-/// Set the `CORRIERE_TRANSACTION` environment variable to change how many messages the transaction sends.
+/// Set the `CORRIERE_TRANSACTION` environment variable to change how many messages the transaction
+/// sends.
 #[tokio::test]
 async fn large_committed_transactions_survive_a_restart() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
-        // By default, more than the 4,096 records that wake the index thread, and several index pages.
+        // By default, more than the 4,096 records that wake the index thread, and several index
+        // pages.
         let count = size_from_env("CORRIERE_TRANSACTION", 5_000);
         let mut env = TestEnv::simulated();
         let q = queue("q");

@@ -10,8 +10,8 @@ use corriere_core::internal::DeliveryInternals;
 
 use crate::durability::support::{Shutdown, TestEnv, next, or_timeout, queue, send_text, text};
 
-/// Message `m1` is never acknowledged, so the first journal segment is retained. Later segments are reclaimed
-/// along with their ack records, so the journal is incomplete without the checkpoint.
+/// Message `m1` is never acknowledged, so the first journal segment is retained. Later segments are
+/// reclaimed along with their ack records, so the journal is incomplete without the checkpoint.
 #[tokio::test]
 async fn broker_without_a_checkpoint_fails_to_start_but_its_messages_can_be_salvaged() {
     let mut env = TestEnv::simulated();

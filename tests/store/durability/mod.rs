@@ -1,8 +1,8 @@
-//! End-to-end durability tests that stop a journal-backed broker in various ways and restart it. Each module
-//! covers one failure scenario.
+//! End-to-end durability tests that stop a journal-backed broker in various ways and restart it.
+//! Each module covers one failure scenario.
 //!
-//! `CORRIERE_BACKLOG` sets the number of messages in the long backlog test. `CORRIERE_TRANSACTION` sets the
-//! number of sends in the longest transaction. Both default to several thousand.
+//! `CORRIERE_BACKLOG` sets the number of messages in the long backlog test. `CORRIERE_TRANSACTION`
+//! sets the number of sends in the longest transaction. Both default to several thousand.
 
 mod admin;
 mod corruption;

@@ -18,8 +18,8 @@ fn priority(number: i32) -> u8 {
     u8::try_from(number * 7 % 10).unwrap()
 }
 
-/// Starts a broker and fills queue `q` with messages of all priorities. Every third message has a time to
-/// live. Returns the broker and the message numbers in the expected delivery order.
+/// Starts a broker and fills queue `q` with messages of all priorities. Every third message has a
+/// time to live. Returns the broker and the message numbers in the expected delivery order.
 async fn fill(env: &mut TestEnv) -> (RunningBroker, Vec<i32>) {
     (env.config.memory_limit, env.config.index_cache_size) = (256 * 1024, 256);
     let broker = env.start();

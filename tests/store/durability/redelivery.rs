@@ -10,8 +10,8 @@ use crate::durability::support::{
     Shutdown, TestEnv, first_deliveries, nth, or_timeout, queue, receive_summaries,
 };
 
-/// Sends messages to `q` and rolls back the first delivery. Then shuts down the broker during the resulting
-/// 60-second redelivery delay.
+/// Sends messages to `q` and rolls back the first delivery. Then shuts down the broker during the
+/// resulting 60-second redelivery delay.
 async fn shut_down_during_delay(shutdown: Shutdown, q: &Destination, messages: usize) -> TestEnv {
     let mut env = TestEnv::simulated();
     env.config.redelivery.initial_delay = Duration::from_secs(60);
@@ -103,7 +103,8 @@ async fn conversion_failures_count_toward_the_redelivery_limit_across_restarts()
         let q = queue("q");
         let mut broker = env.start();
         broker.send(&q, 1..=1).await;
-        // The first failure does not count, but the restart flags the message, which was dispatched again.
+        // The first failure does not count, but the restart flags the message, which was dispatched
+        // again.
         for count in [1, 2, 2, 3] {
             let consumer = broker.consumer(Auto, &q).await;
             let delivery = or_timeout(consumer.receive_unacked())

@@ -15,8 +15,8 @@ use crate::durability::support::*;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Waits until all scheduled messages that are due have been enqueued, then asserts that `destination` has
-/// `count` pending messages.
+/// Waits until all scheduled messages that are due have been enqueued, then asserts that
+/// `destination` has `count` pending messages.
 async fn expect_pending(broker: &RunningBroker, destination: &Destination, count: u64) {
     wait_until("the due messages have fired", || {
         !broker.broker.fire_scheduled(destination)
@@ -38,7 +38,8 @@ async fn delayed_messages_of_several_index_pages_arrive_in_time_order_across_res
     check_delayed_messages(2_400).await;
 }
 
-/// Schedules `count` messages, one per millisecond in shuffled order, and restarts the broker while they fall due.
+/// Schedules `count` messages, one per millisecond in shuffled order, and restarts the broker while
+/// they fall due.
 async fn check_delayed_messages(count: u64) {
     let (due_before_restart, due_after_restart) = (count * 7 / 24, count * 2 / 3);
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
@@ -85,7 +86,8 @@ async fn check_delayed_messages(count: u64) {
     }
 }
 
-/// The keyed messages are behind more than an index page of others, in the queue and among the scheduled messages.
+/// The keyed messages are behind more than an index page of others, in the queue and among the
+/// scheduled messages.
 #[tokio::test]
 async fn replace_key_reaches_waiting_and_delayed_messages_across_paging_and_restarts() {
     const OTHERS: u64 = 1_100;

@@ -176,7 +176,8 @@ impl Client {
         .await
     }
 
-    /// Waits for the next delivery and returns its sequence number, message text and delivery count.
+    /// Waits for the next delivery and returns its sequence number, message text and delivery
+    /// count.
     pub(crate) async fn next(&self) -> (u64, String, u32) {
         let next = or_timeout(async {
             loop {

@@ -1,5 +1,5 @@
-//! Tests that durable subscriptions survive a broker crash, regardless of which file operation the crash
-//! interrupts.
+//! Tests that durable subscriptions survive a broker crash, regardless of which file operation the
+//! crash interrupts.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ impl Oracle {
     }
 }
 
-/// Creates, uses and removes durable subscriptions, recording each request in `oracle`. Returns an error when
-/// the injected crash makes a request fail.
+/// Creates, uses and removes durable subscriptions, recording each request in `oracle`. Returns an
+/// error when the injected crash makes a request fail.
 async fn run_workload(broker: &RunningBroker, oracle: &mut Oracle) -> Result<(), ProviderError> {
     let client = Client::try_connect(broker, Some("c")).await?;
     oracle.record("a", true, false);

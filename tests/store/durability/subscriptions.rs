@@ -449,7 +449,8 @@ async fn first_subscriber_after_a_repair_supplies_the_lost_selector_and_keeps_th
     client.close().await;
     Client::connect(&broker, None).await.publish("m1").await;
     env.shutdown(broker, Shutdown::Stop);
-    // The first repair drops the records that created the subscriptions, as reclaiming a segment does.
+    // The first repair drops the records that created the subscriptions, as reclaiming a segment
+    // does.
     for name in ["first", "second"] {
         let (files, source) = (env.files(), env.options.directory.clone());
         files.remove(&source.join("kr-store/state")).unwrap();

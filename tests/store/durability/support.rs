@@ -1,5 +1,5 @@
-//! A restart harness for a journal-backed broker. The harness simulates a graceful stop, a process kill or a
-//! power failure, and then restarts the broker from the surviving data.
+//! A restart harness for a journal-backed broker. The harness simulates a graceful stop, a process
+//! kill or a power failure, and then restarts the broker from the surviving data.
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,8 @@ pub(crate) enum Shutdown {
     Stop,
     /// Simulates a process crash. All written data survives, even if it was not fsynced.
     Kill,
-    /// A simulated power failure. The value seeds the random choice of which unsynced writes survive.
+    /// A simulated power failure. The value seeds the random choice of which unsynced writes
+    /// survive.
     PowerCut(u64),
 }
 
@@ -85,14 +86,16 @@ impl TestEnv {
         )
     }
 
-    /// Creates an environment on a tmpfs with a capacity of `bytes`. Panics if it cannot be mounted.
+    /// Creates an environment on a tmpfs with a capacity of `bytes`. Panics if it cannot be
+    /// mounted.
     pub(crate) fn on_small_disk(bytes: u64) -> Self {
         let disk = TmpfsMount::new(bytes).expect("this test needs root to mount a tmpfs");
         let options = JournalOptions::new(disk.0.path().join("broker"));
         Self::new(Storage::Tmpfs { _disk: disk }, options)
     }
 
-    /// Creates an environment on the simulated file system, which supports crashes and fault injection.
+    /// Creates an environment on the simulated file system, which supports crashes and fault
+    /// injection.
     pub(crate) fn simulated() -> Self {
         Self::new(
             Storage::Simulated(SimFileSystem::new()),
@@ -206,8 +209,8 @@ impl TestEnv {
             .collect()
     }
 
-    /// Searches the journal for `text` and returns the segment path and byte offset. The newest segment is
-    /// searched first because recycled segments may contain stale data.
+    /// Searches the journal for `text` and returns the segment path and byte offset. The newest
+    /// segment is searched first because recycled segments may contain stale data.
     pub(crate) fn find(&self, text: &str) -> Option<(PathBuf, u64)> {
         self.segments().into_iter().rev().find_map(|path| {
             let contents = self.contents(&path);
@@ -218,8 +221,8 @@ impl TestEnv {
         })
     }
 
-    /// Corrupts the journal by flipping a bit in the first byte of the stored `text`. Returns the segment
-    /// path and the offset of that byte.
+    /// Corrupts the journal by flipping a bit in the first byte of the stored `text`. Returns the
+    /// segment path and the offset of that byte.
     pub(crate) fn corrupt(&self, text: &str) -> (PathBuf, u64) {
         let (path, offset) = self
             .find(text)
@@ -279,7 +282,8 @@ impl RunningBroker {
         seen
     }
 
-    /// Asserts that the message counters of each destination balance, then stops the broker gracefully.
+    /// Asserts that the message counters of each destination balance, then stops the broker
+    /// gracefully.
     pub(crate) fn stop(self) {
         assert_conserved(&self.broker);
         self.broker.stop();
@@ -290,8 +294,9 @@ pub(crate) fn property(message: &Message, name: &str) -> Option<String> {
     message.property::<String>(name).unwrap()
 }
 
-/// Waits until the broker has recorded every delivery that the session has reported. The client does not wait for
-/// that, so this function closes another session, whose response follows the connection's pending records.
+/// Waits until the broker has recorded every delivery that the session has reported. The client
+/// does not wait for that, so this function closes another session, whose response follows the
+/// connection's pending records.
 pub(crate) async fn sync_with_broker(session: &Session) {
     let other = or_timeout(session.connection().create_session(AcknowledgeMode::Auto))
         .await

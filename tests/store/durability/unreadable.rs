@@ -7,8 +7,8 @@ use crate::durability::support::{
     send_text, text,
 };
 
-/// Starts a broker whose queue holds the messages `m1` to `m<last>`, with an extra, corrupt message after
-/// `m1`. All messages are paged out to disk.
+/// Starts a broker whose queue holds the messages `m1` to `m<last>`, with an extra, corrupt message
+/// after `m1`. All messages are paged out to disk.
 async fn with_unreadable(env: &mut TestEnv, last: usize) -> RunningBroker {
     let q = queue("q");
     let broker = env.start();

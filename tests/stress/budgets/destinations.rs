@@ -1,4 +1,5 @@
-//! Limits the memory that a destination keeps after it has been used, in the broker and its store together.
+//! Limits the memory that a destination keeps after it has been used, in the broker and its store
+//! together.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +18,13 @@ use tokio::sync::oneshot;
 
 use crate::{ALLOCATOR, MEASURING};
 
-/// The number of destinations in each of two rounds. The first round fills the broker's bounded caches.
+/// The number of destinations in each of two rounds. The first round fills the broker's bounded
+/// caches.
 const DESTINATIONS: usize = 2_048;
 const PER_TRANSACTION: usize = 128;
 
-/// Passes one message through each of many destinations, and returns the bytes that each of them keeps.
+/// Passes one message through each of many destinations, and returns the bytes that each of them
+/// keeps.
 async fn bytes_per_destination(kind: DestinationKind) -> usize {
     let directory = tempfile::tempdir().unwrap();
     let mut options = JournalOptions::new(directory.path());

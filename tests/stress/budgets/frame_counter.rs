@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Combined length in bytes of a frame's size prefix, type code, command id and `responseRequired` flag.
+/// Combined length in bytes of a frame's size prefix, type code, command id and `responseRequired`
+/// flag.
 const HEADER_BYTES: usize = 10;
 
 #[derive(Debug, Default)]

@@ -1,9 +1,9 @@
-//! Performance regression test for sending a message from a `JmsTemplate` to a `#[jms_listener]` with default
-//! settings.
+//! Performance regression test for sending a message from a `JmsTemplate` to a `#[jms_listener]`
+//! with default settings.
 //!
-//! The test counts allocations, commands and network round trips instead of measuring time. It uses a manual
-//! clock and fills the queue before consuming from it, so the counts do not depend on the machine's speed.
-//! Run the test with `--nocapture` to print the counts.
+//! The test counts allocations, commands and network round trips instead of measuring time. It uses
+//! a manual clock and fills the queue before consuming from it, so the counts do not depend on the
+//! machine's speed. Run the test with `--nocapture` to print the counts.
 
 #![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
@@ -47,8 +47,8 @@ const COSTS: [&str; 4] = [
     "round trips",
 ];
 
-/// Per-message cost limits for each transport and delivery mode. Each array has one limit per metric in
-/// `COSTS`. The limits cover the client and the broker combined.
+/// Per-message cost limits for each transport and delivery mode. Each array has one limit per
+/// metric in `COSTS`. The limits cover the client and the broker combined.
 const BUDGETS: [(Transport, DeliveryMode, [f64; 4]); 4] = [
     (
         Transport::Embedded,

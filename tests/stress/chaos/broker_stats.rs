@@ -1,4 +1,5 @@
-//! A serialisable snapshot of broker statistics, shared by the chaos tests and their broker process.
+//! A serialisable snapshot of broker statistics, shared by the chaos tests and their broker
+//! process.
 
 use corriere::broker::{Broker, DestinationStats};
 use corriere_broker::internal::{BrokerInternals, DestinationStatsInternals};
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct QueueStats {
     pub(crate) name: String,
-    /// The number of pending messages. Always zero for a topic, because its subscriptions hold the messages.
+    /// The number of pending messages. Always zero for a topic, because its subscriptions hold the
+    /// messages.
     pub(crate) pending: u64,
     pub(crate) is_conserved: bool,
     /// All counters, formatted for error messages.

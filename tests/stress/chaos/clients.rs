@@ -1,5 +1,5 @@
-//! Runs the clients of a chaos test. Each client connects, runs its workload, and reconnects whenever it is
-//! killed or disconnected.
+//! Runs the clients of a chaos test. Each client connects, runs its workload, and reconnects
+//! whenever it is killed or disconnected.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,8 +16,8 @@ use corriere_tests::random::Random;
 
 /// The work that a client does while connected.
 pub(crate) trait Workload: Send {
-    /// Sends or receives messages on `connection`. If this returns an error, the client drops the connection.
-    /// The future may be cancelled at any await point.
+    /// Sends or receives messages on `connection`. If this returns an error, the client drops the
+    /// connection. The future may be cancelled at any await point.
     fn run(
         &mut self,
         connection: &Connection,
@@ -43,8 +43,8 @@ pub(crate) struct Client {
     label: String,
     factory: ConnectionFactory,
     proxy: Option<FaultProxy>,
-    /// Whether the client is exempt from being killed. Set for clients whose disconnection the broker might
-    /// not detect promptly.
+    /// Whether the client is exempt from being killed. Set for clients whose disconnection the
+    /// broker might not detect promptly.
     is_protected: bool,
     killed: Notify,
     link: Mutex<Option<Arc<Link>>>,
@@ -94,8 +94,8 @@ impl Client {
         *self.stage.lock().unwrap() = stage;
     }
 
-    /// Kills the client by cancelling its workload or cutting its TCP connection. Returns `false`, and does
-    /// nothing, if the client is protected from kills or is not connected.
+    /// Kills the client by cancelling its workload or cutting its TCP connection. Returns `false`,
+    /// and does nothing, if the client is protected from kills or is not connected.
     pub(crate) fn kill(&self, random: &mut Random) -> bool {
         if self.is_protected {
             return false;
@@ -113,8 +113,9 @@ impl Client {
         true
     }
 
-    /// Cuts the client's TCP connection if the `mark_lost` callback returns `true`. Does nothing for a client
-    /// that does not connect through a fault proxy. Returns whether the connection was cut.
+    /// Cuts the client's TCP connection if the `mark_lost` callback returns `true`. Does nothing
+    /// for a client that does not connect through a fault proxy. Returns whether the connection was
+    /// cut.
     pub(crate) fn cut_if(&self, mark_lost: impl FnOnce() -> bool) -> bool {
         match &self.proxy {
             Some(proxy) if mark_lost() => {
@@ -132,8 +133,8 @@ impl Client {
         *self.link.lock().unwrap() = Some(Arc::clone(&link));
         let connection = self.factory().create_connection().await.ok()?;
         connection.start().ok()?;
-        // If the broker restarted while the client was connecting, `link` may refer to the wrong broker
-        // instance.
+        // If the broker restarted while the client was connecting, `link` may refer to the wrong
+        // broker instance.
         (oracle.generation() == Some(link.generation)).then_some((connection, link))
     }
 }

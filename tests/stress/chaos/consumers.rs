@@ -128,8 +128,8 @@ impl Consumer {
         Ok(consumers)
     }
 
-    /// Closes each consumer, waits for a backlog to build up, and then removes the consumer's durable
-    /// subscription. This tests that the deleted backlog does not reappear after a restart.
+    /// Closes each consumer, waits for a backlog to build up, and then removes the consumer's
+    /// durable subscription. This tests that the deleted backlog does not reappear after a restart.
     async fn unsubscribe(
         &mut self,
         session: &Session,
@@ -224,8 +224,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Acknowledges messages individually in random order. Occasionally recovers the session instead, so that
-    /// the remaining messages are redelivered.
+    /// Acknowledges messages individually in random order. Occasionally recovers the session
+    /// instead, so that the remaining messages are redelivered.
     async fn acknowledge_each(
         &mut self,
         session: &Session,
@@ -294,8 +294,8 @@ fn handles(received: &[Received]) -> Vec<DeliveryHandle> {
     received.iter().map(|item| item.handle).collect()
 }
 
-/// Calls `Session::recover` so that the broker redelivers the `received` messages, and records their release
-/// in the oracle.
+/// Calls `Session::recover` so that the broker redelivers the `received` messages, and records
+/// their release in the oracle.
 async fn recover(
     oracle: &Oracle,
     session: &Session,
@@ -308,8 +308,8 @@ async fn recover(
     Ok(())
 }
 
-/// Tells the oracle that the `received` messages are being returned to the broker. Each message that has
-/// delivery attempts left is added to its consumer's expected redeliveries.
+/// Tells the oracle that the `received` messages are being returned to the broker. Each message
+/// that has delivery attempts left is added to its consumer's expected redeliveries.
 fn record_release(oracle: &Oracle, consumers: &mut [ActiveConsumer], received: &[Received]) {
     oracle.update(&handles(received), AckState::Released);
     for (consumer_index, item) in consumers.iter_mut().enumerate() {
@@ -322,8 +322,8 @@ fn record_release(oracle: &Oracle, consumers: &mut [ActiveConsumer], received: &
     }
 }
 
-/// Verifies redelivery after a rollback or recover. The released messages must arrive in order and before any
-/// other message, and their delivery counts must have increased.
+/// Verifies redelivery after a rollback or recover. The released messages must arrive in order and
+/// before any other message, and their delivery counts must have increased.
 #[derive(Debug, Default)]
 struct RedeliveryCheck {
     /// Maps each message that is awaiting redelivery to its previous delivery count.
@@ -331,8 +331,8 @@ struct RedeliveryCheck {
 }
 
 impl RedeliveryCheck {
-    /// Adds `released` to the expected redeliveries. Messages that were released earlier are still expected,
-    /// because the broker keeps them reserved for this consumer.
+    /// Adds `released` to the expected redeliveries. Messages that were released earlier are still
+    /// expected, because the broker keeps them reserved for this consumer.
     fn expect(&mut self, released: impl Iterator<Item = (MessageKey, u32)>) {
         self.expected.extend(released);
     }
@@ -345,8 +345,8 @@ impl RedeliveryCheck {
         let mut waiting: Vec<MessageKey> = self.expected.keys().copied().collect();
         let Some(before) = self.expected.remove(&name) else {
             if handle.is_last_attempt {
-                // A last attempt is repeated if its commit hit a resource limit, which does not count as a
-                // failure.
+                // A last attempt is repeated if its commit hit a resource limit, which does not
+                // count as a failure.
                 return;
             }
             self.expected.clear();
@@ -356,8 +356,8 @@ impl RedeliveryCheck {
                 &waiting,
             );
         };
-        // A message that was marked as possibly delivered has delivery count 2 in both its first and its
-        // second attempt.
+        // A message that was marked as possibly delivered has delivery count 2 in both its first
+        // and its second attempt.
         if count <= before && (before, count) != (2, 2) {
             oracle.violation_for(
                 name,

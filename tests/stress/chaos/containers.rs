@@ -1,6 +1,6 @@
-//! The chaos test workload for listener containers, which reconnect automatically. Each listener reports its
-//! deliveries to the test oracle, forwards messages, and fails at random. An observer attached to the
-//! container tells the oracle the outcome of each listener call.
+//! The chaos test workload for listener containers, which reconnect automatically. Each listener
+//! reports its deliveries to the test oracle, forwards messages, and fails at random. An observer
+//! attached to the container tells the oracle the outcome of each listener call.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -75,8 +75,8 @@ async fn on_message(
     context.handle(&delivery).await
 }
 
-/// Starts the listener container described by `plan`. `producer` is the producer index under which the
-/// container forwards messages.
+/// Starts the listener container described by `plan`. `producer` is the producer index under which
+/// the container forwards messages.
 pub(crate) fn start(
     chaos: &Arc<ChaosRun>,
     client: &Client,
@@ -128,8 +128,8 @@ pub(crate) fn start(
 }
 
 impl ListenerContext {
-    /// Marks the container's connections as lost. Call this before cutting the connections. Returns `true` if
-    /// the container was connected to the running broker.
+    /// Marks the container's connections as lost. Call this before cutting the connections. Returns
+    /// `true` if the container was connected to the running broker.
     pub(crate) fn mark_lost(&self) -> bool {
         let links = std::mem::take(&mut self.state().current);
         links.iter().for_each(|link| link.mark_lost());
@@ -196,8 +196,8 @@ impl ListenerContext {
                 }
             }
         }
-        // Record the intent now, because the container may settle the message before it notifies the
-        // observer.
+        // Record the intent now, because the container may settle the message before it notifies
+        // the observer.
         let outcome = match behaviour {
             Behaviour::Succeed => AckState::Settling,
             Behaviour::Fail | Behaviour::Panic => AckState::Released,
@@ -269,8 +269,8 @@ impl DeliveryObserver for ListenerContext {
                 return;
             };
             let invocation = state.invocations.remove(index);
-            // If the listener received the message with the same delivery count before and after a reconnect,
-            // the report could refer to either call, so ignore it.
+            // If the listener received the message with the same delivery count before and after a
+            // reconnect, the report could refer to either call, so ignore it.
             let others = state.invocations.len();
             state.invocations.retain(|invocation| !is_match(invocation));
             if state.invocations.len() < others {

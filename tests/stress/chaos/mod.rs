@@ -1,13 +1,13 @@
-//! Chaos tests with 64 producers and 64 consumers, including listener containers. The clients use a mix of
-//! ack modes and transports. At random times, the test restarts or kills the broker, kills or disconnects
-//! clients, and recreates durable subscriptions.
+//! Chaos tests with 64 producers and 64 consumers, including listener containers. The clients use a
+//! mix of ack modes and transports. At random times, the test restarts or kills the broker, kills
+//! or disconnects clients, and recreates durable subscriptions.
 //!
-//! At the end of a run, the producers stop and the consumers drain the broker. The oracle then checks these
-//! invariants for each queue and durable subscription:
-//! - If the broker confirmed a send, the message was processed. A topic message was processed by every
-//!   subscription that existed before the send.
-//! - If the broker did not confirm a send, the message arrived at most once. A topic message reached all
-//!   subscriptions or none.
+//! At the end of a run, the producers stop and the consumers drain the broker. The oracle then
+//! checks these invariants for each queue and durable subscription:
+//! - If the broker confirmed a send, the message was processed. A topic message was processed by
+//!   every subscription that existed before the send.
+//! - If the broker did not confirm a send, the message arrived at most once. A topic message
+//!   reached all subscriptions or none.
 //! - No message was redelivered after a confirmed ack, a commit or an unsubscribe.
 //! - In-doubt commits were atomic across queues and topics. Uncommitted work had no effect.
 //! - Failed messages were redelivered first and in order.
@@ -16,19 +16,20 @@
 //! - Messages were dead-lettered exactly when required.
 //! - The broker's message counters balance.
 //!
-//! In AUTO and DUPS-OK modes, a message is considered processed when `receive` returns. The client may batch
-//! the ack and does not wait for a response. A client or broker failure may therefore cause a redelivery.
-//! Once the broker has received the ack, only a broker crash may cause a redelivery.
+//! In AUTO and DUPS-OK modes, a message is considered processed when `receive` returns. The client
+//! may batch the ack and does not wait for a response. A client or broker failure may therefore
+//! cause a redelivery. Once the broker has received the ack, only a broker crash may cause a
+//! redelivery.
 //!
 //! The oracle has its own tests in `oracle/tests.rs`.
 //!
-//! [`deployment::ChildProcess`] runs the broker on a real disk and stops it with `kill -9`; all clients use
-//! `tcp:`. [`deployment::InProcess`] runs the broker on a simulated file system that supports power failures;
-//! half of the clients use `vm:`.
+//! [`deployment::ChildProcess`] runs the broker on a real disk and stops it with `kill -9`; all
+//! clients use `tcp:`. [`deployment::InProcess`] runs the broker on a simulated file system that
+//! supports power failures; half of the clients use `vm:`.
 //!
-//! Each test prints its seed. Set `CORRIERE_SEED` to reproduce the plan; the timing will still vary.
-//! `CORRIERE_CHAOS_SECONDS` sets the duration per deployment (default: 25). Longer durations repeat 25-second
-//! runs on the same data directory.
+//! Each test prints its seed. Set `CORRIERE_SEED` to reproduce the plan; the timing will still
+//! vary. `CORRIERE_CHAOS_SECONDS` sets the duration per deployment (default: 25). Longer durations
+//! repeat 25-second runs on the same data directory.
 
 mod broker_stats;
 mod clients;
@@ -48,7 +49,8 @@ use tokio::sync::Mutex;
 use corriere_tests::random::{Random, env_u64};
 use deployment::{ChildProcess, Deployment, InProcess};
 
-/// The duration of one chaos run. It is chosen so that the two tests in this file finish within a minute.
+/// The duration of one chaos run. It is chosen so that the two tests in this file finish within a
+/// minute.
 const RUN_DURATION: Duration = Duration::from_secs(25);
 
 /// A lock that serialises the tests, so that they do not compete for the CPU.

@@ -1,5 +1,5 @@
-//! Generates the plan for a chaos test run, which defines the clients and destinations. The same seed always
-//! gives the same plan, but timing still varies between runs.
+//! Generates the plan for a chaos test run, which defines the clients and destinations. The same
+//! seed always gives the same plan, but timing still varies between runs.
 
 use corriere::core::AcknowledgeMode::{self, Auto, Client, DupsOk, Individual, Transacted};
 use corriere_container::listener::AckMode;
@@ -26,8 +26,8 @@ const SUBSCRIBED_CONTAINERS: usize = 4;
 const MODES: [AcknowledgeMode; 5] = [Auto, Client, Transacted, Individual, DupsOk];
 const PREFETCHES: [u32; 4] = [0, 1, 10, 100];
 
-/// The ack mode and `optimizeAcknowledge` flag of each durable subscriber that does not use a listener
-/// container.
+/// The ack mode and `optimizeAcknowledge` flag of each durable subscriber that does not use a
+/// listener container.
 const SUBSCRIBERS: [(AcknowledgeMode, bool); SUBSCRIPTIONS - SUBSCRIBED_CONTAINERS] = [
     (Auto, false),
     (Client, false),
@@ -39,8 +39,8 @@ const SUBSCRIBERS: [(AcknowledgeMode, bool); SUBSCRIPTIONS - SUBSCRIBED_CONTAINE
     (Transacted, false),
 ];
 
-/// The indices in `SUBSCRIBERS` of the subscribers that have a redelivery limit. They use the CLIENT,
-/// INDIVIDUAL and TRANSACTED modes.
+/// The indices in `SUBSCRIBERS` of the subscribers that have a redelivery limit. They use the
+/// CLIENT, INDIVIDUAL and TRANSACTED modes.
 const LIMITED_SUBSCRIBERS: [usize; 3] = [1, 3, 7];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,24 +56,25 @@ pub(crate) enum Target {
     Topic(usize),
 }
 
-/// A queue or durable subscription in the plan. A durable subscription is modelled as a queue that is bound
-/// to a topic.
+/// A queue or durable subscription in the plan. A durable subscription is modelled as a queue that
+/// is bound to a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Queue {
-    /// The queue name. A durable subscription uses it as both its subscription name and its client id.
+    /// The queue name. A durable subscription uses it as both its subscription name and its client
+    /// id.
     pub(crate) name: String,
     /// The index of the subscribed topic, if this queue represents a durable subscription.
     pub(crate) topic: Option<usize>,
-    /// Whether the queue has exactly one consumer. If so, each producer's messages must be delivered in send
-    /// order.
+    /// Whether the queue has exactly one consumer. If so, each producer's messages must be
+    /// delivered in send order.
     pub(crate) is_single_consumer: bool,
     /// The redelivery limit. `None` means unlimited.
     pub(crate) maximum_redeliveries: Option<u32>,
 }
 
 impl Queue {
-    /// Returns whether this queue receives the messages sent to `target`. `number` is this queue's index in
-    /// the plan.
+    /// Returns whether this queue receives the messages sent to `target`. `number` is this queue's
+    /// index in the plan.
     pub(crate) fn receives(&self, number: usize, target: Target) -> bool {
         match target {
             Target::Queue(queue) => number == queue,
@@ -96,8 +97,8 @@ pub(crate) struct ClientConfig {
 pub(crate) struct ProducerPlan {
     pub(crate) client: ClientConfig,
     pub(crate) to: Target,
-    /// Whether the producer sends only persistent messages. If `false`, a transacted producer sends a roughly
-    /// even mix of persistent and non-persistent messages.
+    /// Whether the producer sends only persistent messages. If `false`, a transacted producer sends
+    /// a roughly even mix of persistent and non-persistent messages.
     pub(crate) is_persistent: bool,
     /// The second destination of a transacted producer. `None` if the producer is not transacted.
     pub(crate) second_target: Option<Target>,
@@ -112,8 +113,9 @@ pub(crate) struct ConsumerPlan {
     pub(crate) queues: Vec<usize>,
     /// The destination to which a transacted consumer forwards the messages it receives.
     pub(crate) forward_to: Option<Target>,
-    /// Whether this is the queue's only consumer. The test never kills such a consumer if it uses TCP: it
-    /// could reconnect before the broker notices the disconnect, leaving the queue with two consumers.
+    /// Whether this is the queue's only consumer. The test never kills such a consumer if it uses
+    /// TCP: it could reconnect before the broker notices the disconnect, leaving the queue with two
+    /// consumers.
     pub(crate) is_single_consumer: bool,
     /// Whether the consumer periodically removes its durable subscription.
     pub(crate) unsubscribes: bool,
@@ -185,9 +187,9 @@ impl ClientConfig {
 
 /// Returns the queues and durable subscriptions of a run.
 ///
-/// Where a redelivery limit applies, it is 2, so the last attempt has a delivery count of 3. With a limit of
-/// 1, the oracle could not recognise the last attempt, because a first attempt can also have a delivery count
-/// of 2 after a connection is lost.
+/// Where a redelivery limit applies, it is 2, so the last attempt has a delivery count of 3. With a
+/// limit of 1, the oracle could not recognise the last attempt, because a first attempt can also
+/// have a delivery count of 2 after a connection is lost.
 fn queues() -> Vec<Queue> {
     let queue = |name, topic, is_single_consumer, is_limited: bool| Queue {
         name,
@@ -247,11 +249,11 @@ impl Planner<'_> {
         Target::Queue(SHARED_QUEUES + self.random.next() as usize % FORWARD_QUEUES)
     }
 
-    /// Generates the producer plans. Each single-consumer queue gets three producers and each topic gets
-    /// four. The remaining producers send to shared queues.
+    /// Generates the producer plans. Each single-consumer queue gets three producers and each topic
+    /// gets four. The remaining producers send to shared queues.
     ///
-    /// Every fourth producer is transacted, and about half of the transacted producers send to a topic. A few
-    /// producers send non-persistent messages.
+    /// Every fourth producer is transacted, and about half of the transacted producers send to a
+    /// topic. A few producers send non-persistent messages.
     fn producers(&mut self) -> Vec<ProducerPlan> {
         let producer = |number: usize| ProducerPlan {
             client: ClientConfig::plain(self.transport(number / 3)),
@@ -291,8 +293,9 @@ impl Planner<'_> {
         (0..SINGLE_QUEUES).map(consumer).collect()
     }
 
-    /// Generates consumer plans that cover every combination of ack mode, prefetch and transport, with and
-    /// without `optimizeAcknowledge`. Some consumers receive the messages that other consumers forward.
+    /// Generates consumer plans that cover every combination of ack mode, prefetch and transport,
+    /// with and without `optimizeAcknowledge`. Some consumers receive the messages that other
+    /// consumers forward.
     fn consumers(&mut self) -> Vec<ConsumerPlan> {
         let consumer = |number: usize| {
             let (round, transport) = (
@@ -375,8 +378,8 @@ impl Planner<'_> {
         ];
         let queues = queues();
         let container = |number: usize| {
-            // The containers with durable subscriptions include a transacted one and ones that batch their
-            // acks.
+            // The containers with durable subscriptions include a transacted one and ones that
+            // batch their acks.
             let subscribed = number.checked_sub(CONTAINERS - SUBSCRIBED_CONTAINERS);
             let acknowledge = match subscribed {
                 Some(number) => [

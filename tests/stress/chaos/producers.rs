@@ -23,8 +23,8 @@ pub(crate) struct Producer {
     pub(crate) random: Random,
 }
 
-/// Maps a resource-exhausted error to `Ok(())`, because the client can keep using its connection after such
-/// an error.
+/// Maps a resource-exhausted error to `Ok(())`, because the client can keep using its connection
+/// after such an error.
 pub(crate) fn ignore_resource_exhausted(outcome: Result<(), JmsError>) -> Result<(), JmsError> {
     match outcome {
         Err(error) if !is_resource_exhausted(&error) => Err(error),
@@ -170,8 +170,8 @@ impl Sender<'_> {
     }
 }
 
-/// Commits the session's transaction. Returns `false` if the transaction was rolled back, or an error if the
-/// outcome is in doubt.
+/// Commits the session's transaction. Returns `false` if the transaction was rolled back, or an
+/// error if the outcome is in doubt.
 pub(crate) async fn commit(
     chaos: &ChaosRun,
     session: &Session,

@@ -23,8 +23,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The queue depth above which producers pause. Without this limit, the backlog would keep growing, because
-/// some consumers wait for an fsync after every message.
+/// The queue depth above which producers pause. Without this limit, the backlog would keep growing,
+/// because some consumers wait for an fsync after every message.
 const MAX_BACKLOG: u64 = 150;
 const MAX_SINGLE_CONSUMER_BACKLOG: u64 = 40;
 
@@ -38,7 +38,8 @@ pub(crate) struct ChaosRun {
     topics: Vec<Destination>,
     is_producing: AtomicBool,
     is_consuming: AtomicBool,
-    /// For each queue, whether its backlog was over the limit when the broker statistics were last polled.
+    /// For each queue, whether its backlog was over the limit when the broker statistics were last
+    /// polled.
     is_full: Vec<AtomicBool>,
 }
 
@@ -70,8 +71,8 @@ impl ChaosRun {
         }
     }
 
-    /// Returns the destination to consume from for queue index `queue`. For a durable subscription, also
-    /// returns the subscription name.
+    /// Returns the destination to consume from for queue index `queue`. For a durable subscription,
+    /// also returns the subscription name.
     pub(crate) fn source(&self, queue: usize) -> (&Destination, Option<&str>) {
         match &self.queues[queue] {
             Queue {
@@ -91,8 +92,8 @@ impl ChaosRun {
         self.is_consuming.load(Ordering::SeqCst)
     }
 
-    /// Returns whether any queue that receives messages sent to `target` is over its backlog limit. Uses the
-    /// most recently polled statistics.
+    /// Returns whether any queue that receives messages sent to `target` is over its backlog limit.
+    /// Uses the most recently polled statistics.
     pub(crate) fn is_full(&self, target: Target) -> bool {
         let mut queues = self.queues.iter().zip(&self.is_full).enumerate();
         queues.any(|(number, (queue, is_full))| {
@@ -116,8 +117,8 @@ impl ChaosRun {
     }
 }
 
-/// Runs clients against the broker for `duration` while injecting faults. Panics if any invariant is
-/// violated.
+/// Runs clients against the broker for `duration` while injecting faults. Panics if any invariant
+/// is violated.
 pub(crate) async fn run(deployment: &Arc<Deployment>, seed: u64, duration: Duration) {
     let plan = Plan::new(seed, deployment.transports());
     let chaos = Arc::new(ChaosRun::new(&plan));
@@ -194,8 +195,8 @@ struct ClientSet {
 }
 
 impl ClientSet {
-    /// Starts all clients. Returns the client set, the producer tasks and the consumer tasks (excluding
-    /// listener containers).
+    /// Starts all clients. Returns the client set, the producer tasks and the consumer tasks
+    /// (excluding listener containers).
     async fn start(
         chaos: &Arc<ChaosRun>,
         deployment: &Deployment,
@@ -302,8 +303,8 @@ impl ClientSet {
     }
 }
 
-/// Restarts the broker at random intervals until `deadline` has passed and every shutdown mode has been used.
-/// Returns the shutdown mode of each restart.
+/// Restarts the broker at random intervals until `deadline` has passed and every shutdown mode has
+/// been used. Returns the shutdown mode of each restart.
 async fn restart(
     chaos: &ChaosRun,
     deployment: &Deployment,
@@ -335,8 +336,8 @@ async fn poll_backlog(chaos: &ChaosRun, deployment: &Deployment, deadline: Insta
     chaos.update_backlog(&[]);
 }
 
-/// Waits until all queues except DLQs have been empty for five consecutive polls. One poll is not enough,
-/// because sends from killed clients may arrive late.
+/// Waits until all queues except DLQs have been empty for five consecutive polls. One poll is not
+/// enough, because sends from killed clients may arrive late.
 async fn await_drained(chaos: &ChaosRun, deployment: &Deployment, description: &str) {
     let start = Instant::now();
     let mut empty_polls = 0;

@@ -1,5 +1,5 @@
-//! Cancels sends, receives, acks, commits and handlers at random. Checks that no message is lost, no message
-//! is consumed twice, and transactions stay atomic.
+//! Cancels sends, receives, acks, commits and handlers at random. Checks that no message is lost,
+//! no message is consumed twice, and transactions stay atomic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +21,8 @@ use crate::endurance::support::{Polled, Random, broker, connect, for_seeds, mayb
 
 const PRODUCERS: u64 = 3;
 const MESSAGES: u64 = 40;
-/// The broker's memory limit. Only about 30 messages fit, so producer flow control blocks some sends.
+/// The broker's memory limit. Only about 30 messages fit, so producer flow control blocks some
+/// sends.
 const MEMORY_LIMIT_BYTES: u64 = 16_000;
 
 /// The producer and sequence number, as encoded in the message body.
@@ -39,16 +40,16 @@ fn cancelling_calls_at_random_times_does_not_reorder_messages_from_one_producer(
     for_seeds(30, Duration::from_secs(8), |seed| run(seed, 1));
 }
 
-/// Tracks the send and acknowledgement outcome of each message, so that the test can detect losses and
-/// duplicates.
+/// Tracks the send and acknowledgement outcome of each message, so that the test can detect losses
+/// and duplicates.
 #[derive(Debug, Default)]
 struct Oracle {
     /// Messages that were sent successfully.
     sent: BTreeSet<MessageKey>,
     /// Messages whose send was cancelled. The broker may or may not have enqueued them.
     in_doubt_sends: BTreeSet<MessageKey>,
-    /// The sends of in-doubt transactions, grouped by transaction. Each group must be enqueued completely or
-    /// not at all.
+    /// The sends of in-doubt transactions, grouped by transaction. Each group must be enqueued
+    /// completely or not at all.
     in_doubt_batches: Vec<Vec<MessageKey>>,
     /// Messages acknowledged outside a transaction.
     settled: BTreeSet<MessageKey>,
@@ -58,8 +59,9 @@ struct Oracle {
     in_doubt_acks: BTreeSet<MessageKey>,
     /// Messages received from the output queue.
     forwarded: BTreeSet<MessageKey>,
-    /// The last sequence number received from each producer, used to check the order of first deliveries.
-    /// `None` if the test has several consumers, because order is not checked in that case.
+    /// The last sequence number received from each producer, used to check the order of first
+    /// deliveries. `None` if the test has several consumers, because order is not checked in that
+    /// case.
     last_sequences: Option<BTreeMap<u64, u64>>,
 }
 
@@ -221,8 +223,8 @@ impl Actor {
             && self.broker.memory_used() == 0
     }
 
-    /// Opens a session on a new connection. Session creation is cancelled at random and retried until it
-    /// completes.
+    /// Opens a session on a new connection. Session creation is cancelled at random and retried
+    /// until it completes.
     async fn session(&mut self, mode: AcknowledgeMode) -> Session {
         let connection = connect(&self.broker).await;
         loop {
@@ -284,8 +286,8 @@ impl Actor {
         }
     }
 
-    /// Sends a message in the session's transaction. Returns `false` if the send failed or was cancelled, in
-    /// which case the transaction can no longer commit.
+    /// Sends a message in the session's transaction. Returns `false` if the send failed or was
+    /// cancelled, in which case the transaction can no longer commit.
     async fn send_transacted(
         &mut self,
         session: &Session,
@@ -311,9 +313,9 @@ impl Actor {
         }
     }
 
-    /// Tries to commit the transaction and returns whether it committed. Returns `None` if the call was
-    /// cancelled and the outcome is in doubt. `can_commit` is `false` if a send in the transaction failed, in
-    /// which case the transaction must roll back.
+    /// Tries to commit the transaction and returns whether it committed. Returns `None` if the call
+    /// was cancelled and the outcome is in doubt. `can_commit` is `false` if a send in the
+    /// transaction failed, in which case the transaction must roll back.
     async fn commit(&mut self, session: &Session, can_commit: bool) -> Option<bool> {
         loop {
             match maybe_cancel(&mut self.random, session.commit()).await {
@@ -486,7 +488,8 @@ impl Actor {
         }
     }
 
-    /// Receives messages and spawns a handler task for each message. Some of the tasks are aborted at random.
+    /// Receives messages and spawns a handler task for each message. Some of the tasks are aborted
+    /// at random.
     async fn handle(&mut self, session: &Session, consumer: &Consumer, rounds: u64) {
         for _ in 0..rounds {
             let timeout = Duration::from_millis(self.random.below(4));

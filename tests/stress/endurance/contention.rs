@@ -1,5 +1,5 @@
-//! Load tests on one queue: many concurrent clients with different ack modes, and a mix of empty and very
-//! large messages.
+//! Load tests on one queue: many concurrent clients with different ack modes, and a mix of empty
+//! and very large messages.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,8 +16,8 @@ use crate::endurance::support::{broker, connect, or_timeout};
 const CLIENT_COUNT: u64 = 64;
 const MESSAGES: u64 = 50;
 
-/// Records how often each message was delivered, and the last sequence number that each consumer received
-/// from each producer.
+/// Records how often each message was delivered, and the last sequence number that each consumer
+/// received from each producer.
 #[derive(Debug, Default)]
 struct DeliveryLog {
     times: HashMap<(u64, u64), u32>,
@@ -140,8 +140,8 @@ async fn consume(
             log.lock().unwrap().record(number, &delivery);
             batch += 1;
             if mode == Client && prefetch == 1 {
-                // With a prefetch of 1, the broker dispatches at most one extra message until the consumer
-                // acknowledges.
+                // With a prefetch of 1, the broker dispatches at most one extra message until the
+                // consumer acknowledges.
                 break;
             }
         }

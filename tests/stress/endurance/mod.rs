@@ -1,7 +1,7 @@
 //! Load and cancellation tests of the client against the embedded broker.
 //!
-//! `CORRIERE_CASES` sets the number of cases per random test and removes the time limit. `CORRIERE_SEED` sets
-//! the first seed. A failing case prints its seed.
+//! `CORRIERE_CASES` sets the number of cases per random test and removes the time limit.
+//! `CORRIERE_SEED` sets the first seed. A failing case prints its seed.
 
 mod cancellation;
 mod contention;

@@ -25,15 +25,15 @@ pub(crate) enum Polled<T> {
 }
 
 impl<T> Polled<T> {
-    /// Returns whether the future was polled at least once. This matters for an `acknowledge` future, which
-    /// takes effect on its first poll even if it is then dropped.
+    /// Returns whether the future was polled at least once. This matters for an `acknowledge`
+    /// future, which takes effect on its first poll even if it is then dropped.
     pub(crate) fn was_polled(&self) -> bool {
         !matches!(self, Self::NotStarted)
     }
 }
 
-/// Cancels `future` with a probability of 50% by dropping it after at most three polls. Otherwise, runs it to
-/// completion.
+/// Cancels `future` with a probability of 50% by dropping it after at most three polls. Otherwise,
+/// runs it to completion.
 pub(crate) async fn maybe_cancel<F: Future>(random: &mut Random, future: F) -> Polled<F::Output> {
     let mut polls = match random.below(8) {
         0 => return Polled::NotStarted,
@@ -55,8 +55,8 @@ pub(crate) async fn maybe_cancel<F: Future>(random: &mut Random, future: F) -> P
     .await
 }
 
-/// Runs `case` with up to `cases` consecutive seeds, alternating between single- and multi-threaded runtimes.
-/// Starts no new case after `time_limit`.
+/// Runs `case` with up to `cases` consecutive seeds, alternating between single- and multi-threaded
+/// runtimes. Starts no new case after `time_limit`.
 pub(crate) fn for_seeds<F: Future<Output = ()>>(
     cases: u64,
     time_limit: Duration,

@@ -1,7 +1,9 @@
-//! Jobs that run every second in three processes leave one row for each occurrence that must run, despite `kill -9`.
+//! Jobs that run every second in three processes leave one row for each occurrence that must run,
+//! despite `kill -9`.
 //!
-//! The job whose runs may overlap needs a row for every second. The other may skip an occurrence that passes during a
-//! run, including the lease of a killed one, and one that was waiting when a successful run began.
+//! The job whose runs may overlap needs a row for every second. The other may skip an occurrence
+//! that passes during a run, including the lease of a killed one, and one that was waiting when a
+//! successful run began.
 //!
 //! `CORRIERE_KILLS` sets the number of kills.
 
@@ -19,7 +21,8 @@ use super::process::Process;
 
 pub(super) const JOBS: [ListenerDef; 2] = [exclusive_job::DEF, overlapping_job::DEF];
 
-/// Neither table has a unique constraint. `covered` is the latest occurrence that had been sent when the run began.
+/// Neither table has a unique constraint. `covered` is the latest occurrence that had been sent
+/// when the run began.
 const TABLES: &str = "CREATE TABLE runs (job TEXT, occurrence BIGINT, covered BIGINT); \
     CREATE TABLE claims (job TEXT, occurrence BIGINT); \
     CREATE TRIGGER log_claim AFTER UPDATE OF claimed ON corriere_jobs \

@@ -1,7 +1,8 @@
-//! An order service with three sagas gives each order one correct outcome, through graceful restarts, `kill -9` and an
-//! outage that is longer than its timeouts.
+//! An order service with three sagas gives each order one correct outcome, through graceful
+//! restarts, `kill -9` and an outage that is longer than its timeouts.
 //!
-//! `CORRIERE_ORDERS` sets the number of orders. For every 50 of them there is one restart and one kill.
+//! `CORRIERE_ORDERS` sets the number of orders. For every 50 of them there is one restart and one
+//! kill.
 
 mod jobs;
 mod process;

@@ -21,7 +21,8 @@ const READY: &str = "the process is ready";
 pub(super) struct Process(KillOnDrop);
 
 impl Process {
-    /// Starts the service, only its jobs if `config` mentions them, or only a broker if it has no data source.
+    /// Starts the service, only its jobs if `config` mentions them, or only a broker if it has no
+    /// data source.
     pub(super) async fn start(config: &str) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args([

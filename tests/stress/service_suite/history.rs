@@ -1,4 +1,5 @@
-//! What happened in a run. All processes append to one file, whose order is therefore the order of events.
+//! What happened in a run. All processes append to one file, whose order is therefore the order of
+//! events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -129,7 +130,8 @@ pub(super) struct Report {
     pub(super) health: Health,
 }
 
-/// Appends to the history in `directory`, with the milliseconds of a clock that all processes share.
+/// Appends to the history in `directory`, with the milliseconds of a clock that all processes
+/// share.
 pub(super) fn append(directory: &Path, record: &Record) {
     let millis = Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).unwrap()).as_millis();
     let line = serde_json::to_string(&(millis, record)).unwrap() + "\n";
@@ -203,7 +205,8 @@ impl Call {
         )
     }
 
-    /// Returns whether the call has failed for one job. The failure of a larger batch is no job's own.
+    /// Returns whether the call has failed for one job. The failure of a larger batch is no job's
+    /// own.
     pub(super) fn has_failed_alone(&self) -> bool {
         self.has_failed() && self.jobs.len() == 1
     }
@@ -272,7 +275,8 @@ pub(super) struct History {
     pub(super) effects: Option<Vec<u64>>,
     /// The reports of each instance, the oldest first.
     pub(super) reports: BTreeMap<u32, Vec<Report>>,
-    /// The milliseconds of each instance's first call, or those from which it should have been able to make one.
+    /// The milliseconds of each instance's first call, or those from which it should have been able
+    /// to make one.
     pub(super) started_at: BTreeMap<u32, u64>,
     pub(super) incidents: Vec<Incident>,
     pub(super) stall: Option<Stall>,
@@ -396,7 +400,8 @@ impl History {
         *started_at = millis.min(*started_at);
     }
 
-    /// Ends the calls that a killed instance will probably not end itself. It runs a little beyond the kill's record.
+    /// Ends the calls that a killed instance will probably not end itself. It runs a little beyond
+    /// the kill's record.
     fn interrupt_if_killed(&mut self, instance: u32, now: Moment) {
         if !self.was_killed(instance) {
             return;
@@ -508,7 +513,8 @@ impl History {
         1 + self.resent.iter().filter(|it| **it == job).count()
     }
 
-    /// Returns the moment of the job's first success or its dead letter, or else the end of the history.
+    /// Returns the moment of the job's first success or its dead letter, or else the end of the
+    /// history.
     pub(super) fn done_at(&self, job: u64) -> Moment {
         let successes = self
             .calls_of(job)
@@ -520,7 +526,8 @@ impl History {
         ends.min_by_key(|at| at.line).unwrap_or(self.latest)
     }
 
-    /// Returns the jobs that have neither been dead-lettered nor succeeded, with their output if they need one.
+    /// Returns the jobs that have neither been dead-lettered nor succeeded, with their output if
+    /// they need one.
     pub(super) fn unfinished(&self, needs_output: bool) -> Vec<u64> {
         let is_done = |job: &u64| {
             if needs_output {

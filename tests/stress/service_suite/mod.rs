@@ -1,8 +1,10 @@
-//! Runs one service as up to three processes on each broker, and checks what the guide promises to it.
+//! Runs one service as up to three processes on each broker, and checks what the guide promises to
+//! it.
 //!
-//! A [`scenario`] is fixed, or drawn from a seed. A [`run`] performs its steps on the processes of the [`service`], and
-//! all of them append to one [`history`]. The [`checker`] finds the broken rules in it, and [`promises`] says which of
-//! those are excused. `tests/README.md` explains how to select a scenario.
+//! A [`scenario`] is fixed, or drawn from a seed. A [`run`] performs its steps on the processes of
+//! the [`service`], and all of them append to one [`history`]. The [`checker`] finds the broken
+//! rules in it, and [`promises`] says which of those are excused. `tests/README.md` explains how to
+//! select a scenario.
 
 mod checker;
 mod client;

@@ -1,7 +1,7 @@
 //! The network between one process and all its servers.
 //!
-//! Unlike a `FaultProxy`, it also covers the addresses that a cluster advertises, and delivers what it has held back
-//! when a silence ends, as TCP does.
+//! Unlike a `FaultProxy`, it also covers the addresses that a cluster advertises, and delivers what
+//! it has held back when a silence ends, as TCP does.
 
 use std::collections::VecDeque;
 use std::io;
@@ -164,7 +164,8 @@ impl Shared {
             .unwrap();
     }
 
-    /// Rewrites each server's port where it follows the host: as five digits, or as Kafka's 32-bit number.
+    /// Rewrites each server's port where it follows the host: as five digits, or as Kafka's 32-bit
+    /// number.
     fn reroute(&self, bytes: &mut [u8]) {
         let encodings = |port: u16| {
             [

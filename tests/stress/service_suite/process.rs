@@ -50,7 +50,8 @@ impl Process {
     }
 }
 
-/// In a child, starts the log and returns the application and the parent's orders. Elsewhere, returns `None`.
+/// In a child, starts the log and returns the application and the parent's orders. Elsewhere,
+/// returns `None`.
 pub(super) fn enter_child() -> Option<(ApplicationBuilder, mpsc::UnboundedReceiver<String>)> {
     let config = env::var(CONFIG_VARIABLE).ok()?;
     let log = File::create(format!("{}.log", std::process::id())).unwrap();

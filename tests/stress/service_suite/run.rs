@@ -78,7 +78,8 @@ impl Run {
         }
     }
 
-    /// Performs the steps before the next fault of the server, which all runs share. Stops the service after the last.
+    /// Performs the steps before the next fault of the server, which all runs share. Stops the
+    /// service after the last.
     pub(super) async fn advance(&mut self) -> Result<(), Stalled> {
         while !self.awaits_server_fault() {
             match self.steps.pop_front() {
@@ -385,7 +386,8 @@ impl Run {
                     MAX_PROBES_AT_ONCE.min(count + 2),
                     Instant::now() + PROBE_INTERVAL,
                 );
-                // ActiveMQ gives ungrouped jobs to the consumer with the fewest groups, so half of them have one.
+                // ActiveMQ gives ungrouped jobs to the consumer with the fewest groups, so half of
+                // them have one.
                 for groups in [0, run.scenario.groups] {
                     let work = Work {
                         count: count / 2,
@@ -473,7 +475,8 @@ impl Run {
         }
     }
 
-    /// Returns whether `condition` came true in time. Meanwhile, replaces the instances that a job has crashed.
+    /// Returns whether `condition` came true in time. Meanwhile, replaces the instances that a job
+    /// has crashed.
     async fn poll(&mut self, mut condition: impl FnMut(&mut Self) -> bool) -> bool {
         let (start, mut progressed_at) = (Instant::now(), Instant::now());
         while progressed_at.elapsed() < self.patience

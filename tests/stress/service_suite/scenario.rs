@@ -48,7 +48,8 @@ pub(crate) struct Scenario {
     pub(super) policy: Policy,
     /// Further lines of the listener's table.
     pub(super) settings: Vec<String>,
-    /// The number of groups, which the jobs take in turn. With 0, or on a broker without groups, they have none.
+    /// The number of groups, which the jobs take in turn. With 0, or on a broker without groups,
+    /// they have none.
     pub(super) groups: u64,
     /// Whether all jobs must run in order, as if they were one group.
     pub(super) keeps_queue_order: bool,
@@ -168,8 +169,8 @@ impl Scenario {
         self.batch.map_or(50, |batch| batch.linger)
     }
 
-    /// Returns the time after which a silent instance loses its messages. It is short only if the run waits for it,
-    /// because a busy machine can silence an instance too.
+    /// Returns the time after which a silent instance loses its messages. It is short only if the
+    /// run waits for it, because a busy machine can silence an instance too.
     pub(super) fn lease_millis(&self) -> u64 {
         let needs_takeover = |step: &Step| match step {
             Step::Kill | Step::Freeze | Step::Silence => true,
@@ -184,7 +185,8 @@ impl Scenario {
     }
 }
 
-/// What the listener consumes. A subscription begins with the first instance, so the jobs must be sent after that.
+/// What the listener consumes. A subscription begins with the first instance, so the jobs must be
+/// sent after that.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Source {
@@ -272,11 +274,13 @@ impl Policy {
     }
 }
 
-/// A step that needs one instance takes the *victim*: the one that [`Step::AwaitCall`] has found, or else the oldest.
+/// A step that needs one instance takes the *victim*: the one that [`Step::AwaitCall`] has found,
+/// or else the oldest.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Step {
-    /// Sends a backlog if no instance is running. Otherwise the sends continue during the next steps.
+    /// Sends a backlog if no instance is running. Otherwise the sends continue during the next
+    /// steps.
     Send(Work),
     /// Waits for these milliseconds.
     Sleep(u64),
@@ -317,7 +321,8 @@ pub(super) enum Step {
     AwaitSends,
     /// Waits until the recurring job begins another run, and makes its instance the victim.
     AwaitRun,
-    /// Waits until no job that must keep an order is running. Its call must be cancelled if its message has gone elsewhere.
+    /// Waits until no job that must keep an order is running. Its call must be cancelled if its
+    /// message has gone elsewhere.
     AwaitCancellation,
     /// Waits until an instance names this hold, and makes that instance the victim.
     AwaitHold(HoldReason),
@@ -341,7 +346,8 @@ pub(super) struct Work {
     /// One job in `every` performs `act`. The others succeed.
     pub(super) every: u64,
     pub(super) act: Act,
-    /// The group of all these jobs, if the scenario has groups. By default they take its groups in turn.
+    /// The group of all these jobs, if the scenario has groups. By default they take its groups in
+    /// turn.
     pub(super) group: Option<u64>,
 }
 
@@ -357,7 +363,8 @@ impl Default for Work {
     }
 }
 
-/// What a job makes its handler do. A job that fails, postpones or crashes does so that many times, and then succeeds.
+/// What a job makes its handler do. A job that fails, postpones or crashes does so that many times,
+/// and then succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Act {
@@ -391,7 +398,8 @@ pub(super) struct Job {
     pub(super) act: Act,
 }
 
-/// Reads the tables `[[key]]` from a file beside this one. A change of the file therefore needs no build.
+/// Reads the tables `[[key]]` from a file beside this one. A change of the file therefore needs no
+/// build.
 pub(super) fn read_tables<T: DeserializeOwned>(file: &str, key: &str) -> Vec<T> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("stress/service_suite")

@@ -9,7 +9,8 @@ const EPISODES: usize = 3;
 /// Longer than the checker lets a job wait.
 const LONG_HOLD_MILLIS: u64 = 45_000;
 
-/// Draws a listener and a few episodes, each with its own work and event. `server_faults` faults follow them.
+/// Draws a listener and a few episodes, each with its own work and event. `server_faults` faults
+/// follow them.
 pub(super) fn draw(seed: u64, broker: Broker, server_faults: usize) -> Scenario {
     let mut random = Random::new(seed);
     let mut scenario = draw_listener(&mut random);

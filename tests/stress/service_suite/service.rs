@@ -141,7 +141,8 @@ async fn recur(occurrence: Occurrence) {
         call: call.number,
         occurrence: millis,
     });
-    // Every other run outlasts the next occurrence, which another instance must not start meanwhile.
+    // Every other run outlasts the next occurrence, which another instance must not start
+    // meanwhile.
     let is_long = millis.is_multiple_of(2_000);
     sleep(Duration::from_millis(if is_long { 1_500 } else { 300 })).await;
     call.outcome = Outcome::Succeeded;

@@ -130,12 +130,14 @@ impl Suite<'_> {
             scenario.source = Source::VirtualTopic;
         }
         if broker == Broker::Artemis {
-            // Its stock configuration gives OpenWire clients neither shared subscriptions nor virtual topics.
+            // Its stock configuration gives OpenWire clients neither shared subscriptions nor
+            // virtual topics.
             scenario.source = Source::Queue;
             scenario.shares_dead_letter_queue = true;
         }
         if scenario.stores_retries && matches!(broker, Broker::ActiveMq | Broker::Artemis) {
-            // Without it, only the broker would know where a stored retry belongs after its last attempt.
+            // Without it, only the broker would know where a stored retry belongs after its last
+            // attempt.
             scenario.settings.push(format!(
                 "dead_letter_queue = '{}'",
                 scenario.dead_letter_queue()
@@ -174,8 +176,9 @@ impl Suite<'_> {
         };
         self.database()
             .execute(name, &format!("SET ROLE corriere; {EFFECTS_TABLE}"));
-        // The outbox repeats a send that is not confirmed within half of its lease, and a busy Kafka needs over 5 s.
-        // A recurring job keeps the default, because its successor waits for six leases after a crash.
+        // The outbox repeats a send that is not confirmed within half of its lease, and a busy
+        // Kafka needs over 5 s. A recurring job keeps the default, because its successor waits for
+        // six leases after a crash.
         let has_long_lease = scenario.handler == Handler::Inbox && !scenario.has_recurring_job;
         let lease = if has_long_lease {
             ", lease = '30s'"

@@ -1,4 +1,5 @@
-//! awa, configured as for the best result in its author's benchmark (`hardbyte/postgresql-job-queue-benchmarking`).
+//! awa, configured as for the best result in its author's benchmark
+//! (`hardbyte/postgresql-job-queue-benchmarking`).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The least that a queue can do: one loop and one index, without notifications, groups or retries. Like the others, it
-//! commits a claim before it runs the handlers.
+//! The least that a queue can do: one loop and one index, without notifications, groups or retries.
+//! Like the others, it commits a claim before it runs the handlers.
 
 use std::time::Duration;
 

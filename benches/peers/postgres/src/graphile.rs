@@ -36,7 +36,8 @@ pub(crate) struct Graphile {
 impl Graphile {
     pub(crate) async fn new(pool: PgPool, scenario: Scenario, workers: u32) -> Result<Self> {
         IS_SLOW.store(scenario == Scenario::Slow, Ordering::Relaxed);
-        // Without this delay, an empty local queue asks again at once. The first notification ends the delay.
+        // Without this delay, an empty local queue asks again at once. The first notification ends
+        // the delay.
         let refetch = RefetchDelayConfig::default()
             .with_duration(Duration::from_millis(100))
             .with_max_abort_threshold(1);

@@ -1,4 +1,5 @@
-//! Runs one scenario on another job queue in PostgreSQL, and prints its result as JSON. `corriere-bench job-queue` starts it.
+//! Runs one scenario on another job queue in PostgreSQL, and prints its result as JSON.
+//! `corriere-bench job-queue` starts it.
 
 mod awa;
 mod floor;

@@ -45,7 +45,8 @@ impl River {
         let client = Client::builder(pool).workers(workers);
         let queue = QueueConfig::new(worker_count as usize)
             .with_fetch_poll_interval(Duration::from_millis(20));
-        // A fetch takes at most one job for each free worker, so a few workers need the shortest pause that River allows.
+        // A fetch takes at most one job for each free worker, so a few workers need the shortest
+        // pause that River allows.
         let client = if worker_count < 100 {
             client
                 .fetch_cooldown(Duration::from_millis(1))

@@ -1,7 +1,7 @@
 //! Counts the instructions and the allocations per message of each layer, with callgrind.
 //!
-//! The `load` workload runs twice, with different numbers of messages. Startup and shutdown cancel out in the
-//! difference.
+//! The `load` workload runs twice, with different numbers of messages. Startup and shutdown cancel
+//! out in the difference.
 
 mod profile;
 
@@ -19,7 +19,8 @@ use profile::{Cost, JSON, Profile, VERIFICATION};
 
 const SHORT_RUN_MESSAGES: u32 = 4_000;
 const LONG_RUN_MESSAGES: u32 = 24_000;
-/// The limit on messages in flight. It is so low that the buffers reach their full size in the short run too.
+/// The limit on messages in flight. It is so low that the buffers reach their full size in the
+/// short run too.
 const WINDOW_MESSAGES: u32 = 1_000;
 /// How many of a function's callers are searched for its layer.
 const CALLERS: u32 = 8;
@@ -75,7 +76,8 @@ pub(super) fn measure(options: &Options, directory: &Path) -> Result<Value> {
     Ok(result)
 }
 
-/// Runs this program under callgrind. A profile is named after its process and the length of the run.
+/// Runs this program under callgrind. A profile is named after its process and the length of the
+/// run.
 struct Callgrind<'a> {
     directory: &'a Path,
     profiles: &'a Path,
@@ -148,7 +150,8 @@ impl<'a> Callgrind<'a> {
             ))
             .arg(env::current_exe()?)
             .env("LD_PRELOAD", &self.slow_clock)
-            // With one thread, the order of the tasks does not depend on the kernel or on the number of cores.
+            // With one thread, the order of the tasks does not depend on the kernel or on the
+            // number of cores.
             .env("TOKIO_WORKER_THREADS", "1");
         Ok(command)
     }

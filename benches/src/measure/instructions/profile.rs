@@ -1,4 +1,5 @@
-//! Reads a [callgrind profile](https://valgrind.org/docs/manual/cl-format.html), and assigns its costs to layers.
+//! Reads a [callgrind profile](https://valgrind.org/docs/manual/cl-format.html), and assigns its
+//! costs to layers.
 
 use std::collections::HashMap;
 
@@ -9,8 +10,8 @@ pub(super) const VERIFICATION: &str = "payloads and verification";
 /// The layer of the code that no other layer has called.
 const RUNTIME: &str = "tokio and the rest";
 
-/// The start of a function's path, and the function's layer. The first match counts. Any other function, such as
-/// `malloc` or a method of `Message`, belongs to the layer of its caller.
+/// The start of a function's path, and the function's layer. The first match counts. Any other
+/// function, such as `malloc` or a method of `Message`, belongs to the layer of its caller.
 const LAYERS: &[(&str, &str)] = &[
     ("serde_json::", JSON),
     ("corriere_templates::converter::json", JSON),
@@ -75,8 +76,8 @@ fn layer_of(name: &str) -> Option<&'static str> {
         .map(|(_, layer)| *layer)
 }
 
-/// Parses a profile that was recorded with `--separate-callers` and `--compress-pos=no`. Fails if the layers do not
-/// add up to the profile's own total.
+/// Parses a profile that was recorded with `--separate-callers` and `--compress-pos=no`. Fails if
+/// the layers do not add up to the profile's own total.
 pub(super) fn parse(text: &str) -> Result<Profile> {
     let (mut profile, mut functions) = (Profile::new(), HashMap::new());
     let (mut current, mut callee) = (Function::default(), Function::default());
@@ -108,7 +109,8 @@ pub(super) fn parse(text: &str) -> Result<Profile> {
     Ok(profile)
 }
 
-/// Resolves a reference to a function. The first one is `(id) name`, and later ones are only `(id)`.
+/// Resolves a reference to a function. The first one is `(id) name`, and later ones are only
+/// `(id)`.
 fn resolve<'a>(functions: &mut HashMap<&'a str, Function>, reference: &'a str) -> Result<Function> {
     match reference.split_once(' ') {
         Some((id, stack)) => Ok(*functions.entry(id).or_insert_with(|| Function::new(stack))),

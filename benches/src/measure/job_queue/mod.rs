@@ -1,5 +1,5 @@
-//! Compares the queues in PostgreSQL with other job queues. Corriere has its default settings, except for the concurrency and
-//! the size of the pool, which are those of the peers.
+//! Compares the queues in PostgreSQL with other job queues. Corriere has its default settings,
+//! except for the concurrency and the size of the pool, which are those of the peers.
 
 mod scenarios;
 

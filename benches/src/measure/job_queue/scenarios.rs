@@ -1,5 +1,5 @@
-//! The scenarios for job queues in PostgreSQL. The peers' program includes this module with `#[path]`, so that every queue
-//! gets the same jobs, checks and clock.
+//! The scenarios for job queues in PostgreSQL. The peers' program includes this module with
+//! `#[path]`, so that every queue gets the same jobs, checks and clock.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,7 +45,8 @@ pub(super) enum Scenario {
     Produce,
     /// Drain 20,000 jobs that take turns over 1,000 keys, each key in order.
     Keyed,
-    /// Time each job from just before its `COMMIT` until its handler starts, for 5,000 jobs at 200 a second.
+    /// Time each job from just before its `COMMIT` until its handler starts, for 5,000 jobs at 200
+    /// a second.
     Latency,
 }
 
@@ -132,7 +133,8 @@ pub(super) async fn book(connection: &mut PgConnection, order: &Order) -> sqlx::
     Ok(())
 }
 
-/// Runs a scenario on the database at `url`, which has the extension `pg_stat_statements`. Call it once in a process.
+/// Runs a scenario on the database at `url`, which has the extension `pg_stat_statements`. Call it
+/// once in a process.
 pub(super) async fn measure<Q: Queue>(queue: Q, scenario: Scenario, url: &str) -> Result<Value> {
     let connections = if scenario == Scenario::Produce {
         PRODUCERS
@@ -209,8 +211,8 @@ impl<Q: Queue> Bench<Q> {
         })
     }
 
-    /// Waits until the database shows every job as finished. Returns the start of the query that has shown it, so that a
-    /// queue does not pay for a count that is slow in its tables.
+    /// Waits until the database shows every job as finished. Returns the start of the query that
+    /// has shown it, so that a queue does not pay for a count that is slow in its tables.
     async fn finish(&self) -> Result<Instant> {
         let (start, created) = (Instant::now(), CREATED.load(Ordering::Relaxed));
         let is_handled = || tally().handled_at.len() as u64 == created;
@@ -310,7 +312,8 @@ impl<Q: Queue> Bench<Q> {
         self.throughput(start, before).await
     }
 
-    /// The gaps between the jobs are random, so that they do not fall into step with a queue's timer.
+    /// The gaps between the jobs are random, so that they do not fall into step with a queue's
+    /// timer.
     async fn latency(&self) -> Result<Value> {
         const WARM_UP_JOBS: usize = 20;
         self.start_workers();

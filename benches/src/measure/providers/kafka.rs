@@ -108,7 +108,8 @@ async fn consume_during<T>(
 
 async fn consume(consumer: StreamConsumer, handle: impl Fn(&[u8]) -> Result<()>) -> Result<()> {
     loop {
-        // The topic is missing until the first send. The meter notices any error that loses a record.
+        // The topic is missing until the first send. The meter notices any error that loses a
+        // record.
         if let Ok(record) = consumer.recv().await {
             handle(record.payload().unwrap_or_default())?;
             consumer.store_offset_from_message(&record)?;
@@ -170,7 +171,8 @@ pub(super) async fn measure_keys(directory: &Path) -> Result<Value> {
     Ok(json!({ "msgs_per_s": many, "one_worker_msgs_per_s": one }))
 }
 
-/// Fills a queue, and returns the rate at which `workers` drain it, from the first delivery to the last.
+/// Fills a queue, and returns the rate at which `workers` drain it, from the first delivery to the
+/// last.
 async fn drain_keys(url: &str, queue: &'static str, workers: u32) -> Result<f64> {
     let backlog = Backlog::fill(url, queue, workers * MESSAGES_PER_WORKER, true).await?;
     let handler = async move |order: Order| {

@@ -1,4 +1,5 @@
-//! Measures the NATS provider on one server. It does not fsync, because the disk would hide the cost of the client.
+//! Measures the NATS provider on one server. It does not fsync, because the disk would hide the
+//! cost of the client.
 
 use std::path::Path;
 

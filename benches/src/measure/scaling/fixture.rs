@@ -99,7 +99,8 @@ impl Fixture {
         Ok(self.connection.create_session(mode).await?)
     }
 
-    /// Sends `count` messages. Returns the ids of up to [`SAMPLES`] messages that are spread evenly among them.
+    /// Sends `count` messages. Returns the ids of up to [`SAMPLES`] messages that are spread evenly
+    /// among them.
     pub(super) async fn fill(
         &self,
         count: u32,
@@ -138,7 +139,8 @@ pub(super) fn payload() -> Message {
     Message::from_text("x".repeat(PAYLOAD_BYTES))
 }
 
-/// Sends a request to the admin API at `url`, and returns the response with its headers. A `null` body is omitted.
+/// Sends a request to the admin API at `url`, and returns the response with its headers. A `null`
+/// body is omitted.
 pub(super) async fn request(url: &str, method: &str, path: &str, body: &Value) -> Result<String> {
     let address = url.trim_start_matches("http://");
     let prefix = if path == "metrics" { "" } else { "/api/v1" };

@@ -1,8 +1,8 @@
-//! Measures how the cost of each client and admin operation grows with the backlog and with the number of
-//! destinations.
+//! Measures how the cost of each client and admin operation grows with the backlog and with the
+//! number of destinations.
 //!
-//! The cost is the CPU time of the whole process, which contains the client, the broker and its store. Unlike the
-//! elapsed time, it depends little on the disk and on other load on the machine.
+//! The cost is the CPU time of the whole process, which contains the client, the broker and its
+//! store. Unlike the elapsed time, it depends little on the disk and on other load on the machine.
 
 mod fixture;
 mod operations;
@@ -55,7 +55,8 @@ impl Costs {
         }
     }
 
-    /// Returns each operation's median in microseconds. The median omits background work, such as checkpoints.
+    /// Returns each operation's median in microseconds. The median omits background work, such as
+    /// checkpoints.
     fn medians(self) -> Vec<(&'static str, f64)> {
         let median = |(name, mut samples): (_, Vec<Duration>)| {
             samples.sort_unstable();
@@ -74,8 +75,9 @@ fn cpu_time() -> Result<Duration> {
     ))
 }
 
-/// Measures every operation on a small broker, with a long backlog, and with many destinations. Returns one row for
-/// each operation, with its cost on the small broker and the ratios of the other two costs to that cost.
+/// Measures every operation on a small broker, with a long backlog, and with many destinations.
+/// Returns one row for each operation, with its cost on the small broker and the ratios of the
+/// other two costs to that cost.
 pub(super) async fn measure(directory: &Path, is_small: bool) -> Result<Value> {
     let (messages, destinations) = if is_small {
         (20_000, 1_000)

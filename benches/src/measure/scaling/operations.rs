@@ -21,7 +21,8 @@ const QUEUE: &str = "orders";
 const SLOW_SAMPLES: usize = 3;
 const PAGE_MESSAGES: usize = 50;
 
-/// Each group of operations has its own broker, so that the background work of one does not count for another.
+/// Each group of operations has its own broker, so that the background work of one does not count
+/// for another.
 pub(super) async fn measure_all(costs: &mut Costs, directory: &Path, size: Size) -> Result<()> {
     let (queue, storage) = (
         Destination::queue(QUEUE)?,
@@ -299,7 +300,8 @@ async fn scheduling(costs: &mut Costs, storage: &Storage, size: Size) -> Result<
     fixture.stop().await
 }
 
-/// A last-value queue keeps an entry in memory for each message, so it gets only a tenth of the backlog.
+/// A last-value queue keeps an entry in memory for each message, so it gets only a tenth of the
+/// backlog.
 async fn last_values(costs: &mut Costs, storage: &Storage, size: Size) -> Result<()> {
     let queue = Destination::queue(LAST_VALUE_QUEUE)?;
     let price = |symbol: u32| -> Result<Message> {

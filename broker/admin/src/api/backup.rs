@@ -1,7 +1,8 @@
 //! The endpoint that streams a consistent backup of the message store.
 //!
-//! The journal frees no space during a backup. A task of its own therefore feeds the response, and gives up if the
-//! client is too slow. The server would not poll a body whose client has stopped reading.
+//! The journal frees no space during a backup. A task of its own therefore feeds the response, and
+//! gives up if the client is too slow. The server would not poll a body whose client has stopped
+//! reading.
 
 use std::io;
 use std::sync::Arc;
@@ -29,8 +30,8 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Downloads a consistent backup of the message store, for `corriere restore`.
 ///
-/// Only one backup runs at a time. The response is cut short if the client falls a minute behind 1 MiB/s. A broker
-/// that keeps its messages in memory or in a database responds with status 501.
+/// Only one backup runs at a time. The response is cut short if the client falls a minute behind
+/// 1 MiB/s. A broker that keeps its messages in memory or in a database responds with status 501.
 #[utoipa::path(
     post, path = "/backup", tag = "backup",
     responses((status = 200, description = "The backup, as `application/octet-stream`.")),
@@ -89,7 +90,8 @@ pub(super) async fn backup(caller: Caller) -> ApiResult<Response> {
     Ok((headers, Body::from_stream(body)).into_response())
 }
 
-/// Passes the chunks to `sender`, unless its receiver falls `max_lag` behind [`MIN_BYTES_PER_SECOND`].
+/// Passes the chunks to `sender`, unless its receiver falls `max_lag` behind
+/// [`MIN_BYTES_PER_SECOND`].
 async fn transfer<I: Iterator<Item = io::Result<Bytes>> + Send + 'static>(
     mut chunks: I,
     sender: mpsc::Sender<Bytes>,

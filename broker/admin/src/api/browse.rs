@@ -10,11 +10,11 @@ use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path, Query, in_range};
 use crate::model::{BrowsePage, BrowseQuery, BrowsedMessage, MessageFilter, MessageState};
 
-/// The maximum number of messages that one browse request scans. At this limit, the request returns the
-/// matches found so far and a cursor for the next page.
+/// The maximum number of messages that one browse request scans. At this limit, the request returns
+/// the matches found so far and a cursor for the next page.
 const MAX_EXAMINED_MESSAGES: usize = 10_000;
-/// The size limit of a page of browse results. No more messages are added once their total size reaches this
-/// limit.
+/// The size limit of a page of browse results. No more messages are added once their total size
+/// reaches this limit.
 const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Returns a page of a queue's messages without consuming them.

@@ -14,8 +14,8 @@ use crate::model::{DeadLetterGroup, DeadLetterSummary};
 
 const MAX_EXAMINED_MESSAGES: u64 = 10_000;
 const MAX_EXAMINED_BYTES: usize = 256 * 1024 * 1024;
-/// The maximum number of original destinations reported for each failure cause. The same limit applies to
-/// listener names.
+/// The maximum number of original destinations reported for each failure cause. The same limit
+/// applies to listener names.
 const MAX_NAMES: usize = 10;
 
 /// Groups the first 10,000 messages of a dead-letter queue by failure cause.

@@ -66,7 +66,8 @@ pub(super) async fn delete_queue(
     delete(&caller, DestinationKind::Queue, &name).await
 }
 
-/// Stops dispatching the messages of a queue until it is resumed, even after a restart. Sends are still accepted.
+/// Stops dispatching the messages of a queue until it is resumed, even after a restart. Sends are
+/// still accepted.
 #[utoipa::path(post, path = "/queues/{name}/pause", tag = "queues", responses((status = 204)))]
 pub(super) async fn pause_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let queue = caller.queue(&name, &[Permission::Admin])?;
@@ -157,7 +158,8 @@ pub(super) async fn list_subscriptions(caller: Caller) -> Json<Vec<SubscriptionI
     Json(subscriptions.collect())
 }
 
-/// Deletes a durable subscription and its messages. Responds with HTTP 409 if the subscription is in use.
+/// Deletes a durable subscription and its messages. Responds with HTTP 409 if the subscription is
+/// in use.
 #[utoipa::path(
     delete, path = "/subscriptions/{client_id}/{name}", tag = "subscriptions",
     responses((status = 204)),
@@ -179,8 +181,9 @@ pub(super) async fn delete_subscription(
 
 /// Assigns a durable subscription to a user, who can then resume it with its messages.
 ///
-/// The user's name becomes the prefix of the client id, or of the name of a shared subscription. Responds with HTTP
-/// 409 if the subscription has a consumer, or if the user already has a subscription with that client id and name.
+/// The user's name becomes the prefix of the client id, or of the name of a shared subscription.
+/// Responds with HTTP 409 if the subscription has a consumer, or if the user already has a
+/// subscription with that client id and name.
 #[utoipa::path(
     post, path = "/subscriptions/{client_id}/{name}/assign", tag = "subscriptions", request_body = AssignRequest,
     responses((status = 200, body = AssignResponse)),
@@ -284,7 +287,8 @@ pub(super) fn describe(context: &Context, status: &DestinationStatus) -> Destina
         WaitReason::NoConsumer if status.is_dead_letter_queue => false,
         // The progress of other subscribers must not hide an offline subscription.
         WaitReason::NoConsumer if status.destination.is_topic() => true,
-        // These reasons also occur in a healthy queue that is busy, or whose clients poll for messages.
+        // These reasons also occur in a healthy queue that is busy, or whose clients poll for
+        // messages.
         _ => !is_progressing,
     });
     DestinationInfo {

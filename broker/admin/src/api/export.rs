@@ -20,11 +20,12 @@ use crate::model::{DestinationQuery, EXPORT_VERSION, Record, SubscriptionDefinit
 
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Exports retained messages, and queues and durable subscriptions with their messages, as one JSON record per line.
+/// Exports retained messages, and queues and durable subscriptions with their messages, as one JSON
+/// record per line.
 ///
-/// The export does not remove messages and omits temporary destinations. An `omitted` record counts the prepared
-/// XA branches and the MQTT subscriptions, which only a backup contains. An `unreadable` record takes the place of
-/// messages that are damaged in the store.
+/// The export does not remove messages and omits temporary destinations. An `omitted` record counts
+/// the prepared XA branches and the MQTT subscriptions, which only a backup contains. An
+/// `unreadable` record takes the place of messages that are damaged in the store.
 #[utoipa::path(
     get, path = "/export", tag = "backup",
     params(DestinationQuery),
@@ -101,7 +102,8 @@ pub(super) async fn export(
         .iter()
         .filter(|(destination, _)| is_included(destination))
     {
-        // A message that fires before its section is read is missing from the export, so these sections come first.
+        // A message that fires before its section is read is missing from the export, so these
+        // sections come first.
         sections.push_front((
             Record::Scheduled {
                 destination: destination.to_string(),
@@ -143,8 +145,8 @@ pub(super) async fn export(
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
 }
 
-/// Returns whether `subscription` is an MQTT session or `$share` group. An import cannot create a session, and a broker
-/// deletes a group that has no sessions when it restarts.
+/// Returns whether `subscription` is an MQTT session or `$share` group. An import cannot create a
+/// session, and a broker deletes a group that has no sessions when it restarts.
 fn belongs_to_mqtt(subscription: &DurableSubscription) -> bool {
     let is_group = &*subscription.client_id == SHARED_CLIENT_ID
         && subscription.name.contains("$corriere.group.");
@@ -164,15 +166,16 @@ pub(super) fn definition(subscription: &DurableSubscription) -> SubscriptionDefi
     }
 }
 
-/// Produces the records of an export on demand, so that a slow client does not make the broker buffer them.
+/// Produces the records of an export on demand, so that a slow client does not make the broker
+/// buffer them.
 struct Exporter {
     caller: Caller,
     /// The records that precede the first section.
     preamble: VecDeque<Record>,
     /// The topics whose retained messages remain to be exported.
     retaining_topics: VecDeque<Destination>,
-    /// The queues and subscriptions that remain to be exported. Each entry holds the record that starts the
-    /// section, its name, and a cursor over its messages.
+    /// The queues and subscriptions that remain to be exported. Each entry holds the record that
+    /// starts the section, its name, and a cursor over its messages.
     sections: VecDeque<(Record, String, QueueCursor)>,
     cursor: Option<(String, QueueCursor)>,
     messages: u64,
@@ -223,7 +226,8 @@ impl Exporter {
             self.cursor = Some((source, cursor));
             return Ok(record);
         }
-        // These come last, so that an import has restored the queues before it can reach a limit on retained messages.
+        // These come last, so that an import has restored the queues before it can reach a limit on
+        // retained messages.
         while let Some(topic) = self.retaining_topics.pop_front() {
             match self.caller.broker().load_retained(&topic).await {
                 Ok(Some(message)) => {
@@ -245,7 +249,8 @@ impl Exporter {
     }
 }
 
-/// Returns the record for a message of `source` that could not be loaded, or the error if it is not the message's fault.
+/// Returns the record for a message of `source` that could not be loaded, or the error if it is not
+/// the message's fault.
 fn unreadable(source: String, error: StoreError) -> Result<Record, BoxError> {
     match error {
         StoreError::Corrupt { .. } | StoreError::Io(_) => Ok(Record::Unreadable {

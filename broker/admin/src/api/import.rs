@@ -16,16 +16,17 @@ use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, parse_selector};
 use crate::model::{EXPORT_VERSION, ImportResult, MessageData, Record, SubscriptionDefinition};
 
-/// The maximum size of one line of an import. The limit is high so that the largest messages still fit when
-/// encoded as JSON.
+/// The maximum size of one line of an import. The limit is high so that the largest messages still
+/// fit when encoded as JSON.
 const MAX_LINE_BYTES: usize = 512 * 1024 * 1024;
 const BATCH_BYTES: usize = 1024 * 1024;
 const MAX_DUPLICATE_ID_BYTES: usize = 512;
 
 /// Restores a backup produced by `/export`. Missing queues and durable subscriptions are created.
 ///
-/// Imported messages keep their ids and are appended after any existing messages. An import is not atomic. If
-/// it fails, the error reports the failing line and the number of messages already imported.
+/// Imported messages keep their ids and are appended after any existing messages. An import is not
+/// atomic. If it fails, the error reports the failing line and the number of messages already
+/// imported.
 #[utoipa::path(
     post, path = "/import", tag = "backup",
     request_body(content = Record, content_type = "application/x-ndjson"),
@@ -35,7 +36,8 @@ pub(super) async fn import(caller: Caller, body: Body) -> ApiResult<Json<ImportR
     Box::pin(receive(caller, Importer::default(), body)).await
 }
 
-/// Imports like `/import`, but rejects the destinations that `broker.auto_create` forbids clients to create.
+/// Imports like `/import`, but rejects the destinations that `broker.auto_create` forbids clients
+/// to create.
 #[utoipa::path(
     post, path = "/import/declared", tag = "backup",
     request_body(content = Record, content_type = "application/x-ndjson"),
@@ -277,7 +279,8 @@ impl Importer {
     }
 }
 
-/// Fails if `destination` does not exist and a client may not create it. The broker checks this for each new producer.
+/// Fails if `destination` does not exist and a client may not create it. The broker checks this for
+/// each new producer.
 async fn check_declared(caller: &Caller, destination: &Destination) -> ApiResult<()> {
     if caller.broker().counts(destination).is_some() {
         return Ok(());
@@ -289,8 +292,8 @@ async fn check_declared(caller: &Caller, destination: &Destination) -> ApiResult
     Ok(connection.close().await?)
 }
 
-/// Creates a durable subscription unless it exists. An existing subscription is never replaced, because that
-/// would delete its messages.
+/// Creates a durable subscription unless it exists. An existing subscription is never replaced,
+/// because that would delete its messages.
 async fn create_subscription(caller: &Caller, wanted: &SubscriptionDefinition) -> ApiResult<()> {
     let SubscriptionDefinition {
         client_id, name, ..

@@ -1,5 +1,5 @@
-//! Sending and receiving messages. These handlers are ordinary clients of the broker, so permissions, flow control,
-//! message groups and redelivery apply to them.
+//! Sending and receiving messages. These handlers are ordinary clients of the broker, so
+//! permissions, flow control, message groups and redelivery apply to them.
 
 use std::time::{Duration, Instant};
 
@@ -14,8 +14,8 @@ use crate::extract::{Json, Path, in_range, parse_selector};
 use crate::leases::Lease;
 use crate::model::{MessageData, ReceiveRequest, ReceiveResponse, SendRequest, SendResponse};
 
-/// The size limit for the messages that one receive request leases to the caller. No more messages are added
-/// once their total size reaches this limit.
+/// The size limit for the messages that one receive request leases to the caller. No more messages
+/// are added once their total size reaches this limit.
 const MAX_LEASE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Sends messages to a queue in one transaction. The queue is created if it does not exist.
@@ -84,8 +84,8 @@ async fn send_to(
     Ok(SendResponse { ids })
 }
 
-/// Converts a JSON message into a `Message` for sending. Fails if a property is invalid, or if the message
-/// sets a header that the broker assigns.
+/// Converts a JSON message into a `Message` for sending. Fails if a property is invalid, or if the
+/// message sets a header that the broker assigns.
 fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
     let assigned = [
         ("id", data.id.is_some()),
@@ -111,8 +111,8 @@ fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
 
 /// Receives messages from a queue and leases them to the client for a limited time.
 ///
-/// The messages stay in the queue until the client acknowledges the lease. If the lease expires or the client
-/// releases it, the broker records a failed delivery attempt for each message.
+/// The messages stay in the queue until the client acknowledges the lease. If the lease expires or
+/// the client releases it, the broker records a failed delivery attempt for each message.
 #[utoipa::path(
     post, path = "/queues/{name}/receive", tag = "queues", request_body = ReceiveRequest,
     responses((status = 200, body = ReceiveResponse)),

@@ -1,8 +1,8 @@
 //! The Prometheus endpoint.
 //!
-//! Metrics are computed from a snapshot of the broker on each scrape, so they add no overhead to sending or
-//! receiving. For the same reason, a destination's time series disappear as soon as the destination is
-//! deleted.
+//! Metrics are computed from a snapshot of the broker on each scrape, so they add no overhead to
+//! sending or receiving. For the same reason, a destination's time series disappear as soon as the
+//! destination is deleted.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,16 +25,20 @@ use crate::application::BridgeMetrics;
 use crate::context::Caller;
 use crate::model::{DestinationInfo, MemberInfo, QuotaInfo};
 
-/// The number of destinations, and of durable subscriptions, that have series. Clients choose their names.
+/// The number of destinations, and of durable subscriptions, that have series. Clients choose their
+/// names.
 const MAX_NAMED: usize = 1_000;
-/// The number of quotas that the metrics report. External logins can supply any number of user names.
+/// The number of quotas that the metrics report. External logins can supply any number of user
+/// names.
 const MAX_QUOTA_SERIES: usize = 500;
 /// The number of prepared XA branches that the metrics name.
 const MAX_BRANCH_SERIES: usize = 20;
-/// The age from which a prepared XA branch is named. Otherwise every scrape of a busy broker would create series.
+/// The age from which a prepared XA branch is named. Otherwise every scrape of a busy broker would
+/// create series.
 const MIN_BRANCH_AGE_SECONDS: u64 = 60;
 
-/// The definition of a per-destination metric: its name, its help text and a function that reads its value.
+/// The definition of a per-destination metric: its name, its help text and a function that reads
+/// its value.
 type DestinationMetric = (&'static str, &'static str, fn(&DestinationInfo) -> u64);
 
 const DESTINATION_METRICS: [DestinationMetric; 13] = [
@@ -546,8 +550,8 @@ fn add_members(text: &mut Exposition, members: &[MemberInfo]) {
 struct Exposition(String);
 
 impl Exposition {
-    /// Appends a metric to the output, with one value per label set. The metric is declared as a counter if
-    /// its name ends in `_total`.
+    /// Appends a metric to the output, with one value per label set. The metric is declared as a
+    /// counter if its name ends in `_total`.
     fn add(
         &mut self,
         name: &str,

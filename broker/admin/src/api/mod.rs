@@ -1,5 +1,5 @@
-//! The routes of the admin API. The OpenAPI document is generated from the route declarations. Each handler's
-//! doc comment becomes the description of the corresponding OpenAPI operation.
+//! The routes of the admin API. The OpenAPI document is generated from the route declarations. Each
+//! handler's doc comment becomes the description of the corresponding OpenAPI operation.
 
 mod backup;
 mod browse;
@@ -128,8 +128,8 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .with_state(Arc::clone(context))
 }
 
-/// Extends the OpenAPI document with the authentication scheme and the error response that all operations
-/// share.
+/// Extends the OpenAPI document with the authentication scheme and the error response that all
+/// operations share.
 fn with_common_parts(mut document: Value) -> Value {
     document["components"]["securitySchemes"] = json!({
         "basic": { "type": "http", "scheme": "basic" },

@@ -29,8 +29,8 @@ pub(super) async fn health(State(context): State<Arc<Context>>) -> (StatusCode, 
 
 /// Checks that the broker and the application's listeners are able to process messages.
 ///
-/// Use this endpoint as a readiness probe. It needs no credentials. A full store does not fail the check,
-/// because consumers must still reach the broker to free space.
+/// Use this endpoint as a readiness probe. It needs no credentials. A full store does not fail the
+/// check, because consumers must still reach the broker to free space.
 #[utoipa::path(
     get, path = "/ready", tag = "monitoring",
     responses((status = 200, body = Health), (status = 503, body = Health)),
@@ -99,8 +99,8 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
     Json(overview)
 }
 
-/// Returns the recent history of queue depth and message rates. Samples are two seconds apart and cover at
-/// most the last 15 minutes.
+/// Returns the recent history of queue depth and message rates. Samples are two seconds apart and
+/// cover at most the last 15 minutes.
 #[utoipa::path(
     get, path = "/history", tag = "monitoring",
     params(DestinationQuery),

@@ -1,7 +1,7 @@
 //! Purging, moving and retrying messages.
 //!
-//! Each message is processed atomically, but an operation as a whole is not atomic. If the HTTP client
-//! disconnects, the operation stops after the current batch of messages.
+//! Each message is processed atomically, but an operation as a whole is not atomic. If the HTTP
+//! client disconnects, the operation stops after the current batch of messages.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -122,7 +122,8 @@ pub(super) async fn retry(
 
 /// Changes the body or the properties of one dead letter and retries it, in one atomic step.
 ///
-/// The caller becomes the message's `JMSXUserID`. If the retry is not done, the dead letter is unchanged.
+/// The caller becomes the message's `JMSXUserID`. If the retry is not done, the dead letter is
+/// unchanged.
 #[utoipa::path(
     post, path = "/queues/{name}/retry-edited", tag = "queues", request_body = EditRequest,
     responses((status = 200, body = OperationResult)),
@@ -162,7 +163,8 @@ pub(super) async fn retry_edited(
             }
         }
     };
-    // A parked message without an original destination is retried where it was sent, which may not be this queue.
+    // A parked message without an original destination is retried where it was sent, which may not
+    // be this queue.
     let sent_to = pending
         .message
         .headers()
@@ -182,7 +184,8 @@ pub(super) async fn retry_edited(
     Ok(report(&caller, counts, 0))
 }
 
-/// Returns `original` with the requested changes, and without the AMQP encoding that holds its old content.
+/// Returns `original` with the requested changes, and without the AMQP encoding that holds its old
+/// content.
 fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
     let EditRequest {
         body,
@@ -216,8 +219,9 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
     Ok(edited)
 }
 
-/// Checks that the caller has read permission on the queue if the filter has a selector or a failure cause.
-/// Without this check, a user could infer message properties from the number of matches.
+/// Checks that the caller has read permission on the queue if the filter has a selector or a
+/// failure cause. Without this check, a user could infer message properties from the number of
+/// matches.
 fn authorize_filter(caller: &Caller, queue: &QueueAdmin, filter: &MessageFilter) -> ApiResult<()> {
     if filter.selector.is_some() || filter.cause.is_some() {
         caller.require(Permission::Read, queue.destination())?;
@@ -251,8 +255,8 @@ pub(super) fn compile_filter(filter: MessageFilter) -> ApiResult<impl Fn(&Messag
     })
 }
 
-/// Returns the maximum number of messages that `filter` can select, given its id list and its limit. An
-/// operation stops after this many matches, to avoid scanning the rest of the queue.
+/// Returns the maximum number of messages that `filter` can select, given its id list and its
+/// limit. An operation stops after this many matches, to avoid scanning the rest of the queue.
 fn limit(filter: &MessageFilter) -> u64 {
     filter
         .ids

@@ -19,8 +19,9 @@ pub(super) async fn list_scheduled(caller: Caller) -> Json<Vec<ScheduleInfo>> {
 
 /// Returns a page of the messages that are scheduled for a queue, or for `topic://NAME`.
 ///
-/// The properties `scheduledNextTime` and `scheduledDeliveries` report the progress of each schedule.
-/// `scheduledBy` names its user, and `scheduledSuspended` is `true` if that user may no longer send the message.
+/// The properties `scheduledNextTime` and `scheduledDeliveries` report the progress of each
+/// schedule. `scheduledBy` names its user, and `scheduledSuspended` is `true` if that user may no
+/// longer send the message.
 #[utoipa::path(
     get, path = "/scheduled/{destination}/messages", tag = "scheduled",
     params(("destination" = String, Path), BrowseQuery),

@@ -10,8 +10,8 @@ pub const EXPORT_VERSION: u32 = 1;
 
 /// One line of an export.
 ///
-/// An export starts with a `header` record and ends with an `end` record. Each `message` record belongs to
-/// the nearest preceding `queue`, `subscription` or `scheduled` record.
+/// An export starts with a `header` record and ends with an `end` record. Each `message` record
+/// belongs to the nearest preceding `queue`, `subscription` or `scheduled` record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Record {
@@ -24,7 +24,8 @@ pub enum Record {
         /// The time at which the export started, in milliseconds since the Unix epoch.
         time: u64,
     },
-    /// Warns that the broker had state that only a backup can copy. The export has neither it nor its messages.
+    /// Warns that the broker had state that only a backup can copy. The export has neither it nor
+    /// its messages.
     Omitted {
         /// The number of prepared branches in the whole broker when the export started.
         prepared_branches: u64,
@@ -32,7 +33,8 @@ pub enum Record {
         #[serde(default)]
         mqtt_subscriptions: u64,
     },
-    /// The message that a topic retains. An import does not publish it, and skips it if the topic already retains one.
+    /// The message that a topic retains. An import does not publish it, and skips it if the topic
+    /// already retains one.
     Retained {
         /// The topic name, without the `topic://` prefix.
         topic: String,
@@ -47,7 +49,8 @@ pub enum Record {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         paused: bool,
     },
-    /// Declares a durable subscription. The `message` records that follow belong to this subscription.
+    /// Declares a durable subscription. The `message` records that follow belong to this
+    /// subscription.
     Subscription(SubscriptionDefinition),
     /// Declares that the `message` records that follow are scheduled for a destination.
     Scheduled {
@@ -56,15 +59,16 @@ pub enum Record {
     },
     /// A pending message.
     Message(Box<MessageData>),
-    /// A message that is skipped if the same queue, subscription or schedule has imported its `duplicate_id`
-    /// within `broker.duplicate_id_window`. An export has no such records.
+    /// A message that is skipped if the same queue, subscription or schedule has imported its
+    /// `duplicate_id` within `broker.duplicate_id_window`. An export has no such records.
     Transfer {
         /// The id that a repeated transfer of this message has too, with 1 to 512 bytes.
         duplicate_id: String,
         /// The message.
         message: Box<MessageData>,
     },
-    /// Reports messages that the export lacks because the store cannot read them. An import skips this record.
+    /// Reports messages that the export lacks because the store cannot read them. An import skips
+    /// this record.
     Unreadable {
         /// The queue, subscription or topic that holds the messages.
         source: String,

@@ -21,8 +21,10 @@ pub struct MemberInfo {
     pub lag: Option<u64>,
     /// Whether the member has found damage in its files, and has not repaired it yet.
     pub is_damaged: bool,
-    /// The number of directories with damaged files that the member has set aside. They may hold confirmed messages.
+    /// The number of directories with damaged files that the member has set aside. They may hold
+    /// confirmed messages.
     pub set_aside: u64,
-    /// When the member's certificate expires, in milliseconds since the Unix epoch. Absent without TLS.
+    /// When the member's certificate expires, in milliseconds since the Unix epoch. Absent without
+    /// TLS.
     pub certificate_expiry: Option<u64>,
 }

@@ -12,15 +12,15 @@ use super::{BodyData, MessageData, TypedValue};
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SendRequest {
-    /// The messages to send. They must not set `id`, `destination`, `timestamp` or `expiration`, because the
-    /// broker assigns these fields.
+    /// The messages to send. They must not set `id`, `destination`, `timestamp` or `expiration`,
+    /// because the broker assigns these fields.
     pub messages: Vec<MessageData>,
     /// The lifetime of each message in milliseconds. Default: unlimited.
     pub time_to_live_ms: Option<u64>,
 }
 
-/// The response to a [`SendRequest`]. The broker responds only after it has durably stored the persistent
-/// messages.
+/// The response to a [`SendRequest`]. The broker responds only after it has durably stored the
+/// persistent messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct SendResponse {
@@ -28,8 +28,8 @@ pub struct SendResponse {
     pub ids: Vec<String>,
 }
 
-/// A request to receive messages. The messages are leased to the client, which must acknowledge them before
-/// the lease expires.
+/// A request to receive messages. The messages are leased to the client, which must acknowledge
+/// them before the lease expires.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -40,8 +40,8 @@ pub struct ReceiveRequest {
     pub limit: Option<u64>,
     /// The time to wait for the first message in milliseconds, at most 60,000. Default: 0.
     pub timeout_ms: Option<u64>,
-    /// The lease duration in milliseconds: how long the client has to acknowledge the messages. Maximum:
-    /// 600,000. Default: 30,000.
+    /// The lease duration in milliseconds: how long the client has to acknowledge the messages.
+    /// Maximum: 600,000. Default: 30,000.
     pub lease_ms: Option<u64>,
 }
 
@@ -49,8 +49,9 @@ pub struct ReceiveRequest {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ReceiveResponse {
-    /// The lease id, which the client uses to acknowledge the messages. Absent if no messages were received.
-    /// If the lease expires before it is acknowledged, the broker redelivers the messages.
+    /// The lease id, which the client uses to acknowledge the messages. Absent if no messages were
+    /// received. If the lease expires before it is acknowledged, the broker redelivers the
+    /// messages.
     pub lease: Option<String>,
     /// The received messages.
     pub messages: Vec<MessageData>,
@@ -64,13 +65,13 @@ pub struct ReceiveResponse {
 pub struct BrowseQuery {
     /// The message selector. Default: all messages.
     pub selector: Option<String>,
-    /// Restricts the results to dead letters with this failure cause. Use a `cause` value returned by
-    /// `/queues/{name}/causes`.
+    /// Restricts the results to dead letters with this failure cause. Use a `cause` value returned
+    /// by `/queues/{name}/causes`.
     pub cause: Option<String>,
     /// The maximum number of messages per page, from 1 to 1,000. Default: 50.
     pub limit: Option<u64>,
-    /// The pagination cursor, taken from the `next` field of the previous page. Default: the start of the
-    /// queue.
+    /// The pagination cursor, taken from the `next` field of the previous page. Default: the start
+    /// of the queue.
     pub cursor: Option<String>,
 }
 
@@ -78,8 +79,8 @@ pub struct BrowseQuery {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BrowsePage {
-    /// The messages on this page. A page can be short or empty even if more pages follow, because each
-    /// request scans only a limited part of the queue.
+    /// The messages on this page. A page can be short or empty even if more pages follow, because
+    /// each request scans only a limited part of the queue.
     pub messages: Vec<BrowsedMessage>,
     /// The number of messages that were skipped because the store could not read them.
     pub unreadable: u64,
@@ -116,8 +117,8 @@ pub enum MessageState {
     Parked,
 }
 
-/// Selects the messages to purge, move or retry. A message must match every field that is set. An empty
-/// filter (`{}`) selects all messages.
+/// Selects the messages to purge, move or retry. A message must match every field that is set. An
+/// empty filter (`{}`) selects all messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -125,8 +126,9 @@ pub struct MessageFilter {
     /// A message selector.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// Selects only the messages with these ids, and at most as many messages as there are ids. Use a message's
-    /// `send_id` if it has one, because AMQP clients can give several messages the same `id`.
+    /// Selects only the messages with these ids, and at most as many messages as there are ids. Use
+    /// a message's `send_id` if it has one, because AMQP clients can give several messages the same
+    /// `id`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ids: Option<Vec<String>>,
     /// Selects only dead letters with this failure cause. Use a `cause` value returned by
@@ -153,7 +155,8 @@ pub struct MoveRequest {
     pub filter: MessageFilter,
 }
 
-/// A request to change one dead letter and retry it. The message keeps its id and its other headers.
+/// A request to change one dead letter and retry it. The message keeps its id and its other
+/// headers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -180,13 +183,14 @@ pub struct OperationResult {
     pub done: u64,
     /// The number of messages that were skipped because they were in flight or already removed.
     pub skipped: u64,
-    /// The number of messages that stayed in the source queue because they could not be routed. Either a dead
-    /// letter had no original destination, or the target topic had no subscribers.
+    /// The number of messages that stayed in the source queue because they could not be routed.
+    /// Either a dead letter had no original destination, or the target topic had no subscribers.
     pub without_destination: u64,
-    /// The number of messages that stayed in the source queue because the broker's store or memory was full.
+    /// The number of messages that stayed in the source queue because the broker's store or memory
+    /// was full.
     pub rejected_full: u64,
-    /// The number of dead letters that were not retried because the user may not write to their original
-    /// destination.
+    /// The number of dead letters that were not retried because the user may not write to their
+    /// original destination.
     pub denied: u64,
     /// The number of messages that the store could not read.
     pub unreadable: u64,
@@ -204,7 +208,8 @@ pub struct DeadLetterSummary {
     pub complete: bool,
 }
 
-/// A group of dead letters with the same failure cause. Numbers and ids are ignored when causes are compared.
+/// A group of dead letters with the same failure cause. Numbers and ids are ignored when causes are
+/// compared.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct DeadLetterGroup {
@@ -216,7 +221,8 @@ pub struct DeadLetterGroup {
     pub origins: Vec<String>,
     /// The listeners that failed to process the messages.
     pub listeners: Vec<String>,
-    /// The time at which the group's newest message was dead-lettered, in milliseconds since the Unix epoch.
+    /// The time at which the group's newest message was dead-lettered, in milliseconds since the
+    /// Unix epoch.
     pub last_failure: Option<u64>,
 }
 
@@ -227,8 +233,8 @@ pub struct DeadLetterGroup {
 pub struct AssignRequest {
     /// The new owner.
     pub user: String,
-    /// The user who created the subscription, whose prefix is removed. Default: none, for a subscription that was
-    /// created before the broker had users.
+    /// The user who created the subscription, whose prefix is removed. Default: none, for a
+    /// subscription that was created before the broker had users.
     pub previous_user: Option<String>,
 }
 

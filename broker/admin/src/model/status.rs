@@ -21,8 +21,8 @@ pub struct Overview {
     pub broker: String,
     /// The name of the authenticated user. Absent if the broker does not require authentication.
     pub user: Option<String>,
-    /// Whether the user may see broker-wide statistics. If `false`, the totals in this overview include only
-    /// the destinations that the user may access.
+    /// Whether the user may see broker-wide statistics. If `false`, the totals in this overview
+    /// include only the destinations that the user may access.
     pub is_monitor: bool,
     /// The Corriere version.
     pub version: String,
@@ -58,8 +58,8 @@ pub struct Overview {
     pub in_flight: u64,
     /// The number of messages in dead-letter queues, not counting suppressed duplicates.
     pub dead_letters: u64,
-    /// The number of messages that the process has discarded since it started, by reason. Empty unless
-    /// `is_monitor` is `true`.
+    /// The number of messages that the process has discarded since it started, by reason. Empty
+    /// unless `is_monitor` is `true`.
     pub discarded: BTreeMap<String, u64>,
     /// The number of scheduled messages. They are not included in `pending`.
     pub scheduled: u64,
@@ -71,7 +71,8 @@ pub struct Overview {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Storage {
-    /// Whether the broker keeps its persistent messages in a journal or a database, rather than only in memory.
+    /// Whether the broker keeps its persistent messages in a journal or a database, rather than
+    /// only in memory.
     pub has_store: bool,
     /// The size of the journal, including the space that it reserves within `store_limit`.
     pub store_used: Option<u64>,
@@ -97,12 +98,13 @@ pub struct ScheduleInfo {
     pub messages: u64,
 }
 
-/// The message counters of a destination or subscription. Cumulative counters start at zero when the broker
-/// starts. The counters of a topic are summed over its subscriptions.
+/// The message counters of a destination or subscription. Cumulative counters start at zero when
+/// the broker starts. The counters of a topic are summed over its subscriptions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Counts {
-    /// The current number of messages, including messages that are in flight or awaiting redelivery.
+    /// The current number of messages, including messages that are in flight or awaiting
+    /// redelivery.
     pub pending: u64,
     /// The current number of messages that have been dispatched but not acknowledged.
     pub in_flight: u64,
@@ -116,8 +118,8 @@ pub struct Counts {
     pub dead_lettered: u64,
     /// The number of messages that expired.
     pub expired: u64,
-    /// The number of messages discarded because of a destination policy, because a limit was reached, or
-    /// because their subscription was removed.
+    /// The number of messages discarded because of a destination policy, because a limit was
+    /// reached, or because their subscription was removed.
     pub dropped: u64,
     /// The number of messages that an operator purged or moved to another destination.
     pub removed: u64,
@@ -141,7 +143,8 @@ pub struct Sample {
     pub time: u64,
     /// The number of pending messages.
     pub pending: u64,
-    /// The number of pending messages that have been dispatched to a consumer but not yet acknowledged.
+    /// The number of pending messages that have been dispatched to a consumer but not yet
+    /// acknowledged.
     pub in_flight: u64,
     /// The message rates since the previous sample.
     pub rates: Rates,
@@ -157,8 +160,8 @@ pub struct DestinationInfo {
     pub temporary: bool,
     /// Whether the destination is a dead-letter queue.
     pub dead_letter_queue: bool,
-    /// Whether this dead-letter queue holds no failures, but messages that ActiveMQ's Java client rejected
-    /// after a failover because it had already received them.
+    /// Whether this dead-letter queue holds no failures, but messages that ActiveMQ's Java client
+    /// rejected after a failover because it had already received them.
     pub suppressed_duplicates: bool,
     /// The number of open consumers.
     pub consumers: usize,
@@ -169,7 +172,8 @@ pub struct DestinationInfo {
     /// Whether an operator has paused the queue.
     #[serde(default)]
     pub paused: bool,
-    /// The time since the oldest pending message arrived, in seconds. Absent if there is no message.
+    /// The time since the oldest pending message arrived, in seconds. Absent if there is no
+    /// message.
     pub oldest_message_age_seconds: Option<u64>,
     /// The message counters.
     pub counts: Counts,
@@ -202,12 +206,13 @@ pub enum StallReason {
     RedeliveryDelay,
     /// The message at the head of the queue does not match the selector of any consumer.
     UnmatchedSelector,
-    /// Producers are blocked because the memory limit, the queue length limit or the store limit has been
-    /// reached.
+    /// Producers are blocked because the memory limit, the queue length limit or the store limit
+    /// has been reached.
     FlowControl,
     /// An operator has paused the queue.
     Paused,
-    /// The next message belongs to a group whose consumer is busy, or whose earlier message awaits redelivery.
+    /// The next message belongs to a group whose consumer is busy, or whose earlier message awaits
+    /// redelivery.
     BlockedGroup,
     /// A transaction has received messages, and has neither committed nor rolled back.
     OpenTransaction,
@@ -248,7 +253,8 @@ pub struct SubscriptionInfo {
     pub client_id: String,
     /// The subscription name.
     pub name: String,
-    /// The user who can resume the subscription. Absent if the broker has no users, or if none of them owns it.
+    /// The user who can resume the subscription. Absent if the broker has no users, or if none of
+    /// them owns it.
     pub owner: Option<String>,
     /// The topic name, without the `topic://` prefix.
     pub topic: String,
@@ -258,7 +264,8 @@ pub struct SubscriptionInfo {
     pub no_local: bool,
     /// Whether a consumer is attached.
     pub active: bool,
-    /// The number of consumers. Only a shared subscription, whose client id is `@shared`, can have several.
+    /// The number of consumers. Only a shared subscription, whose client id is `@shared`, can have
+    /// several.
     pub consumers: usize,
     /// The message counters.
     pub counts: Counts,
@@ -290,13 +297,15 @@ pub struct ConnectionInfo {
     pub producers: usize,
     /// The number of consumers.
     pub consumers: usize,
-    /// The number of messages that the client has sent, including those that were blocked or rolled back.
+    /// The number of messages that the client has sent, including those that were blocked or rolled
+    /// back.
     pub sent: u64,
     /// The messages that the client has sent per second, over the last few seconds.
     pub send_rate: f64,
     /// The number of messages that the broker has dispatched to the client.
     pub dispatched: u64,
-    /// The messages that the broker has dispatched to the client per second, over the last few seconds.
+    /// The messages that the broker has dispatched to the client per second, over the last few
+    /// seconds.
     pub dispatch_rate: f64,
 }
 
@@ -306,7 +315,8 @@ pub struct ConnectionInfo {
 pub struct ProducerInfo {
     /// The destination that the client has named, such as `queue://orders`.
     pub destination: String,
-    /// The `id` of the connection. Absent for the sum of the closed connections with this user and address.
+    /// The `id` of the connection. Absent for the sum of the closed connections with this user and
+    /// address.
     pub connection: Option<u64>,
     /// The authenticated user.
     pub user: Option<String>,
@@ -346,8 +356,8 @@ pub struct RetainedInfo {
     pub size: u64,
     /// When the message expires, in milliseconds since the Unix epoch.
     pub expiration: Option<u64>,
-    /// The first 200 bytes of a text or bytes body. Absent if the caller may not read the topic, or if the message
-    /// is only on disk.
+    /// The first 200 bytes of a text or bytes body. Absent if the caller may not read the topic, or
+    /// if the message is only on disk.
     pub preview: Option<String>,
 }
 
@@ -383,9 +393,11 @@ pub struct ConsumerInfo {
     pub subscription: Option<String>,
     /// The message selector.
     pub selector: Option<String>,
-    /// The size of the prefetch window, in messages. Absent for a pull consumer, which does not prefetch.
+    /// The size of the prefetch window, in messages. Absent for a pull consumer, which does not
+    /// prefetch.
     pub prefetch: Option<u64>,
-    /// The consumer's remaining credit: the number of additional messages that the broker may dispatch to it.
+    /// The consumer's remaining credit: the number of additional messages that the broker may
+    /// dispatch to it.
     pub credit: u64,
     /// The number of messages that have been dispatched but not acknowledged.
     pub unacknowledged: u64,

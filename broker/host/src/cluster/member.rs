@@ -1,4 +1,5 @@
-//! The state of this process's member of a replicated cluster, which exists whether or not the broker runs.
+//! The state of this process's member of a replicated cluster, which exists whether or not the
+//! broker runs.
 
 use std::sync::Arc;
 

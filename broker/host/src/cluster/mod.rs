@@ -21,8 +21,8 @@ use crate::config::{EmbeddedBrokerConfig, ReplicationConfig};
 use crate::settings::local_journal;
 use crate::standby::Standby;
 
-/// This process's member of a replicated cluster. It outlives the application, which runs only while the member
-/// leads. An error is the reason why the member cannot run.
+/// This process's member of a replicated cluster. It outlives the application, which runs only
+/// while the member leads. An error is the reason why the member cannot run.
 ///
 /// Pass it to `ApplicationBuilder::extension_argument` as an `Arc<dyn Cluster>`.
 #[async_trait]
@@ -33,7 +33,8 @@ pub trait Cluster: Debug + Send + Sync {
     /// Validates the settings without starting the member.
     fn check(&self, settings: &ReplicationConfig) -> Result<(), String>;
 
-    /// Starts the member unless it is running, waits until it leads, and returns the store for that term.
+    /// Starts the member unless it is running, waits until it leads, and returns the store for that
+    /// term.
     async fn lead(
         &self,
         settings: &ReplicationConfig,

@@ -18,7 +18,8 @@ pub struct BridgeConfig {
     #[key(computed = TableReader::table_location)]
     pub location: Location,
     /// The URL of the other broker, which can be Corriere or ActiveMQ. The options `jms.userName`,
-    /// `jms.password` and `tls.*` secure the connection. With a `discovery:` URL, each announced broker gets a bridge.
+    /// `jms.password` and `tls.*` secure the connection. With a `discovery:` URL, each announced
+    /// broker gets a bridge.
     #[key(
         expects = "a broker URL such as \"tcp://mq2.example.com:61616\"",
         equivalent = "`uri`"
@@ -27,14 +28,15 @@ pub struct BridgeConfig {
     /// Whether messages are forwarded to the other broker, from it, or in both directions.
     #[key(default = "outbound", equivalent = "`duplex`")]
     pub direction: BridgeDirection,
-    /// The destinations that are forwarded while the receiving broker has a consumer for them. A name without a
-    /// scheme is a queue. An empty list leaves only `static_destinations`.
+    /// The destinations that are forwarded while the receiving broker has a consumer for them. A
+    /// name without a scheme is a queue. An empty list leaves only `static_destinations`.
     #[key(default = [">", "topic://>"], equivalent = "`dynamicallyIncludedDestinations`, `staticBridge`")]
     pub destinations: Vec<Destination>,
     /// Destinations to omit from `destinations`.
     #[key(default = [], equivalent = "`excludedDestinations`")]
     pub excluded_destinations: Vec<Destination>,
-    /// The destinations that are forwarded even without a consumer. Topics use a durable subscription.
+    /// The destinations that are forwarded even without a consumer. Topics use a durable
+    /// subscription.
     #[key(default = [], equivalent = "`staticallyIncludedDestinations`")]
     pub static_destinations: Vec<Destination>,
     /// The maximum number of bridges between a message and a consumer that can receive it.

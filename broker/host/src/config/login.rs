@@ -45,8 +45,8 @@ pub struct OidcConfig {
     /// The claim with the groups. Dots select a nested claim.
     #[key(default = "groups", non_empty, expects = CLAIM)]
     pub groups_claim: String,
-    /// The PEM file with the CAs that may issue the server's certificate. If unset, the operating system's trust
-    /// store is used.
+    /// The PEM file with the CAs that may issue the server's certificate. If unset, the operating
+    /// system's trust store is used.
     pub ca: Option<PathBuf>,
 }
 
@@ -54,7 +54,8 @@ pub struct OidcConfig {
 #[derive(Clone, Debug, PartialEq, Table)]
 #[non_exhaustive]
 pub struct LdapConfig {
-    /// The server. It must be set. `ldap://` uses STARTTLS, except on a loopback address without `ca`.
+    /// The server. It must be set. `ldap://` uses STARTTLS, except on a loopback address without
+    /// `ca`.
     #[key(
         non_empty,
         expects = "an `ldaps://` or `ldap://` URL",
@@ -84,8 +85,8 @@ pub struct LdapConfig {
     /// How long a login is cached, and how often the users of open connections are looked up again.
     #[key(default = "1m", positive)]
     pub refresh_interval: Duration,
-    /// The PEM file with the CAs that may issue the server's certificate. If unset, the operating system's trust
-    /// store is used.
+    /// The PEM file with the CAs that may issue the server's certificate. If unset, the operating
+    /// system's trust store is used.
     pub ca: Option<PathBuf>,
 }
 

@@ -1,4 +1,5 @@
-//! The `[broker]` table and the tables within it. Each is one struct, whose fields declare its keys.
+//! The `[broker]` table and the tables within it. Each is one struct, whose fields declare its
+//! keys.
 
 mod bridges;
 mod broker;

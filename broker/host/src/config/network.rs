@@ -15,12 +15,13 @@ const GROUPS: &str = "a list of group names such as [\"billing\"]";
 #[table(default, finish)]
 #[non_exhaustive]
 pub struct NetworkConfig {
-    /// Maximum number of client connections on all addresses together. If unset, the limit is 50,000. The broker
-    /// lowers the limit if necessary to reserve file descriptors for the message store.
+    /// Maximum number of client connections on all addresses together. If unset, the limit is
+    /// 50,000. The broker lowers the limit if necessary to reserve file descriptors for the message
+    /// store.
     #[key(positive, equivalent = "`maximumConnections`")]
     pub max_connections: Option<usize>,
-    /// Whether clients may connect without credentials. A broker without users listens only on loopback addresses
-    /// unless this is `true`.
+    /// Whether clients may connect without credentials. A broker without users listens only on
+    /// loopback addresses unless this is `true`.
     #[key(default = false, equivalent = "`anonymousAccessAllowed`")]
     pub allow_anonymous: bool,
     /// A file with users and password hashes. The broker reloads it when it changes.
@@ -29,17 +30,20 @@ pub struct NetworkConfig {
     /// Users that are defined in the configuration, in addition to those in `users_file`.
     #[key(equivalent = "`simpleAuthenticationPlugin`")]
     pub users: Named<UserConfig>,
-    /// Named rules that grant permissions on matching queues or topics. Only the most specific match applies.
+    /// Named rules that grant permissions on matching queues or topics. Only the most specific
+    /// match applies.
     #[key(equivalent = "`authorizationEntry`")]
     pub permissions: Named<PermissionConfig>,
-    /// The groups that may create temporary queues and topics. If unset, every client may create them.
+    /// The groups that may create temporary queues and topics. If unset, every client may create
+    /// them.
     #[key(expects = GROUPS, equivalent = "`tempDestinationAuthorizationEntry`")]
     pub temporary_destination_groups: Option<Setting<Vec<String>>>,
-    /// The groups that may use XA transactions, in addition to `admins`. Their members can list and complete each
-    /// other's branches.
+    /// The groups that may use XA transactions, in addition to `admins`. Their members can list and
+    /// complete each other's branches.
     #[key(expects = GROUPS)]
     pub xa_groups: Option<Setting<Vec<String>>>,
-    /// Limits on what each remote user can make the broker hold. Without users, they apply to each connection.
+    /// Limits on what each remote user can make the broker hold. Without users, they apply to each
+    /// connection.
     pub quotas: Option<Setting<QuotasConfig>>,
     /// The certificates for `ssl://` addresses. The broker reloads them when they change.
     #[key(equivalent = "`sslContext`")]
@@ -89,14 +93,16 @@ pub struct TlsConfig {
     /// The PEM file with the broker's certificate, followed by any intermediate certificates.
     #[key(equivalent = "`keyStore`")]
     pub certificate: Option<PathBuf>,
-    /// The PEM file with the unencrypted private key. If unset, the key is read from the `certificate` file.
+    /// The PEM file with the unencrypted private key. If unset, the key is read from the
+    /// `certificate` file.
     pub private_key: Option<PathBuf>,
-    /// The PEM file with the CAs that issue client certificates. If it is set, clients must present a certificate
-    /// unless the listen URL has `needClientAuth=false`.
+    /// The PEM file with the CAs that issue client certificates. If it is set, clients must present
+    /// a certificate unless the listen URL has `needClientAuth=false`.
     #[key(equivalent = "`trustStore`")]
     pub client_ca: Option<PathBuf>,
-    /// Whether a client without credentials logs in with its certificate. The user is `cert:` and the common
-    /// name, and the groups are `cert:` and each organizational unit. Requires `client_ca`.
+    /// Whether a client without credentials logs in with its certificate. The user is `cert:` and
+    /// the common name, and the groups are `cert:` and each organizational unit. Requires
+    /// `client_ca`.
     #[key(default = false, equivalent = "`jaasDualAuthenticationPlugin`")]
     pub certificate_login: bool,
 }
@@ -116,9 +122,9 @@ impl NetworkConfig {
         file.or(self.users.values().next().map(|user| &user.location))
     }
 
-    /// Returns the place where the configuration first restricts access, for use in error messages. Checks
-    /// the permission rules, then `temporary_destination_groups`, then `xa_groups`, then the quotas of groups.
-    /// Returns `None` if none of them is configured.
+    /// Returns the place where the configuration first restricts access, for use in error messages.
+    /// Checks the permission rules, then `temporary_destination_groups`, then `xa_groups`, then the
+    /// quotas of groups. Returns `None` if none of them is configured.
     #[must_use]
     pub fn restriction_location(&self) -> Option<&Location> {
         let rule = self

@@ -10,8 +10,8 @@ use corriere_config::{ConfigError, ErrorMessages, Location, Named, QueueOrTopic,
 
 #[derive(Table)]
 struct PatternKeys {
-    /// The queues to which this table applies. `*` matches one dot-separated segment, and a trailing `>` matches
-    /// zero or more.
+    /// The queues to which this table applies. `*` matches one dot-separated segment, and a
+    /// trailing `>` matches zero or more.
     #[key(
         expects = "a queue name, optionally with `*` or `>` wildcard segments",
         equivalent = "`queue`"
@@ -64,7 +64,8 @@ impl Table for PatternConfig {
     }
 }
 
-/// Reports and removes each of the tables in `broker.KEY` that has the same pattern as an earlier one.
+/// Reports and removes each of the tables in `broker.KEY` that has the same pattern as an earlier
+/// one.
 pub(super) fn remove_duplicate_patterns<T>(
     broker: &TableReader<'_>,
     key: &str,

@@ -1,5 +1,5 @@
-//! Expands a `peer://GROUP/NAME` URL into the settings that it stands for: an embedded broker that announces
-//! itself and has a bridge to each broker of the group.
+//! Expands a `peer://GROUP/NAME` URL into the settings that it stands for: an embedded broker that
+//! announces itself and has a bridge to each broker of the group.
 
 use corriere_core::Destination;
 

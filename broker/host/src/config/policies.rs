@@ -32,17 +32,19 @@ pub struct PolicyConfig {
         equivalent = "`producerFlowControl`, `sendFailIfNoSpace`"
     )]
     pub full_policy: FullPolicyConfig,
-    /// Number of recent messages that each matching topic keeps in memory for retroactive consumers.
+    /// Number of recent messages that each matching topic keeps in memory for retroactive
+    /// consumers.
     #[key(default = 0)]
     #[key(
         equivalent = "`fixedCountSubscriptionRecoveryPolicy`, `lastImageSubscriptionRecoveryPolicy`"
     )]
     pub retained_messages: u32,
-    /// Number of messages kept for a non-durable topic subscriber in addition to its prefetch. Older messages are
-    /// dropped.
+    /// Number of messages kept for a non-durable topic subscriber in addition to its prefetch.
+    /// Older messages are dropped.
     #[key(equivalent = "`constantPendingMessageLimitStrategy`")]
     pub pending_limit: Option<u32>,
-    /// Whether the broker closes a subscriber that exceeds `pending_limit` instead of dropping messages.
+    /// Whether the broker closes a subscriber that exceeds `pending_limit` instead of dropping
+    /// messages.
     #[key(default = false, equivalent = "`abortSlowConsumerStrategy`")]
     pub disconnect_slow_subscribers: bool,
     /// Overrides `broker.dead_letter_strategy`.
@@ -57,19 +59,20 @@ pub struct PolicyConfig {
     /// Overrides `broker.dead_letter_expiration`.
     #[key(equivalent = "`expiration` of a `deadLetterStrategy`")]
     pub dead_letter_expiration: Option<Duration>,
-    /// The queue for expired messages, instead of the dead-letter queue. `{name}` stands for the source, as in
-    /// `dead_letter_queue`.
+    /// The queue for expired messages, instead of the dead-letter queue. `{name}` stands for the
+    /// source, as in `dead_letter_queue`.
     #[key(expects = DEAD_LETTER_QUEUE, equivalent = "Artemis's `expiry-address`")]
     pub expiry_queue: Option<Setting<String>>,
-    /// Makes each matching queue or topic subscription keep only the newest waiting message for each value of
-    /// this property.
+    /// Makes each matching queue or topic subscription keep only the newest waiting message for
+    /// each value of this property.
     #[key(non_empty, expects = "a property name")]
     pub last_value_key: Option<String>,
-    /// Whether a duplicate id (`_AMQ_DUPL_ID`) that one user has sent also suppresses the sends of other users.
-    /// If `false`, each user has its own ids.
+    /// Whether a duplicate id (`_AMQ_DUPL_ID`) that one user has sent also suppresses the sends of
+    /// other users. If `false`, each user has its own ids.
     #[key(default = false)]
     pub share_duplicate_ids: bool,
-    /// Overrides the redelivery policy. Accepts the keys of `[broker.redelivery]` and inherits unset keys from it.
+    /// Overrides the redelivery policy. Accepts the keys of `[broker.redelivery]` and inherits
+    /// unset keys from it.
     #[key(inherited, equivalent = "`redeliveryPolicyMap`")]
     pub redelivery: RedeliveryOverrides,
 }

@@ -15,8 +15,8 @@ const MIN_BUFFERED_BYTES: i64 = 1024 * 1024;
 pub struct QuotasConfig {
     #[key(flatten)]
     limits: Limits,
-    /// Limits for the members of a group, with the keys above. If several of a user's groups set a key, the
-    /// highest value applies.
+    /// Limits for the members of a group, with the keys above. If several of a user's groups set a
+    /// key, the highest value applies.
     #[key(inherited)]
     pub(super) groups: Named<Limits>,
 }

@@ -17,14 +17,15 @@ pub struct ForwardConfig {
     /// The destinations whose messages are forwarded.
     #[key(flatten)]
     pub pattern: PatternConfig,
-    /// The destinations that get a copy. A name without a scheme is a queue. `{name}` stands for the name of the
-    /// source.
+    /// The destinations that get a copy. A name without a scheme is a queue. `{name}` stands for
+    /// the name of the source.
     #[key(equivalent = "`forwardTo`")]
     pub to: Vec<Destination>,
     /// The message selector that limits the rule to some messages.
     #[key(equivalent = "`filteredDestination`")]
     pub selector: Option<Selector>,
-    /// Whether a forwarded message bypasses its source. A message that no rule selects always stays in the source.
+    /// Whether a forwarded message bypasses its source. A message that no rule selects always stays
+    /// in the source.
     #[key(default = true, equivalent = "`forwardOnly`")]
     pub forward_only: bool,
 }
@@ -39,7 +40,8 @@ pub struct VirtualTopicConfig {
     /// What precedes the topic in the name of a consumer queue. `*` stands for the consumer group.
     #[key(default = "Consumer.*.", equivalent = "`prefix`")]
     pub prefix: Setting<String>,
-    /// Whether a consumer queue gets only the messages that match the selector of one of its past or present consumers.
+    /// Whether a consumer queue gets only the messages that match the selector of one of its past
+    /// or present consumers.
     #[key(
         default = false,
         equivalent = "`selectorAware` with `virtualSelectorCacheBrokerPlugin`"

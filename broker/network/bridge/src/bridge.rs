@@ -19,8 +19,8 @@ const CONNECTING: &str = "connecting";
 const INITIAL_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 
-/// A running bridge that forwards messages in one direction. Dropping the bridge stops it without waiting for
-/// the target's confirmations, so the source keeps the unconfirmed messages.
+/// A running bridge that forwards messages in one direction. Dropping the bridge stops it without
+/// waiting for the target's confirmations, so the source keeps the unconfirmed messages.
 #[derive(Debug)]
 pub struct Bridge {
     status: BridgeStatus,
@@ -36,9 +36,9 @@ pub struct BridgeStatus {
 }
 
 impl BridgeStatus {
-    /// Returns the reason why the bridge is disconnected, or why it is retrying a rejected subscription or
-    /// send. Returns `None` if the bridge is healthy, in which case the source collects messages for the target's
-    /// durable subscribers.
+    /// Returns the reason why the bridge is disconnected, or why it is retrying a rejected
+    /// subscription or send. Returns `None` if the bridge is healthy, in which case the source
+    /// collects messages for the target's durable subscribers.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.problem.lock().clone()
@@ -50,9 +50,9 @@ impl BridgeStatus {
         self.counters.forwarded()
     }
 
-    /// Returns how often the bridge has not forwarded a message since it started, by reason. The reasons are
-    /// `excluded`, `hop_limit`, `already_visited`, `other_route`, `requester_gone`, `dead_lettered` and
-    /// `retried`.
+    /// Returns how often the bridge has not forwarded a message since it started, by reason. The
+    /// reasons are `excluded`, `hop_limit`, `already_visited`, `other_route`, `requester_gone`,
+    /// `dead_lettered` and `retried`.
     #[must_use]
     pub fn not_forwarded(&self) -> Vec<(&'static str, u64)> {
         self.counters.snapshot()
@@ -60,11 +60,13 @@ impl BridgeStatus {
 }
 
 impl Bridge {
-    /// Makes `source` collect the messages of the static topics, without connecting to `target`. A bridge does
-    /// this in the background when it starts. Call this method first so that it cannot miss an early message.
+    /// Makes `source` collect the messages of the static topics, without connecting to `target`. A
+    /// bridge does this in the background when it starts. Call this method first so that it cannot
+    /// miss an early message.
     ///
     /// # Errors
-    /// Fails if `source` is unavailable or rejects a subscription, or if the bridge is already running.
+    /// Fails if `source` is unavailable or rejects a subscription, or if the bridge is already
+    /// running.
     pub async fn prepare(
         source: Peer,
         target: Peer,
@@ -80,8 +82,8 @@ impl Bridge {
         Ok(())
     }
 
-    /// Starts to forward messages from `source` to `target`. The bridge connects in the background, and retries
-    /// at intervals of up to 2 s while a broker is unavailable.
+    /// Starts to forward messages from `source` to `target`. The bridge connects in the background,
+    /// and retries at intervals of up to 2 s while a broker is unavailable.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -111,8 +113,8 @@ impl Bridge {
         self.status.clone()
     }
 
-    /// Stops the bridge, after waiting up to 2 s for the target to confirm the messages in transit. Cancelling
-    /// the future stops the bridge immediately.
+    /// Stops the bridge, after waiting up to 2 s for the target to confirm the messages in transit.
+    /// Cancelling the future stops the bridge immediately.
     pub async fn stop(self) {
         self.stop.cancel();
         if let Err(error) = self.task.await {

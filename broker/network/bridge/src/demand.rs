@@ -1,11 +1,12 @@
 //! Derives a bridge's subscriptions from the consumers on its two brokers. This module does no I/O.
 //!
-//! A bridge's subscription is itself a consumer, so demand spreads through a network as in distance-vector
-//! routing. Its consumer priority encodes the distance in hops, so brokers prefer nearer consumers.
+//! A bridge's subscription is itself a consumer, so demand spreads through a network as in
+//! distance-vector routing. Its consumer priority encodes the distance in hops, so brokers prefer
+//! nearer consumers.
 //!
-//! On its first hop, a queue message may move towards any consumer, which balances the load. After that it
-//! moves only towards the nearest consumer. It therefore cannot loop, but it can return to an earlier broker
-//! if the consumers move there.
+//! On its first hop, a queue message may move towards any consumer, which balances the load. After
+//! that it moves only towards the nearest consumer. It therefore cannot loop, but it can return to
+//! an earlier broker if the consumers move there.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,11 +18,12 @@ use corriere_core::advisory::{Advisory, ConsumerDetails};
 use crate::options::Settings;
 use crate::provenance;
 
-/// The base for the consumer priority of a bridge subscription, which is this value minus the route's
-/// `distance` in hops. One hop gives -5, as with ActiveMQ's bridges.
+/// The base for the consumer priority of a bridge subscription, which is this value minus the
+/// route's `distance` in hops. One hop gives -5, as with ActiveMQ's bridges.
 const BASE_PRIORITY: i8 = -4;
-/// How long messages that arrived over a bridge stay on a broker after their consumer has closed. Templates
-/// and listener containers reopen their consumers often, and the backlog must not be forwarded each time.
+/// How long messages that arrived over a bridge stay on a broker after their consumer has closed.
+/// Templates and listener containers reopen their consumers often, and the backlog must not be
+/// forwarded each time.
 const REPLAY_DELAY: Duration = Duration::from_secs(1);
 
 /// A subscription from which the bridge forwards messages.
@@ -44,8 +46,8 @@ pub(crate) enum RouteKind {
     Durable,
     /// The route forwards nothing. Its durable subscription tells other bridges about demand.
     Marker,
-    /// The route carries replies from a temporary queue on the target broker to the given destination on the
-    /// source broker.
+    /// The route carries replies from a temporary queue on the target broker to the given
+    /// destination on the source broker.
     Reply(Destination),
 }
 
@@ -91,8 +93,8 @@ impl Consumers {
         }
     }
 
-    /// Removes the `recently_closed` entries that are at least [`REPLAY_DELAY`] old. Returns whether any were
-    /// removed.
+    /// Removes the `recently_closed` entries that are at least [`REPLAY_DELAY`] old. Returns
+    /// whether any were removed.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         self.recently_closed
             .extract_if(|_, closed_at| now - *closed_at >= REPLAY_DELAY)
@@ -100,8 +102,8 @@ impl Consumers {
             > 0
     }
 
-    /// Returns the distance to each consumer, in bridge hops, grouped by destination and selector. Ignores
-    /// the consumers of bridges that lead to the broker named `excluded`.
+    /// Returns the distance to each consumer, in bridge hops, grouped by destination and selector.
+    /// Ignores the consumers of bridges that lead to the broker named `excluded`.
     fn interests(&self, excluded: &str) -> HashMap<Interest<'_>, Vec<u8>> {
         let mut interests = HashMap::<_, Vec<_>>::new();
         for consumer in self.open.values() {
@@ -146,9 +148,9 @@ pub(crate) fn static_queue_routes(settings: &Settings) -> impl Iterator<Item = R
     })
 }
 
-/// Returns the routes that are needed to forward messages to the consumers on the `target` broker. If the
-/// `source` broker has a nearer consumer for a queue, that queue's route forwards only locally produced
-/// messages.
+/// Returns the routes that are needed to forward messages to the consumers on the `target` broker.
+/// If the `source` broker has a nearer consumer for a queue, that queue's route forwards only
+/// locally produced messages.
 pub(crate) fn dynamic_routes(
     settings: &Settings,
     source: &Consumers,

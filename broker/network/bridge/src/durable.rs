@@ -1,21 +1,26 @@
-//! Derives the durable subscriptions that a bridge needs on its source from those on its target. This module
-//! does no I/O.
+//! Derives the durable subscriptions that a bridge needs on its source from those on its target.
+//! This module does no I/O.
 //!
-//! The source broker stores this demand, so it outlasts the link and both brokers' restarts. A bridge owns two
-//! kinds of durable subscription there:
+//! The source broker stores this demand, so it outlasts the link and both brokers' restarts. A
+//! bridge owns two kinds of durable subscription there:
 //!
-//! - `messages-N` collects the messages of one topic or wildcard for the target. Other bridges ignore it.
-//! - `demand-N-hops-D` is a *marker*, which receives no messages. It tells the bridges that lead to the source
-//!   that a subscriber is `D` hops away. A marker rests on a marker or subscriber that is one hop nearer, and
-//!   `max_hops` bounds the distance, so demand cannot keep itself alive in a ring.
+//! - `messages-N` collects the messages of one topic or wildcard for the target. Other bridges
+//!   ignore it.
+//! - `demand-N-hops-D` is a *marker*, which receives no messages. It tells the bridges that lead to
+//!   the source that a subscriber is `D` hops away. A marker rests on a marker or subscriber that
+//!   is one hop nearer, and `max_hops` bounds the distance, so demand cannot keep itself alive in a
+//!   ring.
 //!
-//! The consumer queue of a virtual topic is a durable subscription too. The bridge creates the same queue on the
-//! source, with a marker `demand-N-hops-D-GROUP`, so that no bridge takes that queue for a subscriber. If the
-//! queue's name does not start with `Consumer.GROUP.`, `GROUP` is its whole prefix, including the final dot.
+//! The consumer queue of a virtual topic is a durable subscription too. The bridge creates the same
+//! queue on the source, with a marker `demand-N-hops-D-GROUP`, so that no bridge takes that queue
+//! for a subscriber. If the queue's name does not start with `Consumer.GROUP.`, `GROUP` is its
+//! whole prefix, including the final dot.
 //!
-//! `N` is the id of the route. It grows with each new route, so it also orders the subscriptions by age.
+//! `N` is the id of the route. It grows with each new route, so it also orders the subscriptions by
+//! age.
 //!
-//! An advisory can add demand, but only a complete list of the target's subscriptions can remove it.
+//! An advisory can add demand, but only a complete list of the target's subscriptions can remove
+//! it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -27,8 +32,8 @@ use crate::demand::{Route, RouteKind};
 use crate::options::{BridgeOptions, Settings};
 use crate::provenance;
 
-/// The distance in the marker of a consumer queue whose demand has ended. The bridge cannot delete the queue,
-/// because an application on the source may use it.
+/// The distance in the marker of a consumer queue whose demand has ended. The bridge cannot delete
+/// the queue, because an application on the source may use it.
 const UNREACHABLE: u8 = u8::MAX;
 /// The prefix of the durable subscriptions that ActiveMQ's network connectors create.
 const NETWORK_CONNECTOR_PREFIX: &str = "NC-DS_";
@@ -85,7 +90,8 @@ impl Route {
         topic: &Destination,
         options: &BridgeOptions,
     ) -> Option<(SubscriptionId, Self)> {
-        // Any client can imitate these names. A composite route would copy messages between its topics.
+        // Any client can imitate these names. A composite route would copy messages between its
+        // topics.
         if !topic.is_topic() || topic.is_composite() {
             return None;
         }
@@ -112,8 +118,8 @@ impl Route {
     }
 }
 
-/// Returns the routes that a bridge has stored on its source, oldest first. `listed` must have been requested
-/// with the bridge's client id.
+/// Returns the routes that a bridge has stored on its source, oldest first. `listed` must have been
+/// requested with the bridge's client id.
 pub(crate) fn stored_routes(
     listed: &[ListedSubscription],
     options: &BridgeOptions,
@@ -162,13 +168,14 @@ pub(crate) struct DurableDemand<'a> {
     listed: Option<HashSet<Demand>>,
     /// The demand that advisories have reported since the latest list was requested.
     advised: HashSet<Demand>,
-    /// The demand that advisories reported before the pending list was requested. That list replaces it.
+    /// The demand that advisories reported before the pending list was requested. That list
+    /// replaces it.
     superseded: HashSet<Demand>,
     target_queues: HashSet<Destination>,
     /// The consumer queues on the source that have a marker.
     marked_queues: HashSet<Destination>,
-    /// The consumer queues on the source that belong to applications. A marker would hide their demand from
-    /// other bridges.
+    /// The consumer queues on the source that belong to applications. A marker would hide their
+    /// demand from other bridges.
     source_queues: HashSet<Destination>,
     is_stale: bool,
 }

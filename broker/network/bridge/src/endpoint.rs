@@ -23,22 +23,24 @@ const ADVISORY_CREDIT: Credit = Credit::Window {
     prefetch: 1_000,
     extension: None,
 };
-/// The time that ActiveMQ gets to fill a prefetch window. It dispatches asynchronously, so a response does not
-/// prove that it has done so.
+/// The time that ActiveMQ gets to fill a prefetch window. It dispatches asynchronously, so a
+/// response does not prove that it has done so.
 const ACTIVEMQ_DISPATCH_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) enum Input {
     Deliveries(Side, Vec<Dispatch>),
     Event(Event),
-    /// The end of [`Endpoint::drain`]. It is an input so that it follows the deliveries that it promises.
+    /// The end of [`Endpoint::drain`]. It is an input so that it follows the deliveries that it
+    /// promises.
     Drained {
         subscription: SubscriptionId,
         is_confirmed: bool,
     },
 }
 
-/// Returns an error if `event` means that the bridge must discard both of its connections and reconnect.
+/// Returns an error if `event` means that the bridge must discard both of its connections and
+/// reconnect.
 pub(crate) fn check_event(event: Event) -> Result<(), ProviderError> {
     match event {
         Event::ConnectionLost { error }
@@ -74,7 +76,8 @@ pub(crate) struct Endpoint {
     inputs: WeakUnboundedSender<Input>,
 }
 
-/// A producer on one of the bridge's brokers. It remembers the last message id in order to assign the next.
+/// A producer on one of the bridge's brokers. It remembers the last message id in order to assign
+/// the next.
 #[derive(Debug)]
 pub(crate) struct Producer {
     pub(crate) id: ProducerId,
@@ -114,8 +117,8 @@ impl Endpoint {
         Self::open(settings, options, SessionId(1), side, inputs).await
     }
 
-    /// Opens the connection that owns the bridge's durable subscriptions. Its id never changes, so only a new
-    /// `session` keeps the ids of its messages unique.
+    /// Opens the connection that owns the bridge's durable subscriptions. Its id never changes, so
+    /// only a new `session` keeps the ids of its messages unique.
     pub(crate) async fn connect_source(
         settings: &Settings,
         session: SessionId,
@@ -225,8 +228,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Creates a route's durable subscription or queue by briefly opening a consumer. Submits its first command
-    /// before it returns.
+    /// Creates a route's durable subscription or queue by briefly opening a consumer. Submits its
+    /// first command before it returns.
     pub(crate) fn create<'a>(
         &'a self,
         subscription: SubscriptionId,
@@ -271,7 +274,8 @@ impl Endpoint {
         self.connection.submit_oneway(Command::Acknowledge(ack));
     }
 
-    /// Opens an anonymous producer without waiting for the broker. A failure surfaces on the first send.
+    /// Opens an anonymous producer without waiting for the broker. A failure surfaces on the first
+    /// send.
     pub(crate) fn open_producer(&self, id: ProducerId) -> Producer {
         let identity: Arc<str> = format!("{}:{}:{id}", self.id, self.session).into();
         let last_message = MessageId::new(Arc::clone(&identity), 0);

@@ -1,10 +1,12 @@
 //! A store-and-forward bridge between two brokers. Bridges are the links of a network of brokers.
 //!
-//! A [`Bridge`] consumes messages from a source broker and sends them to a target broker. It acknowledges a
-//! message only after the target has confirmed it. The bridge uses nothing but the provider SPI and consumer
-//! advisories, so each of the two brokers can be embedded, a remote Corriere broker or ActiveMQ.
+//! A [`Bridge`] consumes messages from a source broker and sends them to a target broker. It
+//! acknowledges a message only after the target has confirmed it. The bridge uses nothing but the
+//! provider SPI and consumer advisories, so each of the two brokers can be embedded, a remote
+//! Corriere broker or ActiveMQ.
 //!
-//! Applications usually configure bridges in `[broker.bridges.NAME]` tables instead of using this crate.
+//! Applications usually configure bridges in `[broker.bridges.NAME]` tables instead of using this
+//! crate.
 //!
 //! ```no_run
 //! use corriere_broker_bridge::{Bridge, BridgeOptions, Peer};

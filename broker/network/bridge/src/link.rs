@@ -1,5 +1,5 @@
-//! A bridge's connections to its source and target brokers. If either connection fails, the bridge reopens
-//! both, and the source broker requeues the unacknowledged messages.
+//! A bridge's connections to its source and target brokers. If either connection fails, the bridge
+//! reopens both, and the source broker requeues the unacknowledged messages.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -22,13 +22,14 @@ use crate::options::{Settings, Side};
 
 /// The subscription that receives advisories. Routes have greater ids.
 const ADVISORIES: SubscriptionId = SubscriptionId(1);
-/// The maximum number of delivery batches and events that the bridge handles before it updates its routes.
+/// The maximum number of delivery batches and events that the bridge handles before it updates its
+/// routes.
 const MAX_INPUT_BATCH: usize = 256;
-/// How often the bridge reports its status, retires routes, and checks for consumers that closed at least
-/// `REPLAY_DELAY` ago.
+/// How often the bridge reports its status, retires routes, and checks for consumers that closed at
+/// least `REPLAY_DELAY` ago.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the bridge lists the target's subscriptions if no advisory asks for it. Some changes cause no
-/// consumer advisory, such as the deletion of a consumer queue.
+/// How often the bridge lists the target's subscriptions if no advisory asks for it. Some changes
+/// cause no consumer advisory, such as the deletion of a consumer queue.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a stopping bridge waits for the target to confirm the sends in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,9 +65,9 @@ impl<'a> Link<'a> {
         })
     }
 
-    /// Forwards messages until the link fails or `stop` is triggered. Once the source collects messages for all
-    /// of the target's subscribers, periodically calls `report` with an error description if a route is
-    /// failing, or with `None` if all routes work.
+    /// Forwards messages until the link fails or `stop` is triggered. Once the source collects
+    /// messages for all of the target's subscribers, periodically calls `report` with an error
+    /// description if a route is failing, or with `None` if all routes work.
     pub(crate) async fn run(
         self,
         stop: &CancellationToken,
@@ -172,7 +173,8 @@ impl<'a> Link<'a> {
         }
         let finish = async {
             forwarder.finish().await?;
-            // The confirmation of the close proves that the source has received the acknowledgements.
+            // The confirmation of the close proves that the source has received the
+            // acknowledgements.
             source.submit(Command::Close).await?;
             Ok(())
         };
@@ -182,8 +184,8 @@ impl<'a> Link<'a> {
     }
 }
 
-/// Connects to the source and creates the subscriptions of the static topics. Returns the connection, the demand,
-/// and the routes that are stored on the source.
+/// Connects to the source and creates the subscriptions of the static topics. Returns the
+/// connection, the demand, and the routes that are stored on the source.
 pub(crate) async fn open_source(
     settings: &Settings,
     attempt: u64,

@@ -54,7 +54,8 @@ async fn list_activemq(
     }
     let (sender, inputs) = unbounded_channel();
     let helper = Endpoint::connect(settings, endpoint.side, sender).await?;
-    // A bridge creates a marker before its queue, so the subscriptions must be listed after the queues.
+    // A bridge creates a marker before its queue, so the subscriptions must be listed after the
+    // queues.
     let mut listed = consumer_queues(&helper, inputs).await?;
     helper.submit(Command::Close).await?;
     listed.extend(Box::pin(durable_subscriptions(settings, endpoint.side)).await?);
@@ -84,8 +85,8 @@ async fn durable_subscriptions(
     Ok(listed)
 }
 
-/// Reads the advisories with which ActiveMQ announces its queues to a new subscriber. They have no end marker,
-/// so the advisory for a new temporary queue serves as one.
+/// Reads the advisories with which ActiveMQ announces its queues to a new subscriber. They have no
+/// end marker, so the advisory for a new temporary queue serves as one.
 async fn consumer_queues(
     helper: &Endpoint,
     mut inputs: UnboundedReceiver<Input>,

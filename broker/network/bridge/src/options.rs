@@ -26,8 +26,8 @@ pub struct Peer {
 pub struct InvalidName(String);
 
 impl Peer {
-    /// Creates a peer for the broker that `factory` connects to. To prevent forwarding loops, give each
-    /// broker in the network a unique `name` and use that same name in every bridge.
+    /// Creates a peer for the broker that `factory` connects to. To prevent forwarding loops, give
+    /// each broker in the network a unique `name` and use that same name in every bridge.
     ///
     /// # Errors
     /// Fails unless the name consists of ASCII letters, digits, `.`, `_` and `-`.
@@ -39,8 +39,9 @@ impl Peer {
         {
             return Err(InvalidName(name.to_owned()));
         }
-        // A broker lists the others of its network. The bridge would take one of them, or even its own source, for
-        // the broker `name`, and give it the messages that were collected for that broker.
+        // A broker lists the others of its network. The bridge would take one of them, or even its
+        // own source, for the broker `name`, and give it the messages that were collected for that
+        // broker.
         Ok(Self {
             name: name.to_owned(),
             factory: factory.ignoring_broker_lists(),
@@ -51,20 +52,22 @@ impl Peer {
 /// Selects the messages that a bridge forwards. All destinations may contain wildcards.
 #[derive(Clone, Debug)]
 pub struct BridgeOptions {
-    /// The destinations that are forwarded while the target has a consumer or a durable subscription for them.
-    /// Default: all queues and topics.
+    /// The destinations that are forwarded while the target has a consumer or a durable
+    /// subscription for them. Default: all queues and topics.
     pub destinations: Vec<Destination>,
-    /// The destinations that are not forwarded even though they match `destinations`. Default: none.
+    /// The destinations that are not forwarded even though they match `destinations`. Default:
+    /// none.
     pub excluded_destinations: Vec<Destination>,
-    /// The destinations that are always forwarded. The bridge creates a durable subscription on the source for
-    /// each topic in this list. Default: none.
+    /// The destinations that are always forwarded. The bridge creates a durable subscription on the
+    /// source for each topic in this list. Default: none.
     pub static_destinations: Vec<Destination>,
     /// The maximum number of bridges that a message may cross to reach a consumer. Default: 1.
     pub max_hops: u8,
-    /// The maximum number of forwarded messages per destination that may await the receiving broker's
-    /// confirmation. Default: 100.
+    /// The maximum number of forwarded messages per destination that may await the receiving
+    /// broker's confirmation. Default: 100.
     pub prefetch: u32,
-    /// The virtual topics that both brokers have, in addition to those with the default names. Default: none.
+    /// The virtual topics that both brokers have, in addition to those with the default names.
+    /// Default: none.
     pub virtual_topics: Vec<VirtualTopics>,
 }
 
@@ -85,13 +88,13 @@ impl Default for BridgeOptions {
 }
 
 impl BridgeOptions {
-    /// Returns whether `destination` is forwarded on demand, that is, while the target broker has a consumer
-    /// for it.
+    /// Returns whether `destination` is forwarded on demand, that is, while the target broker has a
+    /// consumer for it.
     pub(crate) fn is_dynamic(&self, destination: &Destination) -> bool {
         let covers = |pattern: DestinationPattern| pattern.matches(destination);
         let overlaps = |pattern: DestinationPattern| pattern.overlaps(destination);
-        // The bridge can skip a topic message. It cannot skip a queue message, so the filters must allow every
-        // queue that a wildcard can match.
+        // The bridge can skip a topic message. It cannot skip a queue message, so the filters must
+        // allow every queue that a wildcard can match.
         let is_allowed = if destination.is_topic() {
             patterns(&self.destinations).any(overlaps)
                 && !patterns(&self.excluded_destinations).any(covers)
@@ -102,7 +105,8 @@ impl BridgeOptions {
         is_allowed && !is_advisory_topic(destination) && !self.is_static(destination)
     }
 
-    /// Returns whether the filters allow messages of the physical `destination` to be forwarded from it.
+    /// Returns whether the filters allow messages of the physical `destination` to be forwarded
+    /// from it.
     pub(crate) fn forwards(&self, destination: &Destination) -> bool {
         self.is_dynamic(destination) || self.is_listed_as_static(destination)
     }
@@ -128,8 +132,9 @@ impl BridgeOptions {
         patterns(&self.static_destinations).any(|pattern| pattern.matches(destination))
     }
 
-    /// Returns whether a static route carries the messages of `destination`. A static route for a virtual
-    /// topic normally covers its consumer queues too, because the target copies forwarded messages to them.
+    /// Returns whether a static route carries the messages of `destination`. A static route for a
+    /// virtual topic normally covers its consumer queues too, because the target copies forwarded
+    /// messages to them.
     fn is_static(&self, destination: &Destination) -> bool {
         if self.is_listed_as_static(destination) {
             return true;
@@ -141,8 +146,9 @@ impl BridgeOptions {
             })
     }
 
-    /// Returns whether `topic` is a virtual topic whose messages cross the bridge in its consumer queues. The
-    /// target must then not fill those queues from the topic, even if the filters allow only some of them.
+    /// Returns whether `topic` is a virtual topic whose messages cross the bridge in its consumer
+    /// queues. The target must then not fill those queues from the topic, even if the filters allow
+    /// only some of them.
     pub(crate) fn forwards_consumer_queues(&self, topic: &Destination) -> bool {
         self.consumer_queues(topic).iter().any(|queues| {
             if patterns(&self.static_destinations).any(|pattern| pattern.overlaps(queues)) {
@@ -154,9 +160,9 @@ impl BridgeOptions {
         })
     }
 
-    /// Returns the destination in which the source must collect messages for a durable subscription to the
-    /// topic `wanted`, or for the consumer queue `wanted`. Returns `None` if the filters allow none, or if a
-    /// static topic already collects the messages.
+    /// Returns the destination in which the source must collect messages for a durable subscription
+    /// to the topic `wanted`, or for the consumer queue `wanted`. Returns `None` if the filters
+    /// allow none, or if a static topic already collects the messages.
     pub(crate) fn durable_source(&self, wanted: &Destination) -> Option<Destination> {
         let Some(topic) = self.virtual_topic(wanted) else {
             // The target can have virtual topics that this bridge does not know.
@@ -190,8 +196,9 @@ pub(crate) struct Settings {
     pub(crate) source: Peer,
     pub(crate) target: Peer,
     pub(crate) options: BridgeOptions,
-    /// The id of every connection to the source. A broker closes an older connection with the same id, which
-    /// would otherwise hold the bridge's client id until the broker notices that the link has failed.
+    /// The id of every connection to the source. A broker closes an older connection with the same
+    /// id, which would otherwise hold the bridge's client id until the broker notices that the link
+    /// has failed.
     pub(crate) source_connection: ConnectionId,
 }
 

@@ -1,9 +1,10 @@
-//! Records the brokers that a forwarded message has visited, and builds the selectors that prevent loops.
+//! Records the brokers that a forwarded message has visited, and builds the selectors that prevent
+//! loops.
 //!
-//! Each transfer is a new send with its own producer and sequence number, because brokers detect resends by
-//! those. With its old ones, a message would be discarded if it returned to a broker or arrived out of order. On a
-//! Corriere broker, the message keeps its `JMSMessageID` as its preserved id. A transfer to a queue on ActiveMQ has
-//! a [`repeatable_id`].
+//! Each transfer is a new send with its own producer and sequence number, because brokers detect
+//! resends by those. With its old ones, a message would be discarded if it returned to a broker or
+//! arrived out of order. On a Corriere broker, the message keeps its `JMSMessageID` as its
+//! preserved id. A transfer to a queue on ActiveMQ has a [`repeatable_id`].
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -19,18 +20,20 @@ use crate::counters::Reason;
 
 /// The property with the number of bridges that the message has crossed.
 const HOPS: &str = "bridgeHops";
-/// The property that lists the brokers from which the message was forwarded, in the form `,rome,milan,`.
+/// The property that lists the brokers from which the message was forwarded, in the form
+/// `,rome,milan,`.
 const PATH: &str = "bridgePath";
 
-/// The number of hops after which a queue message is no longer forwarded on demand. This limit ends the loops
-/// that inconsistent broker names or overlapping selectors can cause.
+/// The number of hops after which a queue message is no longer forwarded on demand. This limit ends
+/// the loops that inconsistent broker names or overlapping selectors can cause.
 const MAX_TOTAL_HOPS: u8 = 64;
-/// The range of the sequence number of a [`repeatable_id`]. ActiveMQ's cost grows with the gap between two
-/// sequence numbers of a producer, and senders choose theirs freely.
+/// The range of the sequence number of a [`repeatable_id`]. ActiveMQ's cost grows with the gap
+/// between two sequence numbers of a producer, and senders choose theirs freely.
 const REPEATABLE_SEQUENCES: u64 = 1 << 20;
 
-/// Returns a unique connection id that embeds the name of the bridge's `target` broker. Other bridges see the
-/// id in consumer advisories, and so learn where this bridge's consumers forward their messages.
+/// Returns a unique connection id that embeds the name of the bridge's `target` broker. Other
+/// bridges see the id in consumer advisories, and so learn where this bridge's consumers forward
+/// their messages.
 pub(crate) fn connection_id(target: &str) -> ConnectionId {
     ConnectionId::from_peer(&format!(
         "{}{BRIDGE_MARKER}{target}",
@@ -43,15 +46,15 @@ pub(crate) fn client_id(source: &str, target: &str) -> Arc<str> {
     format!("{source}{BRIDGE_MARKER}{target}").into()
 }
 
-/// Returns the name of the broker to which a bridge forwards messages, given its connection id or client id.
-/// Returns `None` if the id does not belong to a bridge.
+/// Returns the name of the broker to which a bridge forwards messages, given its connection id or
+/// client id. Returns `None` if the id does not belong to a bridge.
 pub(crate) fn next_broker(id: &str) -> Option<&str> {
     id.split_once(BRIDGE_MARKER).map(|(_, name)| name)
 }
 
-/// Returns the value of the bridge property `name`, or `None` if the property is missing or the message was
-/// not sent by a bridge. The property is not trusted on other messages, because an application may have
-/// copied it from a forwarded message.
+/// Returns the value of the bridge property `name`, or `None` if the property is missing or the
+/// message was not sent by a bridge. The property is not trusted on other messages, because an
+/// application may have copied it from a forwarded message.
 fn property(message: &Message, name: &str) -> Option<Arc<str>> {
     message
         .is_bridged()
@@ -62,9 +65,10 @@ fn hops(path: &str) -> usize {
     path.split(',').filter(|name| !name.is_empty()).count()
 }
 
-/// Returns the id used to detect that a message was forwarded twice from this broker. It includes the sender,
-/// because two users can choose the same message id. Several copies of one message can reach the same dead-letter
-/// queue. To tell them apart, a dead letter's id includes a hash of its failure properties.
+/// Returns the id used to detect that a message was forwarded twice from this broker. It includes
+/// the sender, because two users can choose the same message id. Several copies of one message can
+/// reach the same dead-letter queue. To tell them apart, a dead letter's id includes a hash of its
+/// failure properties.
 fn transfer_id(message: &Message) -> Option<Arc<str>> {
     let id = message.headers().message_id.as_ref()?;
     let context = [
@@ -83,11 +87,12 @@ fn transfer_id(message: &Message) -> Option<Arc<str>> {
     Some(format!("{id}/{:x}", hasher.finish()).into())
 }
 
-/// Returns a copy of `message` for forwarding, with the broker `source` appended to the path that the message
-/// has travelled. The caller assigns the id of the transfer.
+/// Returns a copy of `message` for forwarding, with the broker `source` appended to the path that
+/// the message has travelled. The caller assigns the id of the transfer.
 ///
-/// `preserves_id` must be `false` for ActiveMQ. It detects duplicates by the id of the send, but its management
-/// operations find a message by its `JMSMessageID`, and assume that no other message of the queue has it.
+/// `preserves_id` must be `false` for ActiveMQ. It detects duplicates by the id of the send, but
+/// its management operations find a message by its `JMSMessageID`, and assume that no other message
+/// of the queue has it.
 pub(crate) fn forwarded(
     message: &Message,
     source: &str,
@@ -117,7 +122,8 @@ pub(crate) fn forwarded(
     }
     let properties = copy.properties_mut_unchecked();
     properties.remove(BRIDGE_SUBSCRIBERS_ONLY);
-    // ActiveMQ leaves these properties on a due message, and the target would schedule the message again.
+    // ActiveMQ leaves these properties on a due message, and the target would schedule the message
+    // again.
     for name in message
         .properties()
         .names()
@@ -125,8 +131,9 @@ pub(crate) fn forwarded(
     {
         properties.remove(name);
     }
-    // A broker needs a publication once, whichever way it arrives. A queue message may return to a broker, so
-    // only a repetition of the same transfer is a duplicate. Both ids name a send, never a `JMSMessageID`.
+    // A broker needs a publication once, whichever way it arrives. A queue message may return to a
+    // broker, so only a repetition of the same transfer is a duplicate. Both ids name a send, never
+    // a `JMSMessageID`.
     let first_transfer = if is_topic {
         property(message, BRIDGE_DUPLICATE_ID)
     } else {
@@ -144,12 +151,13 @@ pub(crate) fn forwarded(
     copy
 }
 
-/// Tells the receiving broker not to copy a message of a virtual topic to its consumer queues. Returns `false` if
-/// the broker will copy it anyway.
+/// Tells the receiving broker not to copy a message of a virtual topic to its consumer queues.
+/// Returns `false` if the broker will copy it anyway.
 ///
-/// By default, ActiveMQ exempts only messages with the `JMSType` of an advisory. A message keeps a type of its own,
-/// because subscribers may select by it. The extra copies then have the same original id as those that the bridge
-/// forwards to the queues, and only they have the property [`BRIDGE_SUBSCRIBERS_ONLY`].
+/// By default, ActiveMQ exempts only messages with the `JMSType` of an advisory. A message keeps a
+/// type of its own, because subscribers may select by it. The extra copies then have the same
+/// original id as those that the bridge forwards to the queues, and only they have the property
+/// [`BRIDGE_SUBSCRIBERS_ONLY`].
 pub(crate) fn restrict_to_subscribers(copy: &mut Message, is_for_corriere: bool) -> bool {
     copy.properties_mut_unchecked()
         .set_unchecked(BRIDGE_SUBSCRIBERS_ONLY, Value::Boolean(true));
@@ -163,11 +171,13 @@ pub(crate) fn restrict_to_subscribers(copy: &mut Message, is_for_corriere: bool)
     &**name == advisory::MESSAGE_TYPE
 }
 
-/// Returns an id for the [`forwarded`] queue message `copy` that is the same whenever this transfer is repeated.
-/// ActiveMQ detects duplicates only by the message id, within a window of sequence numbers for each producer.
+/// Returns an id for the [`forwarded`] queue message `copy` that is the same whenever this transfer
+/// is repeated. ActiveMQ detects duplicates only by the message id, within a window of sequence
+/// numbers for each producer.
 ///
-/// Returns `None` for other messages. ActiveMQ discards a repeated topic message by acknowledging it for each
-/// durable subscription, so that a restart would lose the first copy too, or with JDBC the whole backlog.
+/// Returns `None` for other messages. ActiveMQ discards a repeated topic message by acknowledging
+/// it for each durable subscription, so that a restart would lose the first copy too, or with JDBC
+/// the whole backlog.
 pub(crate) fn repeatable_id(copy: &Message) -> Option<MessageId> {
     let queue = copy.headers().destination.as_ref()?;
     if queue.is_topic() || queue.is_temporary() {
@@ -178,7 +188,8 @@ pub(crate) fn repeatable_id(copy: &Message) -> Option<MessageId> {
     let (sequence, context) = rest.split_once('/').unwrap_or((rest, ""));
     let sequence: u64 = sequence.parse().ok()?;
     let mut hasher = DefaultHasher::new();
-    // ActiveMQ's dead-letter queue would keep only one of several queues' messages with the same id.
+    // ActiveMQ's dead-letter queue would keep only one of several queues' messages with the same
+    // id.
     (
         producer,
         context,
@@ -202,22 +213,23 @@ pub(crate) fn reason_not_to_visit(message: &Message, target: &str, max_hops: u8)
     }
 }
 
-/// Returns a message selector that matches the messages for which [`reason_not_to_visit`] returns `None`.
+/// Returns a message selector that matches the messages for which [`reason_not_to_visit`] returns
+/// `None`.
 pub(crate) fn may_visit_selector(target: &str, max_hops: u8) -> String {
     let (local, target) = (local_selector(), target.replace('_', "!_"));
     format!("({local} OR {HOPS} < {max_hops} AND {PATH} NOT LIKE '%,{target},%' ESCAPE '!')")
 }
 
-/// Returns the selector for the messages that have not crossed a bridge. These include an application's copy of a
-/// forwarded message, which has the bridge's properties but a new id.
+/// Returns the selector for the messages that have not crossed a bridge. These include an
+/// application's copy of a forwarded message, which has the bridge's properties but a new id.
 pub(crate) fn local_selector() -> String {
     format!(
         "({BRIDGE_MESSAGE_ID} IS NULL OR JMSMessageID <> {BRIDGE_MESSAGE_ID} AND JMSMessageID NOT LIKE '%{BRIDGE_MARKER}%')"
     )
 }
 
-/// Returns a selector that matches locally sent messages, and forwarded messages that have crossed fewer than
-/// `MAX_TOTAL_HOPS` bridges.
+/// Returns a selector that matches locally sent messages, and forwarded messages that have crossed
+/// fewer than `MAX_TOTAL_HOPS` bridges.
 pub(crate) fn replay_selector() -> String {
     format!("({} OR {HOPS} < {MAX_TOTAL_HOPS})", local_selector())
 }
@@ -230,8 +242,8 @@ pub(crate) fn with_consumer_selector(own: String, consumer: Option<&str>) -> Str
     }
 }
 
-/// Extracts the consumer's selector from a combined selector built by [`with_consumer_selector`]. Returns
-/// `None` if the consumer had no selector.
+/// Extracts the consumer's selector from a combined selector built by [`with_consumer_selector`].
+/// Returns `None` if the consumer had no selector.
 pub(crate) fn consumer_selector(combined: &str) -> Option<&str> {
     combined.split_once(" AND (")?.1.strip_suffix(')')
 }
@@ -285,7 +297,8 @@ mod tests {
     #[test]
     fn every_transfer_of_a_publication_has_its_original_id() {
         let first = MessageId::new("ID:shop:1:1".into(), 1);
-        // The queue's copy, the subscribers' copy, a repeated transfer, and the transfer of a client's resend.
+        // The queue's copy, the subscribers' copy, a repeated transfer, and the transfer of a
+        // client's resend.
         let sends = [
             first.clone(),
             first.clone(),

@@ -126,9 +126,9 @@ impl Node {
             .pending
     }
 
-    /// Waits until this broker's bridges know about all current consumers on `other`. To do so, it opens one
-    /// more consumer on `other` and waits for a test message to reach it. Advisories arrive in order, so the
-    /// bridges have then seen all earlier consumers too.
+    /// Waits until this broker's bridges know about all current consumers on `other`. To do so, it
+    /// opens one more consumer on `other` and waits for a test message to reach it. Advisories
+    /// arrive in order, so the bridges have then seen all earlier consumers too.
     async fn sync_with(&self, other: &Self) {
         let name = format!(
             "sync.{}",
@@ -144,7 +144,8 @@ impl Node {
 
 static DENIED: parking_lot::Mutex<Vec<Destination>> = parking_lot::Mutex::new(Vec::new());
 
-/// A provider or connection that rejects sends and subscriptions for the destinations in [`DENIED`].
+/// A provider or connection that rejects sends and subscriptions for the destinations in
+/// [`DENIED`].
 #[derive(Debug)]
 struct Guarded<T>(T, String);
 
@@ -765,7 +766,8 @@ async fn durable_demand_does_not_keep_itself_alive_in_a_ring() {
     .await;
 }
 
-/// The target remembers only one duplicate id, so it cannot hide a message that the bridge forwards twice.
+/// The target remembers only one duplicate id, so it cannot hide a message that the bridge forwards
+/// twice.
 #[tokio::test]
 async fn overlapping_subscriptions_receive_a_backlog_once_and_in_order_even_if_the_oldest_is_deleted()
  {

@@ -1,4 +1,5 @@
-//! The datagram `GROUP.ActiveMQ-4.alive.%NAME%URL`, which has `dead` instead of `alive` when the broker stops.
+//! The datagram `GROUP.ActiveMQ-4.alive.%NAME%URL`, which has `dead` instead of `alive` when the
+//! broker stops.
 
 use corriere_core::broker_url::openwire_url;
 
@@ -9,7 +10,8 @@ const UNNAMED: &str = "localhost";
 /// An announced broker. Nothing about it is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broker {
-    /// The broker's name, of letters, digits, `.`, `_` and `-`. An ActiveMQ broker is named `HOST-PORT`.
+    /// The broker's name, of letters, digits, `.`, `_` and `-`. An ActiveMQ broker is named
+    /// `HOST-PORT`.
     pub name: String,
     /// The broker's address: `tcp://HOST:PORT` or `ssl://HOST:PORT`.
     pub url: String,

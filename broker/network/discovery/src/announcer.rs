@@ -11,7 +11,8 @@ use crate::group::Group;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// A background task that announces a broker every 500 ms. Dropping it announces that the broker has stopped.
+/// A background task that announces a broker every 500 ms. Dropping it announces that the broker
+/// has stopped.
 #[derive(Debug)]
 pub struct Announcer {
     _task: AbortOnDropHandle<()>,
@@ -21,7 +22,8 @@ impl Announcer {
     /// Starts to announce `broker` to `group`. Requires a tokio runtime.
     ///
     /// # Errors
-    /// Fails if the first announcement cannot be sent, usually because no interface leads to the multicast address.
+    /// Fails if the first announcement cannot be sent, usually because no interface leads to the
+    /// multicast address.
     pub fn start(group: Group, broker: Broker) -> io::Result<Self> {
         let socket = group.sender()?;
         let sender = Sender {

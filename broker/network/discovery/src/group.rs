@@ -63,8 +63,8 @@ impl Default for Group {
 }
 
 impl Group {
-    /// Parses `multicast://default` or `multicast://ADDRESS:PORT`, with the options `group`, `interface` and
-    /// `timeToLive`.
+    /// Parses `multicast://default` or `multicast://ADDRESS:PORT`, with the options `group`,
+    /// `interface` and `timeToLive`.
     ///
     /// # Errors
     /// Returns a description of what is wrong with the URL.
@@ -128,8 +128,8 @@ impl Group {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
-        // Binding the multicast address excludes unicast datagrams, which can come from any network. Windows
-        // does not allow it.
+        // Binding the multicast address excludes unicast datagrams, which can come from any
+        // network. Windows does not allow it.
         let ip = if cfg!(windows) {
             Ipv4Addr::UNSPECIFIED
         } else {

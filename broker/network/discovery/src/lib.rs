@@ -1,9 +1,10 @@
 //! Multicast discovery of brokers, in ActiveMQ's format.
 //!
-//! An [`Announcer`] tells a [`Group`] about a broker, and a [`Watcher`] lists the brokers that it hears. The crate
-//! also provides the `discovery:` URL scheme. Anybody on the network can send an announcement, so ask
-//! [`ConnectOptions::trusts_unlisted`](corriere_core::provider::ConnectOptions::trusts_unlisted) before you
-//! connect to one.
+//! An [`Announcer`] tells a [`Group`] about a broker, and a [`Watcher`] lists the brokers that it
+//! hears. The crate also provides the `discovery:` URL scheme. Anybody on the network can send an
+//! announcement, so ask
+//! [`ConnectOptions::trusts_unlisted`](corriere_core::provider::ConnectOptions::trusts_unlisted)
+//! before you connect to one.
 
 mod announcement;
 mod announcer;

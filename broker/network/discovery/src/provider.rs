@@ -1,5 +1,5 @@
-//! The provider for `discovery:` URLs. It makes one attempt to connect. The client wraps it in a failover
-//! connection, which retries and reconnects.
+//! The provider for `discovery:` URLs. It makes one attempt to connect. The client wraps it in a
+//! failover connection, which retries and reconnects.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -71,7 +71,8 @@ impl Provider for DiscoveryProvider {
                 }
                 match connect_to(&broker.url, options.clone(), Arc::clone(&sink)).await {
                     Ok(connection) => return Ok(connection),
-                    // These errors end the retries, which an unverified broker must not be able to do.
+                    // These errors end the retries, which an unverified broker must not be able to
+                    // do.
                     Err(
                         error @ (ProviderError::Security { .. }
                         | ProviderError::ClientIdInUse { .. }),

@@ -15,7 +15,8 @@ use crate::group::Group;
 pub const MAX_BROKERS: usize = 64;
 /// One machine cannot fill the list, unless it also forges its address.
 const MAX_BROKERS_PER_SENDER: usize = MAX_BROKERS / 2;
-/// The maximum number of datagrams that one call to [`Watcher::listen`] reads. The kernel drops the rest of a flood.
+/// The maximum number of datagrams that one call to [`Watcher::listen`] reads. The kernel drops the
+/// rest of a flood.
 const MAX_DATAGRAMS: usize = 4_096;
 const MAX_DATAGRAM_BYTES: usize = 1_024;
 /// Ten missed announcements, as in ActiveMQ.
@@ -43,7 +44,8 @@ impl Watcher {
         })
     }
 
-    /// Receives announcements for `duration`, and returns the live brokers in an arbitrary order. Cancel safe.
+    /// Receives announcements for `duration`, and returns the live brokers in an arbitrary order.
+    /// Cancel safe.
     pub async fn listen(&mut self, duration: Duration) -> Vec<Broker> {
         let deadline = Instant::now() + duration;
         let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
@@ -66,8 +68,8 @@ impl Watcher {
     }
 }
 
-/// The announced brokers by URL. Only the sender of an entry can renew or remove it, and a full directory admits
-/// nobody, so other senders cannot displace a known broker.
+/// The announced brokers by URL. Only the sender of an entry can renew or remove it, and a full
+/// directory admits nobody, so other senders cannot displace a known broker.
 #[derive(Debug, Default)]
 struct Directory(HashMap<String, Entry>);
 

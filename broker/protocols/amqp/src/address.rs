@@ -7,8 +7,8 @@ use corriere_core::{Destination, DestinationKind};
 
 use crate::error::{Condition, Result};
 
-/// The terminus capability that selects each kind of destination. An entry's index is also the value that
-/// identifies the kind in the `x-opt-jms-dest` and `x-opt-jms-reply-to` annotations.
+/// The terminus capability that selects each kind of destination. An entry's index is also the
+/// value that identifies the kind in the `x-opt-jms-dest` and `x-opt-jms-reply-to` annotations.
 pub(crate) const KINDS: [(DestinationKind, &str); 4] = [
     (DestinationKind::Queue, "queue"),
     (DestinationKind::Topic, "topic"),
@@ -16,8 +16,8 @@ pub(crate) const KINDS: [(DestinationKind, &str); 4] = [
     (DestinationKind::TemporaryTopic, "temporary-topic"),
 ];
 
-/// Parses an AMQP address. The destination kind comes from a prefix such as `topic://` or `/topic/`, or else
-/// from `kind`. If neither is given, the destination is a queue.
+/// Parses an AMQP address. The destination kind comes from a prefix such as `topic://` or
+/// `/topic/`, or else from `kind`. If neither is given, the destination is a queue.
 pub(crate) fn parse(address: &str, kind: Option<DestinationKind>) -> Result<Destination> {
     let kind = kind.unwrap_or(DestinationKind::Queue);
     let parse = if address.starts_with('/') || address.contains('?') {
@@ -28,8 +28,8 @@ pub(crate) fn parse(address: &str, kind: Option<DestinationKind>) -> Result<Dest
     parse(address, kind).map_err(|error| Condition::INVALID_FIELD.error(error))
 }
 
-/// Formats `destination` as an AMQP address. Every kind except a queue gets a prefix such as `topic://`, so
-/// that a client can tell the kind without reading annotations.
+/// Formats `destination` as an AMQP address. Every kind except a queue gets a prefix such as
+/// `topic://`, so that a client can tell the kind without reading annotations.
 pub(crate) fn format(destination: &Destination) -> Cow<'_, str> {
     match destination.kind() {
         DestinationKind::Queue => destination.name().into(),
@@ -37,8 +37,8 @@ pub(crate) fn format(destination: &Destination) -> Cow<'_, str> {
     }
 }
 
-/// Formats the `to` field of a message, which JMS clients show as the name of the destination. Unlike `reply-to`,
-/// it is not needed to send anything, so a topic has no prefix.
+/// Formats the `to` field of a message, which JMS clients show as the name of the destination.
+/// Unlike `reply-to`, it is not needed to send anything, so a topic has no prefix.
 pub(crate) fn format_to(destination: &Destination) -> Cow<'_, str> {
     if destination.is_temporary() {
         format(destination)

@@ -6,13 +6,14 @@ use corriere_core::provider::ProviderError;
 use fe2o3_amqp_types::definitions::{self, ErrorCondition};
 use serde_amqp::primitives::Symbol;
 
-/// Maximum length of an error description. Longer descriptions are truncated, so that the error fits in
-/// AMQP's minimum frame size.
+/// Maximum length of an error description. Longer descriptions are truncated, so that the error
+/// fits in AMQP's minimum frame size.
 const MAX_DESCRIPTION_BYTES: usize = 384;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-/// An AMQP error. Depending on where it occurs, it rejects a message, detaches a link or closes the connection.
+/// An AMQP error. Depending on where it occurs, it rejects a message, detaches a link or closes the
+/// connection.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{description} ({})", condition.0)]
 pub(crate) struct Error {
@@ -59,8 +60,9 @@ impl Condition {
 }
 
 impl Error {
-    /// Separates the error of a broker that has stopped, which must close the connection. A failover client
-    /// reconnects after that, but passes a rejected message or a refused link on to the application.
+    /// Separates the error of a broker that has stopped, which must close the connection. A
+    /// failover client reconnects after that, but passes a rejected message or a refused link on to
+    /// the application.
     pub(crate) fn unless_fatal<T>(result: Result<T>) -> Result<Result<T>> {
         match result {
             Err(error) if error.condition == Condition::CONNECTION_FORCED => Err(error),

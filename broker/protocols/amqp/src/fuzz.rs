@@ -10,7 +10,8 @@ use crate::message;
 /// Decodes `data` as a sequence of frames, as a frame body and as a message.
 ///
 /// # Panics
-/// Panics if the acceptor accepts a message and then cannot decode its own encoding of that message.
+/// Panics if the acceptor accepts a message and then cannot decode its own encoding of that
+/// message.
 pub fn fuzz(data: &[u8]) {
     let mut input = BytesMut::from(data);
     while let Ok(Some(frame)) = Frame::split(&mut input, FrameKind::Amqp) {

@@ -1,4 +1,5 @@
-//! Exchanges protocol headers, runs SASL and reads the client's `open` frame (AMQP 1.0, sections 2.2 and 5.3).
+//! Exchanges protocol headers, runs SASL and reads the client's `open` frame (AMQP 1.0, sections
+//! 2.2 and 5.3).
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ const MIN_IDLE_TIMEOUT_MILLIS: u32 = 100;
 pub(crate) struct Handshake {
     pub(crate) socket: Socket,
     pub(crate) output: Output,
-    /// Whether the AMQP protocol headers have been exchanged, so that a `close` frame can report an error.
+    /// Whether the AMQP protocol headers have been exchanged, so that a `close` frame can report an
+    /// error.
     pub(crate) is_negotiated: bool,
 }
 
@@ -35,8 +37,9 @@ impl Handshake {
         }
     }
 
-    /// Performs the handshake and returns the client's credentials and its `open` frame. Pass `None` for
-    /// `client` if the connection will be rejected anyway. The credentials are then not verified.
+    /// Performs the handshake and returns the client's credentials and its `open` frame. Pass
+    /// `None` for `client` if the connection will be rejected anyway. The credentials are then not
+    /// verified.
     pub(crate) async fn run(
         &mut self,
         client: Option<&Client>,
@@ -148,8 +151,8 @@ impl Handshake {
     }
 }
 
-/// Reads the credentials from a SASL PLAIN response (RFC 4616) into `options`. Fails if the client asks to
-/// act on behalf of another user.
+/// Reads the credentials from a SASL PLAIN response (RFC 4616) into `options`. Fails if the client
+/// asks to act on behalf of another user.
 fn read_plain(response: &[u8], options: &mut ConnectOptions) -> Result<(), Error> {
     let parts: Vec<_> = str::from_utf8(response)
         .unwrap_or_default()

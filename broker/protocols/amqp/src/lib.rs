@@ -1,9 +1,9 @@
 //! The AMQP 1.0 acceptor of the Corriere broker.
 //!
-//! [`Amqp`] translates between AMQP frames and the provider SPI, following the AMQP JMS mapping. The network
-//! layer supplies authentication, permissions, TLS and connection limits, and the broker makes all delivery
-//! decisions. Applications enable the `broker-amqp` feature of `corriere` and add an `amqp://` or `ws://` URL to
-//! `broker.listen`.
+//! [`Amqp`] translates between AMQP frames and the provider SPI, following the AMQP JMS mapping.
+//! The network layer supplies authentication, permissions, TLS and connection limits, and the
+//! broker makes all delivery decisions. Applications enable the `broker-amqp` feature of `corriere`
+//! and add an `amqp://` or `ws://` URL to `broker.listen`.
 
 mod address;
 mod codec;

@@ -10,11 +10,12 @@ use corriere_core::url_option::{UrlOption, milliseconds};
 pub struct AmqpOptions {
     /// Maximum size of an encoded message in bytes (`wireFormat.maxFrameSize`). Default: 100 MiB.
     pub max_message_bytes: usize,
-    /// Time without a complete frame after which a client is disconnected (`wireFormat.idleTimeout`), or `None`
-    /// for no limit. The broker advertises half of this time, as the specification recommends. Default: 60 s.
+    /// Time without a complete frame after which a client is disconnected
+    /// (`wireFormat.idleTimeout`), or `None` for no limit. The broker advertises half of this time,
+    /// as the specification recommends. Default: 60 s.
     pub idle_timeout: Option<Duration>,
-    /// Time in which a client must authenticate and open its connection (`wireFormat.connectAttemptTimeout`).
-    /// Default: 30 s.
+    /// Time in which a client must authenticate and open its connection
+    /// (`wireFormat.connectAttemptTimeout`). Default: 30 s.
     pub connect_timeout: Duration,
 }
 

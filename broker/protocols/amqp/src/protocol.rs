@@ -79,7 +79,8 @@ impl Amqp {
             Arc::clone(&sink),
         )
         .await;
-        // Unlike a JMS client id, a container id may have several connections. The first one owns the client id.
+        // Unlike a JMS client id, a container id may have several connections. The first one owns
+        // the client id.
         if matches!(result, Err(ProviderError::ClientIdInUse { .. }))
             && !has_symbol(open.desired_capabilities.as_ref(), SOLE_CONNECTION)
         {
@@ -114,7 +115,8 @@ impl Amqp {
         }
     }
 
-    /// Ends a connection that was never opened. AMQP requires an `open` frame before the `close` frame.
+    /// Ends a connection that was never opened. AMQP requires an `open` frame before the `close`
+    /// frame.
     async fn abort(&self, handshake: Handshake, error: Error) {
         let Handshake {
             socket,
@@ -141,8 +143,8 @@ impl Amqp {
     }
 }
 
-/// Converts the reason for rejecting a connection to an AMQP error. A duplicate container id is reported as
-/// the `sole-connection-for-container` capability specifies, so that JMS clients throw
+/// Converts the reason for rejecting a connection to an AMQP error. A duplicate container id is
+/// reported as the `sole-connection-for-container` capability specifies, so that JMS clients throw
 /// `InvalidClientIDException`.
 fn refusal(error: Error) -> definitions::Error {
     let is_container_in_use = error.condition == Condition::RESOURCE_LOCKED;
@@ -170,10 +172,12 @@ impl Protocol for Amqp {
     const SCHEMES: &'static [&'static str] = &["amqp", "amqp+nio"];
     const TLS_SCHEMES: &'static [&'static str] = &["amqps", "amqp+ssl", "amqp+nio+ssl"];
     const URL_OPTIONS: &'static [UrlOption<ListenOptions<AmqpOptions>>] = URL_OPTIONS;
-    /// The second name comes from a draft of the WebSocket binding, and some clients offer only that one.
+    /// The second name comes from a draft of the WebSocket binding, and some clients offer only
+    /// that one.
     const SUBPROTOCOLS: &'static [&'static str] = &["amqp", "AMQPWSB10"];
 
-    /// The WebSocket binding gives a protocol header a message of its own. Frames may be divided anywhere.
+    /// The WebSocket binding gives a protocol header a message of its own. Frames may be divided
+    /// anywhere.
     fn first_websocket_message(output: &[u8]) -> WebSocketMessage {
         if output.starts_with(b"AMQP") {
             return WebSocketMessage::Binary(FrameKind::Amqp.protocol_header().len());

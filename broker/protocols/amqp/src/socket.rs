@@ -10,8 +10,8 @@ use crate::codec::{Frame, FrameKind, Output};
 use crate::error::{Condition, Error};
 use crate::options::AmqpOptions;
 
-/// The longest interval between heartbeats, which applies even if the client requests none. While flow
-/// control suspends reading, a failed write is the only sign that the client has disconnected.
+/// The longest interval between heartbeats, which applies even if the client requests none. While
+/// flow control suspends reading, a failed write is the only sign that the client has disconnected.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason why a connection ends without a `close` frame from the client.

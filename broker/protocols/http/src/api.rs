@@ -1,5 +1,5 @@
-//! The HTTP routes of the messaging API. The OpenAPI document is generated from their declarations and doc
-//! comments.
+//! The HTTP routes of the messaging API. The OpenAPI document is generated from their declarations
+//! and doc comments.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,8 @@ use crate::{body, message};
 /// How long a receive request waits for a message by default. ActiveMQ uses the same value.
 const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The destination name in the path. This is an alias because utoipa cannot analyse an optional `Path`.
+/// The destination name in the path. This is an alias because utoipa cannot analyse an optional
+/// `Path`.
 type OptionalName = Option<Path<String>>;
 
 #[derive(OpenApi)]
@@ -37,7 +38,8 @@ type OptionalName = Option<Path<String>>;
 struct Document;
 
 pub(crate) fn router() -> Router<Arc<Context>> {
-    // These routes are added separately because OpenAPI cannot describe a path parameter that contains slashes.
+    // These routes are added separately because OpenAPI cannot describe a path parameter that
+    // contains slashes.
     let messages = get(receive).delete(receive).post(send);
     let (router, document) = OpenApiRouter::with_openapi(Document::openapi())
         .route("/api/message", messages.clone())
@@ -64,8 +66,8 @@ pub(crate) fn router() -> Router<Arc<Context>> {
 
 /// Sends a message.
 ///
-/// Parameters that are not listed here become string properties. Parameters may also be sent as a form, whose
-/// `body` field holds the text of the message.
+/// Parameters that are not listed here become string properties. Parameters may also be sent as a
+/// form, whose `body` field holds the text of the message.
 #[utoipa::path(
     post, path = "/api/message/{name}", tag = "messages",
     params(
@@ -117,7 +119,8 @@ async fn send(
             caller.check_write(destination).await?;
         }
     } else if may_be_large {
-        // The fields of a form can name another destination, so a denial only limits how much is read.
+        // The fields of a form can name another destination, so a denial only limits how much is
+        // read.
         denial = match parameters.clone().take_destination(name, &headers) {
             Ok(named) => caller.check_write(&named).await.err(),
             Err(_) => Some(Error::bad_request(format!(
@@ -165,8 +168,8 @@ async fn send(
 
 /// Receives a message, waiting for one if none is available.
 ///
-/// Without the `lease` parameter, the broker removes the message before it responds. A DELETE request to this
-/// path also receives a message.
+/// Without the `lease` parameter, the broker removes the message before it responds. A DELETE
+/// request to this path also receives a message.
 #[utoipa::path(
     get, path = "/api/message/{name}", tag = "messages",
     params(
@@ -285,7 +288,8 @@ async fn acknowledge(caller: Caller, Path(id): Path<String>) -> Result<StatusCod
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Releases a leased message. The broker redelivers or dead-letters it according to the redelivery policy.
+/// Releases a leased message. The broker redelivers or dead-letters it according to the redelivery
+/// policy.
 #[utoipa::path(
     post, path = "/api/lease/{id}/nack", tag = "leases",
     responses((status = 204), (status = 404, description = "The lease has expired.", body = String)),

@@ -1,4 +1,5 @@
-//! Reads a request body within the limits on size, memory and time, and charges a response body to its user.
+//! Reads a request body within the limits on size, memory and time, and charges a response body to
+//! its user.
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::StatusCode;
@@ -8,7 +9,8 @@ use tokio::time::timeout_at;
 
 use crate::error::{Error, Result};
 
-/// Reads the whole request body. A large body reserves memory from `meter`, which the caller must release.
+/// Reads the whole request body. A large body reserves memory from `meter`, which the caller must
+/// release.
 pub(crate) async fn read(body: Body, max_bytes: usize, meter: &mut Meter) -> Result<Vec<u8>> {
     let declared = body.size_hint().lower();
     let (mut chunks, mut deadline, mut bytes) = (
@@ -40,8 +42,8 @@ pub(crate) async fn read(body: Body, max_bytes: usize, meter: &mut Meter) -> Res
     Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, reason))
 }
 
-/// Waits until a response may grow to `bytes`. A small response never waits, so that one client that does not read
-/// cannot stop all others of its user.
+/// Waits until a response may grow to `bytes`. A small response never waits, so that one client
+/// that does not read cannot stop all others of its user.
 pub(crate) async fn make_room(meter: &mut Meter, bytes: usize) {
     if bytes > SMALL_FRAME_BYTES {
         meter.reserve(bytes).await;

@@ -14,8 +14,8 @@ use crate::error::{Error, Result};
 /// The path of the API description. Any page may link to it, because reading it has no effect.
 pub(crate) const OPENAPI_PATH: &str = "/api/openapi.json";
 
-/// The security headers added to every response. Message bodies are untrusted, so a web browser must not
-/// execute them.
+/// The security headers added to every response. Message bodies are untrusted, so a web browser
+/// must not execute them.
 const SECURITY_HEADERS: [(&str, &str); 2] = [
     ("content-security-policy", "default-src 'none'; sandbox"),
     ("x-content-type-options", "nosniff"),
@@ -30,8 +30,8 @@ const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
     ("access-control-max-age", "600"),
 ];
 
-/// Rejects a request from a page whose origin is not allowed. Omitting the CORS headers would not be enough,
-/// because sending and receiving take effect even if the page cannot read the response.
+/// Rejects a request from a page whose origin is not allowed. Omitting the CORS headers would not
+/// be enough, because sending and receiving take effect even if the page cannot read the response.
 pub(crate) async fn guard(
     State(allowed): State<Arc<AllowedOrigins>>,
     request: Request,
@@ -67,7 +67,8 @@ pub(crate) async fn guard(
     Ok((SECURITY_HEADERS, response).into_response())
 }
 
-/// Returns whether a request without an `Origin` header could come from a link or an image on another site.
+/// Returns whether a request without an `Origin` header could come from a link or an image on
+/// another site.
 fn may_be_cross_site(headers: &HeaderMap) -> bool {
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin" && site != "none";
@@ -77,15 +78,18 @@ fn may_be_cross_site(headers: &HeaderMap) -> bool {
 }
 
 pub(crate) fn is_browser(headers: &HeaderMap) -> bool {
-    // Every browser's user agent contains "Gecko". Testing for "Mozilla" would also match PowerShell.
+    // Every browser's user agent contains "Gecko". Testing for "Mozilla" would also match
+    // PowerShell.
     headers
         .get(header::USER_AGENT)
         .is_some_and(|agent| String::from_utf8_lossy(agent.as_bytes()).contains("Gecko"))
 }
 
-/// Rejects a browser's request without an `Origin` header, unless a script of the broker's own origin has sent it.
+/// Rejects a browser's request without an `Origin` header, unless a script of the broker's own
+/// origin has sent it.
 fn check_same_origin_script(allowed: &AllowedOrigins, headers: &HeaderMap) -> Result {
-    // Only a script can set this header, and a script of another origin would also cause an `Origin` header.
+    // Only a script can set this header, and a script of another origin would also cause an
+    // `Origin` header.
     let is_script = headers
         .get("x-requested-with")
         .is_some_and(|value| value == "XMLHttpRequest");
@@ -98,9 +102,9 @@ fn check_same_origin_script(allowed: &AllowedOrigins, headers: &HeaderMap) -> Re
     check_host(allowed, headers)
 }
 
-/// Rejects a request unless its `Host` header is `localhost`, an IP address or the host of an allowed origin.
-/// This blocks DNS rebinding, in which a malicious site makes its own host name resolve to the broker's
-/// address.
+/// Rejects a request unless its `Host` header is `localhost`, an IP address or the host of an
+/// allowed origin. This blocks DNS rebinding, in which a malicious site makes its own host name
+/// resolve to the broker's address.
 pub(crate) fn check_host(allowed: &AllowedOrigins, headers: &HeaderMap) -> Result {
     let Some(host) = headers.get(header::HOST) else {
         return Ok(());

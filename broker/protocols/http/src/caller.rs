@@ -42,8 +42,8 @@ impl Context {
 #[derive(Debug)]
 pub(crate) struct Peer {
     client: Arc<Client>,
-    /// The provider connection that the previous send used, cached for reuse. The user is stored with it,
-    /// because a proxy may send several users' requests over one socket.
+    /// The provider connection that the previous send used, cached for reuse. The user is stored
+    /// with it, because a proxy may send several users' requests over one socket.
     producer: Mutex<Option<(User, Upstream)>>,
 }
 
@@ -94,7 +94,8 @@ impl FromRequestParts<Arc<Context>> for Caller {
             ProviderError::Security { .. } => Error::new(StatusCode::UNAUTHORIZED, error),
             _ => error.into(),
         })?;
-        // A broker without users relies on being unreachable from other machines, which rebinding defeats.
+        // A broker without users relies on being unreachable from other machines, which rebinding
+        // defeats.
         if user.user().is_none() && peer.client.address().ip().to_canonical().is_loopback() {
             browser::check_host(&context.options.allowed_origins, &request.headers)?;
         }
@@ -108,8 +109,8 @@ impl FromRequestParts<Arc<Context>> for Caller {
 }
 
 impl Caller {
-    /// Returns the options for a new provider connection. One request can open several, and a connection evicts an
-    /// earlier one with the same id.
+    /// Returns the options for a new provider connection. One request can open several, and a
+    /// connection evicts an earlier one with the same id.
     fn connect_options(&self) -> ConnectOptions {
         ConnectOptions {
             connection: ConnectionId::unique(),
@@ -138,7 +139,8 @@ impl Caller {
         .await?)
     }
 
-    /// Checks that the user may send to `destination`, before the broker spends memory on a large body.
+    /// Checks that the user may send to `destination`, before the broker spends memory on a large
+    /// body.
     pub(crate) async fn check_write(&self, destination: &Destination) -> Result {
         let upstream = self.take_producer().await?;
         upstream.check_write(destination).await?;
@@ -167,8 +169,8 @@ impl Caller {
         self.peer.client.budget().output_meter()
     }
 
-    /// Sends a message and waits for the broker's confirmation. If the future is dropped while flow control
-    /// is blocking the send, the message is discarded.
+    /// Sends a message and waits for the broker's confirmation. If the future is dropped while flow
+    /// control is blocking the send, the message is discarded.
     pub(crate) async fn send(&self, mut message: Message, mut meter: Meter) -> Result<MessageId> {
         let may_block = charge(&mut meter, message.size());
         let upstream = self.take_producer().await?;
@@ -179,7 +181,8 @@ impl Caller {
         Ok(id)
     }
 
-    /// Sends all of the messages or none. An error or a cancellation drops the provider connection, which rolls back.
+    /// Sends all of the messages or none. An error or a cancellation drops the provider connection,
+    /// which rolls back.
     #[cfg(feature = "wsn")]
     pub(crate) async fn send_all(&self, messages: Vec<Message>, mut meter: Meter) -> Result {
         use corriere_core::provider::Command;
@@ -212,7 +215,8 @@ impl Caller {
         Ok(())
     }
 
-    /// Opens a consumer on its own provider connection, so that the consumer can outlive the socket.
+    /// Opens a consumer on its own provider connection, so that the consumer can outlive the
+    /// socket.
     pub(crate) async fn subscribe(
         &self,
         destination: Destination,
@@ -231,8 +235,8 @@ impl Caller {
     }
 }
 
-/// Charges `meter` for messages of `bytes` bytes, and returns whether their sends may block. A small body is read even
-/// if the user's budget is full, so its send then must not.
+/// Charges `meter` for messages of `bytes` bytes, and returns whether their sends may block. A
+/// small body is read even if the user's budget is full, so its send then must not.
 fn charge(meter: &mut Meter, bytes: usize) -> bool {
     let may_block = !meter.is_full(bytes, false);
     meter.set_buffered(bytes);

@@ -21,7 +21,8 @@ use crate::error::Result;
 
 const SUBSCRIPTION: SubscriptionId = SubscriptionId(1);
 
-/// A subscription with its own provider connection. Dropping it requeues its unacknowledged messages.
+/// A subscription with its own provider connection. Dropping it requeues its unacknowledged
+/// messages.
 #[derive(Debug)]
 pub(crate) struct Consumer {
     upstream: Upstream,
@@ -29,8 +30,8 @@ pub(crate) struct Consumer {
     pub(crate) selector: Option<Selector>,
     /// The channel of deliveries from the broker. The lock serializes concurrent receive requests.
     inbound: tokio::sync::Mutex<UnboundedReceiver<Inbound>>,
-    /// The dispatched messages that no request has taken yet. The lock keeps `release` from recalling a
-    /// message while `accept_next` is taking it.
+    /// The dispatched messages that no request has taken yet. The lock keeps `release` from
+    /// recalling a message while `accept_next` is taking it.
     buffer: Mutex<Buffer>,
     is_revoked: AtomicBool,
 }
@@ -104,8 +105,8 @@ impl Consumer {
         self.is_revoked.fetch_or(is_evicted, Ordering::Relaxed) || is_evicted
     }
 
-    /// Waits up to `wait` for a message. This method is cancel safe: a message that is dispatched for a
-    /// cancelled call is returned by the next call.
+    /// Waits up to `wait` for a message. This method is cancel safe: a message that is dispatched
+    /// for a cancelled call is returned by the next call.
     pub(crate) async fn receive(&self, wait: Duration) -> Result<Option<Dispatch>> {
         let deadline = Instant::now() + wait;
         let Ok(mut inbound) = timeout_at(deadline, self.inbound.lock()).await else {
@@ -175,8 +176,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Takes the next buffered delivery and tells the broker that it was delivered. Discards buffered
-    /// deliveries that the broker has since requeued.
+    /// Takes the next buffered delivery and tells the broker that it was delivered. Discards
+    /// buffered deliveries that the broker has since requeued.
     fn accept_next(&self) -> Option<Dispatch> {
         let Buffer { deliveries, epoch } = &mut *self.buffer.lock();
         deliveries.retain(|dispatch| dispatch.epoch == *epoch);
@@ -192,7 +193,8 @@ impl Consumer {
         self.settle(number, AckKind::Individual)
     }
 
-    /// Returns a message to the broker, which counts a failed attempt and applies the redelivery policy.
+    /// Returns a message to the broker, which counts a failed attempt and applies the redelivery
+    /// policy.
     pub(crate) fn release(&self, number: u64, reason: &str) -> Receipt {
         let mut buffer = self.buffer.lock();
         buffer.epoch = buffer.epoch.wrapping_add(1);

@@ -16,8 +16,9 @@ pub(crate) struct Error {
     is_unanswered: bool,
 }
 
-/// Marks a response that must not be sent, because the broker has stopped or failed. A proxy tries another broker
-/// after a closed socket, and the client cannot mistake a send with an unknown outcome for a rejected one.
+/// Marks a response that must not be sent, because the broker has stopped or failed. A proxy tries
+/// another broker after a closed socket, and the client cannot mistake a send with an unknown
+/// outcome for a rejected one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Unanswered;
 

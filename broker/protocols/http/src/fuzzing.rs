@@ -1,5 +1,5 @@
-//! The entry point of the fuzz target. It covers the conversion of a request to a message, but not hyper's
-//! HTTP parsing.
+//! The entry point of the fuzz target. It covers the conversion of a request to a message, but not
+//! hyper's HTTP parsing.
 
 use axum::http::HeaderMap;
 use corriere_core::Timestamp;
@@ -7,8 +7,8 @@ use corriere_core::Timestamp;
 use crate::message;
 use crate::parameters::Parameters;
 
-/// Converts a request to a message and then to a response. The first two lines of the input are the query
-/// string and the media type, and the rest is the body.
+/// Converts a request to a message and then to a response. The first two lines of the input are the
+/// query string and the media type, and the rest is the body.
 ///
 /// # Panics
 /// Panics if the `properties` header of the response is not valid JSON.

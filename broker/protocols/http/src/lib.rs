@@ -1,8 +1,9 @@
-//! Messaging over HTTP, for scripts and browsers. The API is compatible with ActiveMQ's `/api/message`, and adds
-//! leases so that a lost response does not lose a message. `/api/openapi.json` describes the API.
+//! Messaging over HTTP, for scripts and browsers. The API is compatible with ActiveMQ's
+//! `/api/message`, and adds leases so that a lost response does not lose a message.
+//! `/api/openapi.json` describes the API.
 //!
-//! Applications enable the `broker-http` feature of `corriere` and add an `http://` URL to `broker.listen`. The
-//! protocol can also be bound directly:
+//! Applications enable the `broker-http` feature of `corriere` and add an `http://` URL to
+//! `broker.listen`. The protocol can also be bound directly:
 //!
 //! ```no_run
 //! use corriere_broker_http::Http;

@@ -11,12 +11,14 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;
 
-/// The characters that are percent-encoded in the values of message headers, in addition to non-ASCII text.
+/// The characters that are percent-encoded in the values of message headers, in addition to
+/// non-ASCII text.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
-/// The maximum number of properties sent as individual headers. Many HTTP clients accept at most 100 headers.
+/// The maximum number of properties sent as individual headers. Many HTTP clients accept at most
+/// 100 headers.
 const MAX_PROPERTY_HEADERS: usize = 64;
-/// Header names that affect HTTP clients or proxies. A property never becomes a response header if its name
-/// is listed here or contains a hyphen.
+/// Header names that affect HTTP clients or proxies. A property never becomes a response header if
+/// its name is listed here or contains a hyphen.
 const HTTP_HEADERS: &[&str] = &[
     "age",
     "allow",
@@ -56,8 +58,8 @@ fn is_text(content_type: &str) -> bool {
         || matches!(essence.rsplit(['/', '+']).next(), Some("json" | "xml"))
 }
 
-/// Builds a message from an HTTP request. If the request body is a form, the caller must first add its fields
-/// to `parameters`.
+/// Builds a message from an HTTP request. If the request body is a form, the caller must first add
+/// its fields to `parameters`.
 pub(crate) fn decode(
     mut parameters: Parameters,
     content_type: Option<&str>,
@@ -102,8 +104,8 @@ pub(crate) fn decode(
     Ok(message)
 }
 
-/// Sets a JMS header or property from a request parameter. Accepts both ActiveMQ's header names, such as
-/// `JMSType`, and the names used in responses, such as `type`.
+/// Sets a JMS header or property from a request parameter. Accepts both ActiveMQ's header names,
+/// such as `JMSType`, and the names used in responses, such as `type`.
 fn set_parameter(message: &mut Message, name: &str, value: &str, now: Timestamp) -> Result {
     let (name, value) = match name {
         "JMSCorrelationID" => ("correlation-id", value),
@@ -140,7 +142,8 @@ fn set_parameter(message: &mut Message, name: &str, value: &str, now: Timestamp)
     Ok(mapping::set_header(message, name, value)?)
 }
 
-/// Returns the headers and the body that deliver a message. `text_type` is the default media type for a text body.
+/// Returns the headers and the body that deliver a message. `text_type` is the default media type
+/// for a text body.
 pub(crate) fn encode(
     message: &Message,
     delivery_count: u32,
@@ -189,8 +192,8 @@ pub(crate) fn encode(
     (headers, body.into_owned())
 }
 
-/// Sets a header to the percent-encoded `value`. Does nothing if `value` is `None` or `name` is not a valid
-/// HTTP header name.
+/// Sets a header to the percent-encoded `value`. Does nothing if `value` is `None` or `name` is not
+/// a valid HTTP header name.
 fn set(headers: &mut HeaderMap, name: &str, value: Option<impl Display>) {
     if let Some(value) = value
         && let Ok(name) = HeaderName::try_from(name)
@@ -202,7 +205,8 @@ fn set(headers: &mut HeaderMap, name: &str, value: Option<impl Display>) {
     }
 }
 
-/// Rewrites JSON with `\u` escapes, because clients disagree about the encoding of non-ASCII header values.
+/// Rewrites JSON with `\u` escapes, because clients disagree about the encoding of non-ASCII header
+/// values.
 fn ascii_json(json: &[u8]) -> HeaderValue {
     let mut ascii = String::with_capacity(json.len());
     for unit in String::from_utf8_lossy(json).encode_utf16() {

@@ -1,4 +1,5 @@
-//! The parameters of a request. As in a Java servlet, they come from the query string and from a form body.
+//! The parameters of a request. As in a Java servlet, they come from the query string and from a
+//! form body.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::error::{Error, Result};
 /// The upper limit for a lease duration and for a receive timeout.
 const MAX_MILLISECONDS: u64 = 12 * 60 * 60 * 1_000;
 
-/// The query and form parameters of a request. Each parameter is removed when the request handler reads it.
+/// The query and form parameters of a request. Each parameter is removed when the request handler
+/// reads it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Parameters(BTreeMap<String, String>);
 
@@ -26,8 +28,8 @@ impl Parameters {
         Ok(parameters)
     }
 
-    /// Parses and adds URL-encoded parameters. Rejects invalid UTF-8, because lossy decoding would corrupt
-    /// the message.
+    /// Parses and adds URL-encoded parameters. Rejects invalid UTF-8, because lossy decoding would
+    /// corrupt the message.
     pub(crate) fn add_form(&mut self, form: &[u8]) -> Result {
         self.add_form_up_to(form, MAX_HEADERS)
     }
@@ -85,8 +87,8 @@ impl Parameters {
         self.0.remove(name)
     }
 
-    /// Removes and returns the parameter `name`. Like ActiveMQ, falls back to the request header of the same
-    /// name.
+    /// Removes and returns the parameter `name`. Like ActiveMQ, falls back to the request header of
+    /// the same name.
     pub(crate) fn take_or_header(&mut self, name: &str, headers: &HeaderMap) -> Option<String> {
         self.take(name)
             .or_else(|| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()).into_owned()))
@@ -115,8 +117,8 @@ impl Parameters {
         }
     }
 
-    /// Removes the `destination` parameter and parses it, falling back to `path`. As in ActiveMQ, slashes in
-    /// the path stand for dots, and the destination type defaults to topic.
+    /// Removes the `destination` parameter and parses it, falling back to `path`. As in ActiveMQ,
+    /// slashes in the path stand for dots, and the destination type defaults to topic.
     pub(crate) fn take_destination(
         &mut self,
         path: Option<&str>,
@@ -148,8 +150,8 @@ impl Parameters {
         self.0
     }
 
-    /// Fails if the request has a parameter that was not read. Silently ignoring a misspelt `lease` or
-    /// `selector` could consume a message that the client did not mean to remove.
+    /// Fails if the request has a parameter that was not read. Silently ignoring a misspelt `lease`
+    /// or `selector` could consume a message that the client did not mean to remove.
     pub(crate) fn finish(mut self) -> Result {
         // Ajax libraries add this parameter to bypass caches.
         self.take("_");

@@ -79,10 +79,11 @@ impl Registry {
         registry
     }
 
-    /// Takes a permit from the `maximumConsumers` limit. A permit covers either one topic subscription, or
-    /// one receive request and any lease that the request creates.
+    /// Takes a permit from the `maximumConsumers` limit. A permit covers either one topic
+    /// subscription, or one receive request and any lease that the request creates.
     ///
-    /// A verified user can take at most half of what the other users leave, and so cannot lock them out.
+    /// A verified user can take at most half of what the other users leave, and so cannot lock them
+    /// out.
     pub(crate) fn reserve(&self, user: Option<&Arc<str>>) -> Result<Permit> {
         let _share =
             user.map(|user| Arc::clone(self.shares.lock().entry(Arc::clone(user)).or_default()));
@@ -128,7 +129,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Returns the consumer of a topic subscription. If the subscription is new, `open` creates the consumer.
+    /// Returns the consumer of a topic subscription. If the subscription is new, `open` creates the
+    /// consumer.
     pub(crate) async fn subscriber(
         &self,
         key: &SubscriberKey,

@@ -1,5 +1,5 @@
-//! Disconnects a client that stops reading. Its response would otherwise stay in memory indefinitely, and keep
-//! the large responses of its user waiting.
+//! Disconnects a client that stops reading. Its response would otherwise stay in memory
+//! indefinitely, and keep the large responses of its user waiting.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

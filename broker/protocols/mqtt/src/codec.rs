@@ -1,4 +1,5 @@
-//! Converts between bytes and packets without doing I/O. The rest of the crate sees only MQTT 5 packets.
+//! Converts between bytes and packets without doing I/O. The rest of the crate sees only MQTT 5
+//! packets.
 
 use bytes::BytesMut;
 use bytestring::ByteString;
@@ -94,8 +95,8 @@ impl Codec {
         Ok(Some(packet))
     }
 
-    /// Returns whether all of the first packet has arrived. Only a payload may be large, because properties
-    /// and filters take many times their size once they are decoded.
+    /// Returns whether all of the first packet has arrived. Only a payload may be large, because
+    /// properties and filters take many times their size once they are decoded.
     fn is_complete(&self, input: &[u8]) -> Result<bool> {
         let Some((&first, rest)) = input.split_first() else {
             return Ok(false);
@@ -160,8 +161,8 @@ impl Codec {
         Err(Error::new(Code::MalformedPacket, fault))
     }
 
-    /// Appends `packet` to the output, unless the client's version has no such packet. Returns `false` for a
-    /// `PUBLISH` that is too large for the client or for MQTT.
+    /// Appends `packet` to the output, unless the client's version has no such packet. Returns
+    /// `false` for a `PUBLISH` that is too large for the client or for MQTT.
     pub(crate) fn encode(&mut self, packet: Packet) -> bool {
         let mut limit = usize::MAX;
         if let Packet::Publish(publish) = &packet {
@@ -180,7 +181,8 @@ impl Codec {
             },
             None => Ok(()),
         };
-        // A successful `PUBREL` may omit its reason code and properties. Paho for Python 1.6 crashes unless it does.
+        // A successful `PUBREL` may omit its reason code and properties. Paho for Python 1.6
+        // crashes unless it does.
         if matches!(encoded[..], [PUBREL, 4, _, _, 0, 0]) {
             encoded[1] = 2;
             encoded.truncate(4);
@@ -205,7 +207,8 @@ impl Codec {
     }
 }
 
-/// Parses a variable byte integer, and returns it with the bytes that follow. Returns `None` if it is incomplete.
+/// Parses a variable byte integer, and returns it with the bytes that follow. Returns `None` if it
+/// is incomplete.
 fn variable_length(bytes: &[u8]) -> Result<Option<(usize, &[u8])>> {
     let mut value = 0;
     for index in 0..4 {
@@ -230,7 +233,8 @@ fn protocol_level(input: &mut [u8]) -> Option<&mut u8> {
     body.get_mut(name_bytes)
 }
 
-/// Returns whether a filter in the body of an MQTT 3 `SUBSCRIBE` asks for more than a quality of service.
+/// Returns whether a filter in the body of an MQTT 3 `SUBSCRIBE` asks for more than a quality of
+/// service.
 fn has_reserved_options(body: &[u8]) -> bool {
     let mut filters = body.get(2..).unwrap_or_default();
     while let Some(length) = field_bytes(filters)
@@ -267,7 +271,8 @@ fn normalize(input: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// Turns a message expiry interval of zero into the largest, which means none. `bytes` starts with the properties.
+/// Turns a message expiry interval of zero into the largest, which means none. `bytes` starts with
+/// the properties.
 fn normalize_expiry(bytes: &mut [u8]) -> Option<()> {
     let (mut properties, _) = split_section(bytes)?;
     loop {
@@ -394,7 +399,8 @@ fn upgrade_connect(connect: v3::Connect) -> v5::Connect {
     }
 }
 
-/// Converts a packet for an MQTT 3 client. Returns `None` if that version reports the event only by closing the socket.
+/// Converts a packet for an MQTT 3 client. Returns `None` if that version reports the event only by
+/// closing the socket.
 fn downgrade(packet: Packet) -> Option<v3::Packet> {
     Some(match packet {
         Packet::ConnectAck(ack) => v3::Packet::ConnectAck(v3::ConnectAck {

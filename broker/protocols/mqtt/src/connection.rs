@@ -20,8 +20,9 @@ use crate::handshake;
 use crate::options::MqttOptions;
 use crate::session::Session;
 
-/// How long the at-most-once messages of one read wait for the earlier messages of their topics. The connection does
-/// nothing else meanwhile, and a full broker may hold those messages until it has the acknowledgements behind them.
+/// How long the at-most-once messages of one read wait for the earlier messages of their topics.
+/// The connection does nothing else meanwhile, and a full broker may hold those messages until it
+/// has the acknowledgements behind them.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn serve(
@@ -82,7 +83,8 @@ pub(crate) async fn serve(
     .await;
 }
 
-/// Refuses a client because of a connection limit. The answer depends on the version in its `CONNECT`.
+/// Refuses a client because of a connection limit. The answer depends on the version in its
+/// `CONNECT`.
 pub(crate) async fn reject(stream: Stream, reason: String) {
     let (read, write) = stream.into_split();
     let (mut reader, mut codec) = (Reader::new(read), Codec::default());
@@ -184,7 +186,8 @@ impl Connection<'_> {
                         self.session.complete_ready(self.codec)?;
                     }
                     Ok(Event::Idle) => self.session.inbound.free_spare_memory(),
-                    // A client that cannot be written to may have sent packets that the broker has not read yet.
+                    // A client that cannot be written to may have sent packets that the broker has
+                    // not read yet.
                     Ok(Event::Input | Event::Writable | Event::HeartbeatDue) | Err(driver::Error::Write(_)) => {}
                     Err(error) => return Err(error.into()),
                 },
@@ -228,8 +231,8 @@ impl Connection<'_> {
         Err(error)
     }
 
-    /// Requeues the unacknowledged messages, waits for the client's last packets to take effect, and closes the
-    /// provider connection. The broker then publishes the will.
+    /// Requeues the unacknowledged messages, waits for the client's last packets to take effect,
+    /// and closes the provider connection. The broker then publishes the will.
     async fn finish(self, clock: Clock) {
         let Self {
             mut session,
@@ -240,12 +243,14 @@ impl Connection<'_> {
         } = self;
         session.outbound.close(&mut session.link);
         let limits = *session.link.driver.limits();
-        // Closing the provider connection discards blocked sends. A client regards the messages that need no
-        // acknowledgement as sent, so they wait for as long as its user has the memory for them.
+        // Closing the provider connection discards blocked sends. A client regards the messages
+        // that need no acknowledgement as sent, so they wait for as long as its user has the memory
+        // for them.
         let permit = session.link.driver.reserve_orphaned_sends();
         let has_timeout = permit.is_none();
         let mut deadline = pin!(clock.sleep(limits.close_linger));
-        // A failure has been counted or will be repeated by the client, so nothing is left to report.
+        // A failure has been counted or will be repeated by the client, so nothing is left to
+        // report.
         while !is_interrupted && session.link.driver.has_pending() {
             tokio::select! {
                 biased;
@@ -268,8 +273,8 @@ impl Connection<'_> {
     }
 }
 
-/// Waits until the broker stops, the session is taken over, or the client's user is modified or removed. Returns the
-/// error with which to close the connection.
+/// Waits until the broker stops, the session is taken over, or the client's user is modified or
+/// removed. Returns the error with which to close the connection.
 async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     tokio::select! {

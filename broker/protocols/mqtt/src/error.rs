@@ -55,7 +55,8 @@ impl Error {
         }
     }
 
-    /// Returns the code as a reason of one packet type, or `fallback` if that type does not allow it.
+    /// Returns the code as a reason of one packet type, or `fallback` if that type does not allow
+    /// it.
     pub(crate) fn reason<T: TryFrom<u8>>(&self, fallback: T) -> T {
         T::try_from(self.code as u8).unwrap_or(fallback)
     }

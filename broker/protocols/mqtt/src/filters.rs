@@ -1,4 +1,5 @@
-//! A session's subscriptions. The broker chooses the messages, and these filters decide how each is sent.
+//! A session's subscriptions. The broker chooses the messages, and these filters decide how each is
+//! sent.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -62,7 +63,8 @@ pub(crate) struct Filters {
     groups: BTreeMap<(Destination, Arc<str>), SubscriptionId>,
     shared: BTreeMap<SubscriptionId, (Destination, Options)>,
     last_consumer: SubscriptionId,
-    /// Set if the session also gets the waiting messages that no filter covers. See [`Self::keep_leftovers`].
+    /// Set if the session also gets the waiting messages that no filter covers. See
+    /// [`Self::keep_leftovers`].
     leftovers: Option<ReadAccess>,
 }
 
@@ -80,8 +82,8 @@ impl Filters {
         }
     }
 
-    /// Lets a resumed session have the waiting messages whose filter is gone, because a repair of the store may have
-    /// lost it. This ends when the client unsubscribes from anything.
+    /// Lets a resumed session have the waiting messages whose filter is gone, because a repair of
+    /// the store may have lost it. This ends when the client unsubscribes from anything.
     pub(crate) fn keep_leftovers(&mut self, access: ReadAccess) {
         self.leftovers = Some(access);
     }
@@ -90,7 +92,8 @@ impl Filters {
         self.leftovers = None;
     }
 
-    /// Adds or replaces a subscription. If it is new, returns the consumer through which its messages will arrive.
+    /// Adds or replaces a subscription. If it is new, returns the consumer through which its
+    /// messages will arrive.
     pub(crate) fn insert(
         &mut self,
         topic: &Destination,
@@ -118,7 +121,8 @@ impl Filters {
             .then_some(consumer)
     }
 
-    /// Removes a subscription. If it existed, returns the consumer through which its messages arrived.
+    /// Removes a subscription. If it existed, returns the consumer through which its messages
+    /// arrived.
     pub(crate) fn remove(
         &mut self,
         topic: &Destination,
@@ -137,7 +141,8 @@ impl Filters {
         Some(consumer)
     }
 
-    /// Returns how to send a message that has arrived through `consumer`, or `None` if no subscription wants it.
+    /// Returns how to send a message that has arrived through `consumer`, or `None` if no
+    /// subscription wants it.
     pub(crate) fn find(&self, consumer: SubscriptionId, message: &Message) -> Option<Matched> {
         let topic = message.headers().destination.as_ref()?;
         let mut matched: Option<Matched> = None;
@@ -192,8 +197,9 @@ impl Filters {
     }
 }
 
-/// The filters with wildcards, by their name with a dot after every level. The order of these keys lets a search follow
-/// only the levels that match, so that its cost does not grow with the number of other filters.
+/// The filters with wildcards, by their name with a dot after every level. The order of these keys
+/// lets a search follow only the levels that match, so that its cost does not grow with the number
+/// of other filters.
 #[derive(Debug, Default)]
 struct Wildcards(BTreeMap<String, (Destination, Options)>);
 

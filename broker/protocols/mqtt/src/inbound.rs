@@ -1,8 +1,8 @@
 //! The messages that a client publishes.
 //!
-//! The broker stores an exactly-once message atomically with its packet id, and `PUBREC` follows that write. `PUBCOMP`
-//! follows the write that frees the id. A crash can therefore neither let a repetition through, nor make a new message
-//! look like one.
+//! The broker stores an exactly-once message atomically with its packet id, and `PUBREC` follows
+//! that write. `PUBCOMP` follows the write that frees the id. A crash can therefore neither let a
+//! repetition through, nor make a new message look like one.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU16;
@@ -19,7 +19,8 @@ use crate::error::{Code, Error, Result};
 use crate::link::{Link, Operation, StateKey};
 use crate::message::Publisher;
 
-/// The number of unanswered packets that an at-most-once message is compared with. Clients rarely have more than 20.
+/// The number of unanswered packets that an at-most-once message is compared with. Clients rarely
+/// have more than 20.
 const ORDERED_PACKETS: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +51,8 @@ pub(crate) struct Inbound {
     responses: VecDeque<Response>,
     /// The number of the first element of `responses`.
     first_response: u64,
-    /// The number of a response that took too long. No message waits for another until it has been sent.
+    /// The number of a response that took too long. No message waits for another until it has been
+    /// sent.
     overdue: Option<u64>,
 }
 
@@ -70,7 +72,8 @@ impl Inbound {
         self.received.insert(packet_id);
     }
 
-    /// Returns whether `publish` needs no write, and so could overtake a message of its topic that is being stored.
+    /// Returns whether `publish` needs no write, and so could overtake a message of its topic that
+    /// is being stored.
     pub(crate) fn would_overtake(&mut self, publish: &Publish) -> bool {
         if publish.packet_id.is_some()
             || self.responses.is_empty()
@@ -126,7 +129,8 @@ impl Inbound {
         Ok(())
     }
 
-    /// Answers a well-formed packet whose message cannot be stored as if the broker had rejected it.
+    /// Answers a well-formed packet whose message cannot be stored as if the broker had rejected
+    /// it.
     fn refuse(&mut self, publish: &Publish, error: Error, link: &mut Link) -> Result {
         let (Some(id), Code::InvalidTopic | Code::InvalidPayload) = (publish.packet_id, error.code)
         else {
@@ -177,8 +181,9 @@ impl Inbound {
         Operation::Respond(self.first_response + self.responses.len() as u64 - 1)
     }
 
-    /// Records the outcome for the response `number`, and encodes the responses that are due. Fails if the client can
-    /// learn of a failure only from the end of its connection. No later response is then sent.
+    /// Records the outcome for the response `number`, and encodes the responses that are due. Fails
+    /// if the client can learn of a failure only from the end of its connection. No later response
+    /// is then sent.
     pub(crate) fn complete(&mut self, number: u64, outcome: Result, codec: &mut Codec) -> Result {
         if let Some(response) = self
             .responses

@@ -33,7 +33,8 @@ pub(crate) enum StateKey {
     Received(NonZeroU16),
     /// An exactly-once message to the client is under way.
     Sent(NonZeroU16),
-    /// The packet ids of the at-least-once messages that were unacknowledged when a connection ended.
+    /// The packet ids of the at-least-once messages that were unacknowledged when a connection
+    /// ended.
     Unacknowledged,
 }
 
@@ -76,7 +77,8 @@ impl Link {
         self.driver.track(operation, receipt, Cost::default());
     }
 
-    /// Stores or removes an entry of a durable session, atomically with acknowledging a delivery from the mailbox.
+    /// Stores or removes an entry of a durable session, atomically with acknowledging a delivery
+    /// from the mailbox.
     pub(crate) fn put(
         &mut self,
         operation: Operation,

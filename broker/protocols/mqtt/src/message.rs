@@ -28,8 +28,8 @@ pub(crate) const MAX_ALIASES: u16 = 16;
 const QOS: &str = "ActiveMQ.MQTT.QoS";
 const CLIENT_ID: &str = "mqttClientId";
 const USER_ID: &str = "JMSXUserID";
-/// The user properties, each name and value as `LENGTH:TEXT`. Set only if the JMS properties, which are unique and
-/// sorted, cannot reproduce them.
+/// The user properties, each name and value as `LENGTH:TEXT`. Set only if the JMS properties, which
+/// are unique and sorted, cannot reproduce them.
 const USER_PROPERTIES: &str = "mqttUserProperties";
 /// The start of a correlation id that holds binary data in hexadecimal.
 const BINARY_PREFIX: &str = "ID:MQTT_BINARY:";
@@ -54,7 +54,8 @@ impl Publisher {
         }
     }
 
-    /// Builds the message. It shares no memory with the packet, which would keep a read buffer alive.
+    /// Builds the message. It shares no memory with the packet, which would keep a read buffer
+    /// alive.
     pub(crate) fn decode(&mut self, publish: &Publish, now: Timestamp) -> Result<Message> {
         // A packet defines its alias even if its payload is refused.
         let destination = self.topic_of(publish)?;
@@ -271,7 +272,8 @@ pub(crate) fn qos_of(message: &Message) -> QoS {
     }
 }
 
-/// Returns whether `message` is a retained message that is being sent because of a new subscription.
+/// Returns whether `message` is a retained message that is being sent because of a new
+/// subscription.
 pub(crate) fn is_replayed(message: &Message) -> bool {
     matches!(message.property::<bool>(RETAINED), Ok(Some(true)))
 }
@@ -282,7 +284,8 @@ pub(crate) fn was_published_to_retain(message: &Message) -> bool {
 
 pub(crate) fn is_from(message: &Message, client_id: &str, user: Option<&str>) -> bool {
     let property = |name: &str| message.properties().get(name).and_then(Value::as_str);
-    // On a broker with users, the account of an anonymous client has a name, but its messages have none.
+    // On a broker with users, the account of an anonymous client has a name, but its messages have
+    // none.
     let sender = property(USER_ID).unwrap_or("anonymous");
     property(CLIENT_ID) == Some(client_id) && sender == user.unwrap_or("anonymous")
 }
@@ -363,7 +366,8 @@ fn encode_user_properties(message: &Message) -> UserProperties {
         sent.push((name, value));
         list = rest;
     }
-    // The sender's order and repetitions apply only to the properties that nobody has changed or removed since.
+    // The sender's order and repetitions apply only to the properties that nobody has changed or
+    // removed since.
     let last_values: HashMap<&str, &str> = sent.iter().copied().collect();
     let is_unchanged = |name: &str| match (last_values.get(name), message.properties().get(name)) {
         (Some(before), Some(now)) => now.as_str() == Some(*before),
@@ -388,7 +392,8 @@ fn split_counted(list: &str) -> Option<(&str, &str)> {
     rest.split_at_checked(length.parse().ok()?)
 }
 
-/// Returns a hash that recognises a redelivery of `message`. Sessions store it, so it must not change.
+/// Returns a hash that recognises a redelivery of `message`. Sessions store it, so it must not
+/// change.
 pub(crate) fn fingerprint(message: &Message) -> u64 {
     let headers = message.headers();
     let (producer, sequence) = headers

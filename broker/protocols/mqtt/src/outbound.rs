@@ -1,11 +1,12 @@
 //! The messages that a client receives.
 //!
-//! A delivery from the broker first *waits* for the client's receive maximum. It is then *planned*: it gets its quality
-//! of service and its packet id. Finally it is encoded, and remains a *flight* until the client has acknowledged it.
+//! A delivery from the broker first *waits* for the client's receive maximum. It is then *planned*:
+//! it gets its quality of service and its packet id. Finally it is encoded, and remains a *flight*
+//! until the client has acknowledged it.
 //!
-//! For exactly-once delivery, a durable session stores the packet id before it sends `PUBLISH`, so that a redelivery
-//! has the same id even after a crash. It sends `PUBREL` only after one write has removed the message and marked the
-//! id as released.
+//! For exactly-once delivery, a durable session stores the packet id before it sends `PUBLISH`, so
+//! that a redelivery has the same id even after a crash. It sends `PUBREL` only after one write has
+//! removed the message and marked the id as released.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
@@ -34,7 +35,8 @@ const UNACKNOWLEDGED_BYTES: usize = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// An earlier connection has used the packet id, and the broker has not redelivered the message yet.
+    /// An earlier connection has used the packet id, and the broker has not redelivered the message
+    /// yet.
     Resumed,
     /// The packet id is being stored.
     Recording,
@@ -52,7 +54,8 @@ enum Stage {
 struct Flight {
     stage: Stage,
     qos: QoS,
-    /// The consumer and the number of the delivery. The number is 0 if this connection has not had the delivery.
+    /// The consumer and the number of the delivery. The number is 0 if this connection has not had
+    /// the delivery.
     delivery: (SubscriptionId, u64),
     fingerprint: u64,
     priority: u8,
@@ -143,7 +146,8 @@ impl Outbound {
         }
     }
 
-    /// Restores the entry [`StateKey::Unacknowledged`]. It can be out of date, so call this after the other flights.
+    /// Restores the entry [`StateKey::Unacknowledged`]. It can be out of date, so call this after
+    /// the other flights.
     pub(crate) fn resume_unacknowledged(&mut self, mut stored: &[u8]) {
         self.has_stored_ids = true;
         while stored.len() >= UNACKNOWLEDGED_BYTES {
@@ -163,7 +167,8 @@ impl Outbound {
         }
     }
 
-    /// Repeats `PUBREL` for the restored flights that need it, and expects the messages of the others.
+    /// Repeats `PUBREL` for the restored flights that need it, and expects the messages of the
+    /// others.
     pub(crate) fn finish_resuming(&mut self, codec: &mut Codec) {
         let mut flights: Vec<_> = self.flights.iter().collect();
         flights.sort_by_key(|(_, flight)| flight.order);
@@ -180,8 +185,8 @@ impl Outbound {
         self.consumers.insert(consumer, 0);
     }
 
-    /// Closes the consumer of a shared subscription. The client can still acknowledge what it has received, and the
-    /// rest goes to the other members of the group.
+    /// Closes the consumer of a shared subscription. The client can still acknowledge what it has
+    /// received, and the rest goes to the other members of the group.
     pub(crate) fn close_consumer(&mut self, subscription: SubscriptionId, link: &Link) {
         let Some(last_delivered) = self.consumers.remove(&subscription) else {
             return;
@@ -224,7 +229,8 @@ impl Outbound {
         }
         let (now, limit) = (link.upstream.now(), codec.output.len() + BATCH_BYTES);
         let mut written = BTreeMap::new();
-        // A delivery that cannot be sent frees its packet id for the next one, so planning and sending alternate.
+        // A delivery that cannot be sent frees its packet id for the next one, so planning and
+        // sending alternate.
         loop {
             while self.plan_next(filters, link, now) {}
             let Some((dispatch, plan)) = self.planned.pop_front_if(|(dispatch, plan)| {
@@ -255,7 +261,8 @@ impl Outbound {
         }
     }
 
-    /// Plans or drops the first waiting delivery. Returns `false` if there is none, or if it must go on waiting.
+    /// Plans or drops the first waiting delivery. Returns `false` if there is none, or if it must
+    /// go on waiting.
     fn plan_next(&mut self, filters: &Filters, link: &mut Link, now: Timestamp) -> bool {
         let Some(dispatch) = self.waiting.pop_front() else {
             return false;
@@ -265,7 +272,8 @@ impl Outbound {
         let matched = filters.find(consumer, message);
         let resumed = self.find_resumed(&dispatch);
         let qos = match (resumed, &matched) {
-            // A delivery that has begun is completed, even if the message has expired or the filter has gone.
+            // A delivery that has begun is completed, even if the message has expired or the filter
+            // has gone.
             (Some((_, flight)), _) => flight.qos,
             (None, _) if message.headers().is_expired(now) => {
                 link.settle(consumer, number, number, AckKind::Expired);
@@ -374,9 +382,9 @@ impl Outbound {
         id
     }
 
-    /// Ends the resumed flights whose messages would have come before a new message with `qos` and `priority`. Those
-    /// messages have expired or were purged. The client may hold such a packet id, so it must see `PUBREL` before the id
-    /// is used again.
+    /// Ends the resumed flights whose messages would have come before a new message with `qos` and
+    /// `priority`. Those messages have expired or were purged. The client may hold such a packet
+    /// id, so it must see `PUBREL` before the id is used again.
     fn end_overtaken_flights(&mut self, qos: QoS, priority: u8, link: &mut Link) {
         for (fingerprint, id) in std::mem::take(&mut self.resumed) {
             let Some(flight) = self.flights.get_mut(&id) else {
@@ -477,8 +485,8 @@ impl Outbound {
         }
     }
 
-    /// Returns the flight `id` if it has this quality of service and stage. Other acknowledgements are ignored, because
-    /// a client can repeat those of its previous connection.
+    /// Returns the flight `id` if it has this quality of service and stage. Other acknowledgements
+    /// are ignored, because a client can repeat those of its previous connection.
     fn flight(&self, id: NonZeroU16, qos: QoS, stage: Stage) -> Option<Flight> {
         self.flights
             .get(&id)
@@ -558,8 +566,8 @@ impl Outbound {
         encode_release(id, codec);
     }
 
-    /// Returns the unacknowledged messages to the broker. Devices lose their connections routinely, so this does not
-    /// count as a failed delivery.
+    /// Returns the unacknowledged messages to the broker. Devices lose their connections routinely,
+    /// so this does not count as a failed delivery.
     pub(crate) fn close(&mut self, link: &mut Link) {
         self.flush_settled(link);
         let mut ids: Vec<u8> = Vec::new();

@@ -20,7 +20,8 @@ use crate::link::{Link, MAILBOX, Operation, StateKey};
 use crate::outbound::Outbound;
 use crate::topic;
 
-/// The prefetch of a shared subscription. It is small, so that a slow member holds back little from the others.
+/// The prefetch of a shared subscription. It is small, so that a slow member holds back little from
+/// the others.
 const GROUP_PREFETCH: u16 = 32;
 
 #[derive(Debug)]
@@ -106,7 +107,8 @@ impl Session {
         Ok(())
     }
 
-    /// Adds the subscriptions and waits for the broker, so that `SUBACK` precedes their first message.
+    /// Adds the subscriptions and waits for the broker, so that `SUBACK` precedes their first
+    /// message.
     pub(crate) async fn subscribe(&mut self, packet: Subscribe, codec: &mut Codec) -> Result {
         let mut requests = Vec::new();
         for (text, options) in &packet.topic_filters {
@@ -173,7 +175,8 @@ impl Session {
         })
     }
 
-    /// Returns the granted quality of service. A subscription that has failed is removed, even if it existed before.
+    /// Returns the granted quality of service. A subscription that has failed is removed, even if
+    /// it existed before.
     async fn finish_binding(&mut self, receipt: Receipt, filter: MailboxFilter) -> Result<QoS> {
         if let Err(error) = receipt.await {
             self.unbind(filter.topic, filter.group).1.await?;
@@ -327,7 +330,8 @@ fn to_filter(
                 "a shared subscription cannot set No Local",
             ));
         }
-        // The unacknowledged messages of a member that disconnects go to the others, which is not exactly once.
+        // The unacknowledged messages of a member that disconnects go to the others, which is not
+        // exactly once.
         qos = qos.min(QoS::AtLeastOnce);
     }
     let options = Options {

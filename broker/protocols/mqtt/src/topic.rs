@@ -1,7 +1,7 @@
 //! Converts between MQTT topics and destinations.
 //!
-//! As in ActiveMQ, `/`, `+` and `#` trade places with `.`, `*` and `>`. What a destination name cannot contain is
-//! percent-encoded, so that different topics never become the same destination.
+//! As in ActiveMQ, `/`, `+` and `#` trade places with `.`, `*` and `>`. What a destination name
+//! cannot contain is percent-encoded, so that different topics never become the same destination.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use corriere_core::{Destination, DestinationKind};
 
 use crate::error::{Code, Error, Result};
 
-/// The start of the topic name of a destination that is not a permanent topic. The scheme and the name follow.
+/// The start of the topic name of a destination that is not a permanent topic. The scheme and the
+/// name follow.
 const OTHER_KIND_PREFIX: &str = "$corriere/";
 const SHARED_PREFIX: &str = "$share/";
 

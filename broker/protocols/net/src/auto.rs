@@ -80,8 +80,8 @@ pub(crate) struct Auto {
 }
 
 impl Auto {
-    /// Detects the client's protocol and returns its handler. The bytes read are pushed back onto `stream`.
-    /// Returns `None` if the client disconnects first, as health checks do.
+    /// Detects the client's protocol and returns its handler. The bytes read are pushed back onto
+    /// `stream`. Returns `None` if the client disconnects first, as health checks do.
     async fn select(&self, stream: &mut Stream) -> Result<Option<Arc<dyn Handler>>, String> {
         let mut prefix = Vec::with_capacity(512);
         let name = loop {

@@ -22,11 +22,12 @@ use crate::security::{ClientCertificate, Login, Permission, Principal, Validity}
 use crate::strangers::Stranger;
 use crate::user_id::UserIdConnection;
 
-/// The maximum length of a connection id and of a client id, which the broker copies for each consumer.
+/// The maximum length of a connection id and of a client id, which the broker copies for each
+/// consumer.
 const MAX_ID_BYTES: usize = 2_048;
 
-/// How long a connection whose login has lapsed keeps its permissions while it closes. Without this delay, the
-/// sends and acknowledgements that are under way when a token expires would be denied.
+/// How long a connection whose login has lapsed keeps its permissions while it closes. Without this
+/// delay, the sends and acknowledgements that are under way when a token expires would be denied.
 #[cfg(feature = "security")]
 const LAPSE_GRACE: std::time::Duration = std::time::Duration::from_secs(5);
 
@@ -98,8 +99,8 @@ impl Client {
         }
     }
 
-    /// Creates the client of a server that runs its own accept loop and has called [`Network::authenticate`].
-    /// [`Client::connect`] then ignores the credentials in its options.
+    /// Creates the client of a server that runs its own accept loop and has called
+    /// [`Network::authenticate`]. [`Client::connect`] then ignores the credentials in its options.
     #[cfg(feature = "security")]
     #[must_use]
     pub fn authenticated(network: Network, peer: RemotePeer, principal: Principal) -> Self {
@@ -121,7 +122,8 @@ impl Client {
         }
     }
 
-    /// Returns whether the client has a TLS certificate with which it logs in if it gives no credentials.
+    /// Returns whether the client has a TLS certificate with which it logs in if it gives no
+    /// credentials.
     #[must_use]
     pub fn has_certificate(&self) -> bool {
         #[cfg(feature = "security")]
@@ -131,8 +133,8 @@ impl Client {
         false
     }
 
-    /// Returns the error for the client if it was evicted because its token or certificate has expired, or its
-    /// directory entry has changed.
+    /// Returns the error for the client if it was evicted because its token or certificate has
+    /// expired, or its directory entry has changed.
     #[must_use]
     pub fn lapse(&self) -> Option<&'static str> {
         self.lapse.get().copied()
@@ -162,23 +164,26 @@ impl Client {
         self.stopping.clone()
     }
 
-    /// Returns the eviction signal. When it fires, the protocol implementation must close this connection.
+    /// Returns the eviction signal. When it fires, the protocol implementation must close this
+    /// connection.
     ///
-    /// The signal fires when the client reconnects on another socket. It also fires when the client's user is
-    /// removed or the user's group membership changes, and when its login [lapses](Self::lapse).
+    /// The signal fires when the client reconnects on another socket. It also fires when the
+    /// client's user is removed or the user's group membership changes, and when its login
+    /// [lapses](Self::lapse).
     #[must_use]
     pub fn eviction(&self) -> Arc<Notify> {
         Arc::clone(&self.eviction)
     }
 
-    /// Returns the quota account of the user who authenticated last on this socket. Before that, and on a broker
-    /// without users, the socket has an account of its own.
+    /// Returns the quota account of the user who authenticated last on this socket. Before that,
+    /// and on a broker without users, the socket has an account of its own.
     #[must_use]
     pub fn account(&self) -> Account {
         self.account.lock().clone()
     }
 
-    /// Switches to the account of `principal`, and returns it. All anonymous clients share one account.
+    /// Switches to the account of `principal`, and returns it. All anonymous clients share one
+    /// account.
     #[cfg(feature = "security")]
     fn log_in(&self, principal: &Principal) -> Account {
         let account = self.network.account_of(principal);
@@ -187,7 +192,8 @@ impl Client {
         account
     }
 
-    /// Returns what the user who authenticated last on this socket may read. Call this after [`Self::connect`].
+    /// Returns what the user who authenticated last on this socket may read. Call this after
+    /// [`Self::connect`].
     #[must_use]
     pub fn read_access(&self) -> ReadAccess {
         #[cfg(feature = "security")]
@@ -205,8 +211,8 @@ impl Client {
         self.network.budgets().get(&self.account())
     }
 
-    /// Makes [`Client::connect`] evict the connection that has the same user and client id, instead of failing. That
-    /// connection must have called this method too.
+    /// Makes [`Client::connect`] evict the connection that has the same user and client id, instead
+    /// of failing. That connection must have called this method too.
     pub fn enable_takeover(&self) {
         self.takes_over.store(true, Ordering::Relaxed);
     }
@@ -237,9 +243,10 @@ impl Client {
         }
     }
 
-    /// Returns a copy of this client with a separate eviction signal. Use it for a provider connection whose
-    /// lifetime is independent of the socket. That connection also outlives the token that opened it, so the
-    /// caller must let only requests with an equal [`Identity`] use it.
+    /// Returns a copy of this client with a separate eviction signal. Use it for a provider
+    /// connection whose lifetime is independent of the socket. That connection also outlives the
+    /// token that opened it, so the caller must let only requests with an equal [`Identity`] use
+    /// it.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self {
@@ -251,8 +258,9 @@ impl Client {
         }
     }
 
-    /// Verifies the credentials in `options` without connecting, for protocols that send credentials with
-    /// every request. If this call is cancelled, login throttling treats the attempt as failed.
+    /// Verifies the credentials in `options` without connecting, for protocols that send
+    /// credentials with every request. If this call is cancelled, login throttling treats the
+    /// attempt as failed.
     ///
     /// # Errors
     /// Returns [`ProviderError::Security`] if the credentials are invalid, and
@@ -296,7 +304,8 @@ impl Client {
         Ok(login)
     }
 
-    /// Starts a task that evicts the client when its login lapses. The task ends with `registration`.
+    /// Starts a task that evicts the client when its login lapses. The task ends with
+    /// `registration`.
     #[cfg(feature = "security")]
     fn evict_on_lapse(
         &self,
@@ -323,17 +332,18 @@ impl Client {
         });
     }
 
-    /// Authenticates the client and connects it to `provider`. If the client's previous connection is still
-    /// open, it is closed first.
+    /// Authenticates the client and connects it to `provider`. If the client's previous connection
+    /// is still open, it is closed first.
     ///
-    /// Returns the provider connection and a registration guard that reserves the connection id. The
-    /// connection enforces the user's permissions and sets `JMSXUserID` on sent messages. The caller must
-    /// drop the connection before dropping the guard. Cancelling this call leaks no resources.
+    /// Returns the provider connection and a registration guard that reserves the connection id.
+    /// The connection enforces the user's permissions and sets `JMSXUserID` on sent messages. The
+    /// caller must drop the connection before dropping the guard. Cancelling this call leaks no
+    /// resources.
     ///
     /// # Errors
-    /// Returns [`ProviderError::Security`] if the credentials are invalid or another client of the same
-    /// user is using the connection id, and [`ProviderError::QuotaExceeded`] if the user has too many connections.
-    /// Errors from the provider are passed through.
+    /// Returns [`ProviderError::Security`] if the credentials are invalid or another client of the
+    /// same user is using the connection id, and [`ProviderError::QuotaExceeded`] if the user has
+    /// too many connections. Errors from the provider are passed through.
     pub async fn connect(
         &self,
         provider: &dyn Provider,

@@ -3,8 +3,9 @@
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// A verified user, or an anonymous client. Equal identities have the same permissions, so their requests may
-/// share a provider connection. Two tokens of one user are equal only if they grant the same groups.
+/// A verified user, or an anonymous client. Equal identities have the same permissions, so their
+/// requests may share a provider connection. Two tokens of one user are equal only if they grant
+/// the same groups.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
     user: Option<Arc<str>>,
@@ -30,8 +31,8 @@ impl Identity {
         self.user.as_ref()
     }
 
-    /// Waits until the token or the certificate expires, or the user's directory entry changes, and returns the
-    /// reason. Never completes for other clients. This method is cancel safe.
+    /// Waits until the token or the certificate expires, or the user's directory entry changes, and
+    /// returns the reason. Never completes for other clients. This method is cancel safe.
     pub async fn lapsed(&self) -> &'static str {
         #[cfg(feature = "security")]
         if let Some(validity) = &self.validity {

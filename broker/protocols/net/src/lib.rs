@@ -1,16 +1,18 @@
 //! The network layer that all of the broker's wire protocols share.
 //!
-//! A [`Network`] holds the broker-wide state: connection and memory limits, users and certificates. A
-//! [`Listener`] binds one URL, enforces the limits, terminates TLS and passes each [`Stream`] to a
-//! [`Protocol`]. The protocol reads the client's credentials and calls [`Client::connect`], which
-//! authenticates the client and returns a provider connection that authorizes every command. A protocol
-//! therefore only translates between its frames and the provider SPI. [`Protocols`] selects the protocol for
-//! a listen URL, and implements `auto://`. The [`driver`] performs the socket I/O of a connection.
+//! A [`Network`] holds the broker-wide state: connection and memory limits, users and certificates.
+//! A [`Listener`] binds one URL, enforces the limits, terminates TLS and passes each [`Stream`] to
+//! a [`Protocol`]. The protocol reads the client's credentials and calls [`Client::connect`], which
+//! authenticates the client and returns a provider connection that authorizes every command. A
+//! protocol therefore only translates between its frames and the provider SPI. [`Protocols`]
+//! selects the protocol for a listen URL, and implements `auto://`. The [`driver`] performs the
+//! socket I/O of a connection.
 //!
-//! The `security` feature adds users and permissions, and the `tls` feature adds TLS. The `oidc` and `ldap`
-//! features add those login methods. The `web` feature adds the code that STOMP, WebSocket and HTTP share. The
-//! `websocket` feature adds `ws://` and `wss://`, which carry every protocol that has [`Protocol::SUBPROTOCOLS`].
-//! The `udp` feature adds listeners for protocols that use datagrams.
+//! The `security` feature adds users and permissions, and the `tls` feature adds TLS. The `oidc`
+//! and `ldap` features add those login methods. The `web` feature adds the code that STOMP,
+//! WebSocket and HTTP share. The `websocket` feature adds `ws://` and `wss://`, which carry every
+//! protocol that has [`Protocol::SUBPROTOCOLS`]. The `udp` feature adds listeners for protocols
+//! that use datagrams.
 
 mod auto;
 mod bind_error;

@@ -28,7 +28,8 @@ impl<P: Protocol> ListenUrl<P> {
     /// Parses a listen URL.
     ///
     /// # Errors
-    /// Fails if the URL is malformed, contains credentials, or has an unknown scheme or an invalid option.
+    /// Fails if the URL is malformed, contains credentials, or has an unknown scheme or an invalid
+    /// option.
     pub fn parse(url: &str) -> Result<Self, BindError> {
         if let Some(url) = redact_user_info(url) {
             return Err(BindError::UserInfo { url });
@@ -129,7 +130,8 @@ impl<P: Protocol> ListenUrl<P> {
         Ok(options)
     }
 
-    /// Checks that a protocol with STARTTLS would not accept unencrypted passwords from other machines.
+    /// Checks that a protocol with STARTTLS would not accept unencrypted passwords from other
+    /// machines.
     pub(crate) fn check_starttls(
         url: &str,
         address: SocketAddr,
@@ -145,8 +147,8 @@ impl<P: Protocol> ListenUrl<P> {
         Ok(())
     }
 
-    /// Returns the encryption mode that the URL specifies. Fails if `network` lacks the TLS configuration for
-    /// that mode.
+    /// Returns the encryption mode that the URL specifies. Fails if `network` lacks the TLS
+    /// configuration for that mode.
     pub(crate) fn encryption(&self, network: &Network) -> Result<Encryption, BindError> {
         let error = |reason| BindError::Tls {
             url: self.url.clone(),

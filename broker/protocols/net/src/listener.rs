@@ -28,8 +28,8 @@ use crate::stream::Stream;
 
 const NOT_LOCAL: &str = "clients on other machines require users or `broker.allow_anonymous`";
 
-/// A socket that accepts the clients of one [`Protocol`]. Dropping the listener shuts it down in the
-/// background; use [`Listener::stop`] to wait for the shutdown.
+/// A socket that accepts the clients of one [`Protocol`]. Dropping the listener shuts it down in
+/// the background; use [`Listener::stop`] to wait for the shutdown.
 #[derive(Debug)]
 pub struct Listener {
     url: String,
@@ -41,12 +41,13 @@ pub struct Listener {
 impl Listener {
     /// Starts listening on `url`. This function is cancel safe.
     ///
-    /// `create_protocol` builds the protocol handler from the bound URL and the protocol-specific URL
-    /// options. `shutdown_timeout` limits how long the listener waits for open connections to close when it
-    /// stops.
+    /// `create_protocol` builds the protocol handler from the bound URL and the protocol-specific
+    /// URL options. `shutdown_timeout` limits how long the listener waits for open connections to
+    /// close when it stops.
     ///
     /// # Errors
-    /// Fails if the URL is invalid or requires certificates that `network` lacks. See also [`Network::bind`].
+    /// Fails if the URL is invalid or requires certificates that `network` lacks. See also
+    /// [`Network::bind`].
     pub async fn bind<P: Protocol>(
         url: &str,
         network: Network,
@@ -111,8 +112,8 @@ impl Listener {
         self.local_address
     }
 
-    /// Stops accepting connections and waits for the open connections to close. Concurrent callers all wait
-    /// for the same shutdown. Dropping the future does not cancel the shutdown.
+    /// Stops accepting connections and waits for the open connections to close. Concurrent callers
+    /// all wait for the same shutdown. Dropping the future does not cancel the shutdown.
     pub async fn stop(&self) {
         self.stopping.send_replace(true);
         let mut accept_task = self.accept_task.lock().await;
@@ -266,8 +267,8 @@ impl<P: Protocol> AcceptLoop<P> {
         self.serve_client(stream, Arc::new(client)).await;
     }
 
-    /// Returns the address in the PROXY header if `peer` is a listed proxy, and otherwise `peer`. If the header cannot
-    /// be read, logs the error and returns `None`.
+    /// Returns the address in the PROXY header if `peer` is a listed proxy, and otherwise `peer`.
+    /// If the header cannot be read, logs the error and returns `None`.
     async fn client_address(&self, socket: &mut TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
         if !self.proxies.contains(peer.ip()) {
             return Some(peer);
@@ -327,8 +328,8 @@ impl<P: Protocol> AcceptLoop<P> {
         }
     }
 
-    /// Performs the TLS handshake if the listener uses TLS, and returns the stream. If the handshake fails,
-    /// logs the error and returns `None`.
+    /// Performs the TLS handshake if the listener uses TLS, and returns the stream. If the
+    /// handshake fails, logs the error and returns `None`.
     #[cfg_attr(
         not(feature = "tls"),
         allow(unused_variables, clippy::unused_async, reason = "used only by TLS")
@@ -347,7 +348,8 @@ impl<P: Protocol> AcceptLoop<P> {
                 } else {
                     socket
                 };
-                // The box frees the handshake state, which would otherwise enlarge every connection's task.
+                // The box frees the handshake state, which would otherwise enlarge every
+                // connection's task.
                 match Box::pin(tls.accept_among(self.network.strangers(), socket, *is_mutual)).await
                 {
                     Ok(stream) => return Some(stream),
@@ -366,8 +368,8 @@ impl<P: Protocol> AcceptLoop<P> {
     }
 }
 
-/// Accepts the next socket, retrying after errors. `is_failing` records whether the previous attempt failed,
-/// so that a run of errors causes only one warning. This function is cancel safe.
+/// Accepts the next socket, retrying after errors. `is_failing` records whether the previous
+/// attempt failed, so that a run of errors causes only one warning. This function is cancel safe.
 async fn accept(listener: &TcpListener, is_failing: &mut bool) -> (TcpStream, SocketAddr) {
     loop {
         let result = listener.accept().await;
@@ -379,7 +381,8 @@ async fn accept(listener: &TcpListener, is_failing: &mut bool) -> (TcpStream, So
                 }
                 return accepted;
             }
-            // The process has probably run out of file descriptors. The error will repeat, so warn only once.
+            // The process has probably run out of file descriptors. The error will repeat, so warn
+            // only once.
             Err(error) if was_failing => {
                 tracing::debug!(%error, "still failing to accept connections")
             }

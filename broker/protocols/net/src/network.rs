@@ -26,31 +26,32 @@ use crate::strangers::Strangers;
 #[cfg(feature = "tls")]
 use crate::tls::ServerTls;
 
-/// The size of the TCP listen backlog, matching ActiveMQ's default. The value is large because an overflow
-/// forces clients to retransmit their SYN, which delays the connection by a second or more.
+/// The size of the TCP listen backlog, matching ActiveMQ's default. The value is large because an
+/// overflow forces clients to retransmit their SYN, which delays the connection by a second or
+/// more.
 const BACKLOG: u32 = 5_000;
 
-/// Maximum number of over-limit connections that may be kept open at once to receive a rejection error. The
-/// number is capped because each of these connections uses a reserved file descriptor. Any further connection
-/// is closed silently.
+/// Maximum number of over-limit connections that may be kept open at once to receive a rejection
+/// error. The number is capped because each of these connections uses a reserved file descriptor.
+/// Any further connection is closed silently.
 const MAX_CONCURRENT_REJECTIONS: usize = 16;
 
 /// The settings of a [`Network`].
 #[derive(Debug)]
 pub struct NetworkOptions {
-    /// Maximum total number of connections across all acceptors. The effective limit is lower if the process
-    /// has too few file descriptors. Default: 50,000.
+    /// Maximum total number of connections across all acceptors. The effective limit is lower if
+    /// the process has too few file descriptors. Default: 50,000.
     pub max_connections: usize,
     /// The limits of each connection.
     pub limits: Limits,
-    /// Maximum total size of one user's sends that are still blocked by flow control after their client has
-    /// disconnected. Sends beyond this limit are discarded and logged. Default: 16 MiB.
+    /// Maximum total size of one user's sends that are still blocked by flow control after their
+    /// client has disconnected. Sends beyond this limit are discarded and logged. Default: 16 MiB.
     pub max_orphaned_send_bytes: usize,
-    /// Time after which a client that has not authenticated is disconnected. It applies only if users are
-    /// configured. Default: 60 s.
+    /// Time after which a client that has not authenticated is disconnected. It applies only if
+    /// users are configured. Default: 60 s.
     pub authentication_timeout: Duration,
-    /// Whether clients may connect without credentials, even on non-loopback listen addresses. Default:
-    /// `false`.
+    /// Whether clients may connect without credentials, even on non-loopback listen addresses.
+    /// Default: `false`.
     pub allow_anonymous: bool,
     /// The limits for each user or, if there are no users, for each connection.
     pub quotas: Quotas,
@@ -79,8 +80,8 @@ impl Default for NetworkOptions {
     }
 }
 
-/// The limits, users and certificates that all network listeners of a broker share. Clones share the same
-/// state.
+/// The limits, users and certificates that all network listeners of a broker share. Clones share
+/// the same state.
 #[derive(Clone, Debug)]
 pub struct Network(Arc<State>);
 
@@ -167,8 +168,8 @@ impl Network {
         self.0.max_connections
     }
 
-    /// Sets the brokers that failover clients are told about. Clients that connected before the first call are
-    /// never told.
+    /// Sets the brokers that failover clients are told about. Clients that connected before the
+    /// first call are never told.
     pub fn set_cluster_urls(&self, urls: Vec<String>) {
         let sender = self
             .0
@@ -180,7 +181,8 @@ impl Network {
         }
     }
 
-    /// Returns the brokers that failover clients are told about, or `None` if they have never been set.
+    /// Returns the brokers that failover clients are told about, or `None` if they have never been
+    /// set.
     #[must_use]
     pub fn cluster_urls(&self) -> Option<watch::Receiver<Vec<String>>> {
         self.0.cluster_urls.get().map(watch::Sender::subscribe)
@@ -238,8 +240,8 @@ impl Network {
         self.0.options.limits
     }
 
-    /// Returns the bytes that each connected user holds in its [`Budget`](crate::driver::Budget). `None`
-    /// stands for all clients of a broker without users.
+    /// Returns the bytes that each connected user holds in its [`Budget`](crate::driver::Budget).
+    /// `None` stands for all clients of a broker without users.
     #[must_use]
     pub fn buffered_bytes(&self) -> Vec<(Option<Arc<str>>, usize)> {
         self.0.budgets.usage()
@@ -249,18 +251,19 @@ impl Network {
         &self.0.budgets
     }
 
-    /// Binds a TCP socket to `address` (`HOST:PORT`) for a server that runs its own accept loop. That
-    /// server's connections are exempt from the broker's connection limit. This method is cancel safe.
+    /// Binds a TCP socket to `address` (`HOST:PORT`) for a server that runs its own accept loop.
+    /// That server's connections are exempt from the broker's connection limit. This method is
+    /// cancel safe.
     ///
     /// # Errors
-    /// Fails if the address cannot be bound. A non-loopback address is rejected unless users are configured
-    /// or anonymous access is allowed.
+    /// Fails if the address cannot be bound. A non-loopback address is rejected unless users are
+    /// configured or anonymous access is allowed.
     pub async fn bind(&self, address: &str) -> Result<TcpListener, BindError> {
         self.bind_url(address, address, listen_on).await
     }
 
-    /// Resolves `target` and listens on the first address that can be bound. `url` is used only in error
-    /// messages.
+    /// Resolves `target` and listens on the first address that can be bound. `url` is used only in
+    /// error messages.
     pub(crate) async fn bind_url<S>(
         &self,
         url: &str,
@@ -284,13 +287,13 @@ impl Network {
         result.map_err(io_error)
     }
 
-    /// Checks that listening on `candidates` would not accidentally expose a broker without authentication to
-    /// other machines. The check always passes if users are configured or anonymous access is explicitly
-    /// allowed.
+    /// Checks that listening on `candidates` would not accidentally expose a broker without
+    /// authentication to other machines. The check always passes if users are configured or
+    /// anonymous access is explicitly allowed.
     ///
     /// # Errors
-    /// Returns [`BindError::NotLoopback`] if the check finds a non-loopback address. `url` is used only in
-    /// the error message.
+    /// Returns [`BindError::NotLoopback`] if the check finds a non-loopback address. `url` is used
+    /// only in the error message.
     pub fn check_exposure(&self, url: &str, candidates: &[SocketAddr]) -> Result<(), BindError> {
         match candidates
             .iter()
@@ -309,8 +312,8 @@ impl Network {
         !self.has_users() && !self.0.options.allow_anonymous
     }
 
-    /// Acquires a slot for one connection. If the connection limit has been reached, returns an error
-    /// message that identifies the setting to raise.
+    /// Acquires a slot for one connection. If the connection limit has been reached, returns an
+    /// error message that identifies the setting to raise.
     pub(crate) async fn reserve_connection(&self) -> Result<Slot, String> {
         self.0.connections.reserve().await.ok_or_else(|| {
             let maximum = self.0.max_connections;
@@ -324,7 +327,8 @@ impl Network {
         })
     }
 
-    /// Returns the number of connections that were refused because of a connection limit or a failed TLS handshake.
+    /// Returns the number of connections that were refused because of a connection limit or a
+    /// failed TLS handshake.
     #[must_use]
     pub fn refused_connections(&self) -> u64 {
         self.0.refused_connections.load(Ordering::Relaxed)
@@ -334,7 +338,8 @@ impl Network {
         self.0.refused_connections.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the number of STOMP `ACK` and `NACK` frames that were ignored because they followed their `UNSUBSCRIBE`.
+    /// Returns the number of STOMP `ACK` and `NACK` frames that were ignored because they followed
+    /// their `UNSUBSCRIBE`.
     #[must_use]
     pub fn late_acknowledgements(&self) -> u64 {
         self.0.late_acknowledgements.load(Ordering::Relaxed)
@@ -345,8 +350,8 @@ impl Network {
         self.0.late_acknowledgements.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Waits until the broker may open a connection on behalf of a client. Such connections count towards the
-    /// connection limit, and can use a quarter of it. This method is cancel safe.
+    /// Waits until the broker may open a connection on behalf of a client. Such connections count
+    /// towards the connection limit, and can use a quarter of it. This method is cancel safe.
     ///
     /// # Errors
     /// Fails with the setting to raise if the connection limit has been reached.
@@ -385,15 +390,15 @@ impl Network {
         self.0.options.security.as_ref()
     }
 
-    /// Verifies the credentials of a client at `address` and returns the client's principal. Successful
-    /// verifications are cached, so repeated logins are cheap. If no users are configured, every client gets
-    /// an anonymous principal with all permissions.
+    /// Verifies the credentials of a client at `address` and returns the client's principal.
+    /// Successful verifications are cached, so repeated logins are cheap. If no users are
+    /// configured, every client gets an anonymous principal with all permissions.
     ///
     /// If the future is dropped during verification, login throttling treats the attempt as failed.
     ///
     /// # Errors
-    /// Fails if the credentials are invalid or cannot be verified now, or if this user has had too many failed
-    /// logins from `address`.
+    /// Fails if the credentials are invalid or cannot be verified now, or if this user has had too
+    /// many failed logins from `address`.
     pub async fn authenticate(
         &self,
         user: Option<&str>,
@@ -415,14 +420,15 @@ impl Network {
         self.security().map_or(0, Security::overflowed_logins)
     }
 
-    /// Returns the number of logins whose credentials were rejected or could not be verified. A client without
-    /// credentials does not count, because HTTP clients first try without them.
+    /// Returns the number of logins whose credentials were rejected or could not be verified. A
+    /// client without credentials does not count, because HTTP clients first try without them.
     #[must_use]
     pub fn failed_logins(&self) -> u64 {
         self.0.failed_logins.load(Ordering::Relaxed)
     }
 
-    /// Returns the certificate that the client of `stream` has presented, if clients may log in with one.
+    /// Returns the certificate that the client of `stream` has presented, if clients may log in
+    /// with one.
     #[must_use]
     #[cfg_attr(
         not(feature = "tls"),
@@ -474,8 +480,9 @@ impl Network {
         }
     }
 
-    /// Reloads the users file, and returns whether any user has changed. Ends the connections and requests of any
-    /// user who was removed or whose group membership changed. This method blocks on file I/O.
+    /// Reloads the users file, and returns whether any user has changed. Ends the connections and
+    /// requests of any user who was removed or whose group membership changed. This method blocks
+    /// on file I/O.
     ///
     /// # Errors
     /// Fails if the file is unreadable or invalid. The previous users then remain in effect.
@@ -483,16 +490,17 @@ impl Network {
         self.security().map_or(Ok(false), Security::reload)
     }
 
-    /// Replaces the permission rules, and returns whether they have changed. Ends the consumers and waiting requests
-    /// that the new rules do not permit. Connections stay open. A broker without users has no rules to replace.
+    /// Replaces the permission rules, and returns whether they have changed. Ends the consumers and
+    /// waiting requests that the new rules do not permit. Connections stay open. A broker without
+    /// users has no rules to replace.
     #[must_use = "the broker must resume its schedules after a change"]
     pub fn set_rules(&self, rules: Vec<Rule>) -> bool {
         self.security()
             .is_some_and(|security| security.set_rules(rules))
     }
 
-    /// Returns whether `user`, who need not be connected, may send to `destination`. `None` stands for an anonymous
-    /// client.
+    /// Returns whether `user`, who need not be connected, may send to `destination`. `None` stands
+    /// for an anonymous client.
     #[must_use]
     pub fn may_send(&self, user: Option<&str>, destination: &Destination) -> bool {
         match (self.security(), user) {
@@ -505,8 +513,9 @@ impl Network {
         }
     }
 
-    /// Looks up the LDAP users about whom [`Self::may_send`] has been asked, unless their entries are recent. Returns
-    /// whether a user has changed, in which case the broker must resume its schedules.
+    /// Looks up the LDAP users about whom [`Self::may_send`] has been asked, unless their entries
+    /// are recent. Returns whether a user has changed, in which case the broker must resume its
+    /// schedules.
     #[cfg(feature = "ldap")]
     pub async fn recheck_schedule_owners(&self) -> bool {
         let Some(security) = self.security() else {
@@ -515,8 +524,9 @@ impl Network {
         security.recheck_schedule_owners().await
     }
 
-    /// Returns the user who can resume a durable subscription, or `None` if only an in-process client can. That is
-    /// the case if the subscription was created before the broker had users, or if its user has been removed.
+    /// Returns the user who can resume a durable subscription, or `None` if only an in-process
+    /// client can. That is the case if the subscription was created before the broker had users, or
+    /// if its user has been removed.
     #[must_use]
     pub fn subscription_owner<'a>(&self, client_id: &'a str, name: &'a str) -> Option<&'a str> {
         let security = self.security()?;
@@ -541,8 +551,8 @@ pub(crate) fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
     } else {
         TcpSocket::new_v6()
     }?;
-    // Allow rebinding during `TIME_WAIT`. On non-Unix platforms, this option would let two listeners share a
-    // port.
+    // Allow rebinding during `TIME_WAIT`. On non-Unix platforms, this option would let two
+    // listeners share a port.
     #[cfg(unix)]
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;

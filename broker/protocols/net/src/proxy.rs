@@ -1,4 +1,5 @@
-//! The PROXY protocol, versions 1 and 2, with which a load balancer passes on the address of its client.
+//! The PROXY protocol, versions 1 and 2, with which a load balancer passes on the address of its
+//! client.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -41,8 +42,8 @@ impl Proxies {
     }
 }
 
-/// Reads a header and nothing beyond it. Returns the client's address, or `None` if the proxy speaks for itself, as in
-/// a health check.
+/// Reads a header and nothing beyond it. Returns the client's address, or `None` if the proxy
+/// speaks for itself, as in a health check.
 pub(crate) async fn read_header(socket: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
     match timeout(HEADER_TIMEOUT, read_without_timeout(socket)).await {
         Ok(result) => result,

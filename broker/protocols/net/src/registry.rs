@@ -1,5 +1,5 @@
-//! Tracks connections by id. A client may reconnect with the same id before the broker notices that the old
-//! connection is dead. The new connection then takes over.
+//! Tracks connections by id. A client may reconnect with the same id before the broker notices that
+//! the old connection is dead. The new connection then takes over.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use corriere_core::provider::{ConnectOptions, ProviderError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The verified user and the connection id. Clients choose their ids, so each user has a separate namespace.
+/// The verified user and the connection id. Clients choose their ids, so each user has a separate
+/// namespace.
 type Key = (Option<Arc<str>>, ConnectionId);
 
 /// The active connections.
@@ -36,8 +37,8 @@ pub struct Registration {
 }
 
 impl Registry {
-    /// Registers a connection under `client_id`. If an earlier connection of the same user has registered that client
-    /// id, closes it and waits for it to terminate.
+    /// Registers a connection under `client_id`. If an earlier connection of the same user has
+    /// registered that client id, closes it and waits for it to terminate.
     pub(crate) async fn take_over(
         self: &Arc<Self>,
         user: Option<&Arc<str>>,
@@ -49,12 +50,12 @@ impl Registry {
         self.register(user, &options, eviction).await
     }
 
-    /// Registers a connection under its id. If the same user already uses the id, closes that connection
-    /// and waits for it to terminate.
+    /// Registers a connection under its id. If the same user already uses the id, closes that
+    /// connection and waits for it to terminate.
     ///
-    /// If the two connections have different credentials or client ids, returns an error and leaves the
-    /// existing connection open. Without this check, any client could disconnect another client by reusing
-    /// its connection id, which is visible in every message id.
+    /// If the two connections have different credentials or client ids, returns an error and leaves
+    /// the existing connection open. Without this check, any client could disconnect another client
+    /// by reusing its connection id, which is visible in every message id.
     pub(crate) async fn register(
         self: &Arc<Self>,
         user: Option<&Arc<str>>,

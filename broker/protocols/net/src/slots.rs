@@ -1,7 +1,8 @@
-//! Enforces a connection limit in a way that peers who never log in cannot use to keep the users out.
+//! Enforces a connection limit in a way that peers who never log in cannot use to keep the users
+//! out.
 //!
-//! Such peers cost their owner almost nothing, and can return after every timeout. At the limit, one of them therefore
-//! makes way for each new connection.
+//! Such peers cost their owner almost nothing, and can return after every timeout. At the limit,
+//! one of them therefore makes way for each new connection.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -31,7 +32,8 @@ impl Slots {
         })
     }
 
-    /// Takes a free slot, or that of a connection which has not logged in. This method is cancel safe.
+    /// Takes a free slot, or that of a connection which has not logged in. This method is cancel
+    /// safe.
     pub(crate) async fn reserve(self: &Arc<Self>) -> Option<Slot> {
         loop {
             if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
@@ -42,7 +44,8 @@ impl Slots {
             }
             let newcomer = self.newcomers.lock().pop()?;
             newcomer.stranger.displace();
-            // Its socket must be closed first, because the limit also protects the store's file descriptors.
+            // Its socket must be closed first, because the limit also protects the store's file
+            // descriptors.
             _ = newcomer.left.await;
         }
     }
@@ -80,15 +83,17 @@ impl Admission {
         Arc::clone(&self.stranger)
     }
 
-    /// Completes if the connection must make way, which it never does after its login. Keep polling this future for
-    /// as long as the connection is open, and drop the admission right after the socket.
+    /// Completes if the connection must make way, which it never does after its login. Keep polling
+    /// this future for as long as the connection is open, and drop the admission right after the
+    /// socket.
     pub(crate) async fn displaced(&mut self) {
         tokio::select! {
             biased;
             () = self.stranger.logged_in() => {}
             () = self.stranger.displaced() => {}
         }
-        // Cancelling a verification would count as a wrong password. Another connection makes way meanwhile.
+        // Cancelling a verification would count as a wrong password. Another connection makes way
+        // meanwhile.
         if self.stranger.is_being_verified() {
             self.tickets.clear();
             // The box keeps this state out of every connection's task.
@@ -161,10 +166,12 @@ impl Newcomers {
         number
     }
 
-    /// Removes the oldest newcomer of the source that has the most, so that a flood displaces only its own peers.
+    /// Removes the oldest newcomer of the source that has the most, so that a flood displaces only
+    /// its own peers.
     fn pop(&mut self) -> Option<Newcomer> {
         let &(count, Reverse(oldest), source) = self.ranking.last()?;
-        // Clients that compete for the last slot would displace each other, and none would learn of the limit.
+        // Clients that compete for the last slot would displace each other, and none would learn of
+        // the limit.
         if count == 1 && self.ranking.len() == 1 {
             return None;
         }

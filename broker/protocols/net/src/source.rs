@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Returns the key under which limits count a peer at `address`. An IPv6 address is truncated to its /64 prefix,
-/// because a single host usually controls the whole prefix.
+/// Returns the key under which limits count a peer at `address`. An IPv6 address is truncated to
+/// its /64 prefix, because a single host usually controls the whole prefix.
 #[must_use]
 pub fn source(address: IpAddr) -> IpAddr {
     match address.to_canonical() {

@@ -1,7 +1,8 @@
 //! Bounds what the connections that have not logged in hold together.
 //!
-//! Each protocol limits the size of a frame before the login. Few logins come close to that limit, so only a fixed number
-//! of connections may. The oldest makes way for the next, so that stalled connections cannot keep a user out.
+//! Each protocol limits the size of a frame before the login. Few logins come close to that limit,
+//! so only a fixed number of connections may. The oldest makes way for the next, so that stalled
+//! connections cannot keep a user out.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -102,7 +103,8 @@ impl Stranger {
     }
 }
 
-/// A socket whose input counts towards a [`Stranger`]. It lies below TLS and WebSocket, which buffer input too.
+/// A socket whose input counts towards a [`Stranger`]. It lies below TLS and WebSocket, which
+/// buffer input too.
 #[derive(Debug)]
 pub(crate) struct Counted<S> {
     pub(crate) socket: S,

@@ -1,5 +1,5 @@
-//! Connects a client to the broker on behalf of a protocol that has no JMS sessions or producers. Each client
-//! gets a provider connection with one session and one anonymous producer.
+//! Connects a client to the broker on behalf of a protocol that has no JMS sessions or producers.
+//! Each client gets a provider connection with one session and one anonymous producer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,8 +52,8 @@ pub fn inbound_channel() -> (Arc<dyn DeliverySink>, UnboundedReceiver<Inbound>) 
     (Arc::new(ChannelSink(sender)), receiver)
 }
 
-/// An authenticated provider connection with one session and one anonymous producer. Dropping it closes the
-/// connection, rolls back its transactions and requeues its unacknowledged messages.
+/// An authenticated provider connection with one session and one anonymous producer. Dropping it
+/// closes the connection, rolls back its transactions and requeues its unacknowledged messages.
 #[derive(Debug)]
 pub struct Upstream {
     connection: Arc<dyn ProviderConnection>,
@@ -70,7 +70,8 @@ impl Upstream {
     /// The session in which the caller opens its subscriptions.
     pub const SESSION: SessionId = SessionId(1);
 
-    /// Authenticates `client` and connects it to `provider`. Cancelling this call leaks no resources.
+    /// Authenticates `client` and connects it to `provider`. Cancelling this call leaks no
+    /// resources.
     ///
     /// # Errors
     /// See [`Client::connect`].
@@ -144,8 +145,8 @@ impl Upstream {
         MessageId::new(Arc::clone(&self.producer), sequence)
     }
 
-    /// Sends a message to the destination in its headers, after assigning an id and a timestamp if the
-    /// message has none. See [`SendMessage::timeout`] for the meaning of `timeout`.
+    /// Sends a message to the destination in its headers, after assigning an id and a timestamp if
+    /// the message has none. See [`SendMessage::timeout`] for the meaning of `timeout`.
     pub fn send(
         &self,
         mut message: Message,
@@ -168,8 +169,8 @@ impl Upstream {
         }))
     }
 
-    /// Checks that the client may send to `destination`, by opening and closing a producer. Drop the connection if
-    /// this call is cancelled.
+    /// Checks that the client may send to `destination`, by opening and closing a producer. Drop
+    /// the connection if this call is cancelled.
     ///
     /// # Errors
     /// Fails if the user lacks the permission, or if nobody can send to `destination`.
@@ -187,8 +188,8 @@ impl Upstream {
         Ok(())
     }
 
-    /// Creates a temporary queue or topic. If this call is cancelled, the destination may exist until the
-    /// connection closes.
+    /// Creates a temporary queue or topic. If this call is cancelled, the destination may exist
+    /// until the connection closes.
     ///
     /// # Errors
     /// Fails if the user may not create temporary destinations.
@@ -219,8 +220,8 @@ impl Upstream {
     }
 }
 
-/// Closes a subscription whose client may have seen the deliveries in the inclusive range `seen`, but has not
-/// failed. The broker flags these messages as redelivered, and counts no attempt.
+/// Closes a subscription whose client may have seen the deliveries in the inclusive range `seen`,
+/// but has not failed. The broker flags these messages as redelivered, and counts no attempt.
 pub fn release_subscription(
     connection: &dyn ProviderConnection,
     subscription: SubscriptionId,
@@ -231,9 +232,10 @@ pub fn release_subscription(
 
 /// Closes a subscription whose client does not report which messages reached the application.
 ///
-/// `unacked` is the inclusive range of unacknowledged delivery numbers that were written to the client. The
-/// broker flags all of these messages as redelivered. It counts a failed attempt for the oldest message, so
-/// that a message that crashes its consumer eventually reaches the dead-letter queue.
+/// `unacked` is the inclusive range of unacknowledged delivery numbers that were written to the
+/// client. The broker flags all of these messages as redelivered. It counts a failed attempt for
+/// the oldest message, so that a message that crashes its consumer eventually reaches the
+/// dead-letter queue.
 pub fn abandon_subscription(
     connection: &dyn ProviderConnection,
     subscription: SubscriptionId,

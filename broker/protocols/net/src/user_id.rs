@@ -11,7 +11,8 @@ use corriere_core::{Message, Value};
 
 pub(crate) const USER_ID: &str = "JMSXUserID";
 
-/// Sets a message's `JMSXUserID` to the verified `user`, or removes the property if the sender is anonymous.
+/// Sets a message's `JMSXUserID` to the verified `user`, or removes the property if the sender is
+/// anonymous.
 pub fn set_user_id(message: &mut Message, user: Option<&Arc<str>>) {
     let properties = message.properties_mut_unchecked();
     match user {

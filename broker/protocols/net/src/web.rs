@@ -7,9 +7,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use crate::mapping::excerpt;
 
-/// The web origins whose pages may connect to an acceptor, as set by the URL option `allowedOrigins`. By
-/// default no origin is allowed, because any site that a user visits could otherwise reach a broker on the
-/// user's network.
+/// The web origins whose pages may connect to an acceptor, as set by the URL option
+/// `allowedOrigins`. By default no origin is allowed, because any site that a user visits could
+/// otherwise reach a broker on the user's network.
 #[derive(Clone, Debug, Default)]
 pub struct AllowedOrigins(Vec<String>);
 
@@ -52,8 +52,9 @@ impl FromStr for AllowedOrigins {
     }
 }
 
-/// Returns whether the value of a `Host` header is `localhost` or an IP address, with or without a port. No site
-/// can make such a host resolve to the broker's address, so it is safe from DNS rebinding.
+/// Returns whether the value of a `Host` header is `localhost` or an IP address, with or without a
+/// port. No site can make such a host resolve to the broker's address, so it is safe from DNS
+/// rebinding.
 #[must_use]
 pub fn is_fixed_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
@@ -64,8 +65,9 @@ pub fn is_fixed_host(host: &str) -> bool {
         || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
-/// Extracts the user name and the password from the value of an `Authorization` header. A `Bearer` token is
-/// the password of the empty user name. Returns `None` if the value is valid for neither `Basic` nor `Bearer`.
+/// Extracts the user name and the password from the value of an `Authorization` header. A `Bearer`
+/// token is the password of the empty user name. Returns `None` if the value is valid for neither
+/// `Basic` nor `Bearer`.
 #[must_use]
 pub fn credentials(value: &str) -> Option<(String, String)> {
     let (scheme, encoded) = value.split_once(' ')?;
@@ -81,7 +83,8 @@ pub fn credentials(value: &str) -> Option<(String, String)> {
         .map(|(user, password)| (user.to_owned(), password.to_owned()))
 }
 
-/// Formats an HTTP response that rejects a connection. `status` consists of the code and the reason phrase.
+/// Formats an HTTP response that rejects a connection. `status` consists of the code and the reason
+/// phrase.
 #[must_use]
 pub fn rejection(status: &str, reason: &str) -> Vec<u8> {
     let headers = "content-type: text/plain; charset=utf-8\r\nconnection: close";

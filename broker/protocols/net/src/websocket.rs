@@ -1,7 +1,9 @@
-//! The `ws://` and `wss://` listeners, which carry every protocol that has [`Protocol::SUBPROTOCOLS`].
+//! The `ws://` and `wss://` listeners, which carry every protocol that has
+//! [`Protocol::SUBPROTOCOLS`].
 //!
-//! The handshake checks the origin and selects the protocol. That protocol then gets a [`Stream`] that adds and
-//! removes the WebSocket framing, so its code, its limits and its memory accounting are the same as over TCP.
+//! The handshake checks the origin and selects the protocol. That protocol then gets a [`Stream`]
+//! that adds and removes the WebSocket framing, so its code, its limits and its memory accounting
+//! are the same as over TCP.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +76,8 @@ impl Protocol for WebSocket {
 
     async fn serve(self: Arc<Self>, mut stream: Stream, client: Arc<Client>) {
         let (peer, limit, mut selected) = (client.address(), self.options.handshake_timeout, None);
-        // Only the handshake is used. It fails if further input follows the request, so no input is lost.
+        // Only the handshake is used. It fails if further input follows the request, so no input is
+        // lost.
         let config = Some(WebSocketConfig::default().read_buffer_size(0));
         let callback = Upgrade {
             listener: &self,
@@ -117,8 +120,9 @@ impl Protocol for WebSocket {
     }
 }
 
-/// Returns whether `origin` names the listener itself, as Python's clients do, and DNS rebinding is harmless. The
-/// listener serves no pages, so a page has this origin only if its site has pointed its own name at the broker.
+/// Returns whether `origin` names the listener itself, as Python's clients do, and DNS rebinding is
+/// harmless. The listener serves no pages, so a page has this origin only if its site has pointed
+/// its own name at the broker.
 fn is_own_origin(origin: &HeaderValue, request: &Request, client: &Client) -> bool {
     let Some(host) = request.headers().get(header::HOST) else {
         return false;
@@ -129,7 +133,8 @@ fn is_own_origin(origin: &HeaderValue, request: &Request, client: &Client) -> bo
     let authority = match origin.split_once("://") {
         // Paho 1 sends `https` even without TLS.
         Some(("https", authority)) => authority,
-        // With default ports, `http://HOST` is another server than `wss://HOST`, and its pages can be forged.
+        // With default ports, `http://HOST` is another server than `wss://HOST`, and its pages can
+        // be forged.
         Some(("http", authority)) if !client.is_tls() => authority,
         _ => return false,
     };
@@ -157,7 +162,8 @@ impl Callback for Upgrade<'_> {
             *response.status_mut() = status;
             response
         };
-        // Browsers always send `Origin`. Other clients could forge the header, so it is not required.
+        // Browsers always send `Origin`. Other clients could forge the header, so it is not
+        // required.
         if let Some(origin) = request.headers().get(header::ORIGIN)
             && !is_own_origin(origin, request, self.client)
             && let Err(reason) = options.allowed_origins.check(origin.as_bytes())

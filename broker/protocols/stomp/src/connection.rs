@@ -91,7 +91,8 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Serves the client until it disconnects. Returns the `receipt` header of its `DISCONNECT` frame.
+    /// Serves the client until it disconnects. Returns the `receipt` header of its `DISCONNECT`
+    /// frame.
     async fn run(
         &mut self,
         input: &mut Input,
@@ -143,7 +144,8 @@ impl Connection<'_> {
                     }
                     Ok(Event::Input) => is_paused = false,
                     Ok(Event::HeartbeatDue) => self.encoder.heartbeat(),
-                    // A client that cannot be written to may have sent messages that the broker has not read yet.
+                    // A client that cannot be written to may have sent messages that the broker has
+                    // not read yet.
                     Ok(Event::Writable | Event::Idle) | Err(driver::Error::Write(_)) => {}
                     Err(error) => return input.check_disconnect(&error).map(|()| None),
                 },
@@ -231,11 +233,12 @@ impl Connection<'_> {
         self.receipts.confirm(request, outcome, self.encoder)
     }
 
-    /// Requeues the unacknowledged messages, waits for the broker to confirm the client's outstanding frames,
-    /// and closes the provider connection. Returns the first error that would have ended the connection.
+    /// Requeues the unacknowledged messages, waits for the broker to confirm the client's
+    /// outstanding frames, and closes the provider connection. Returns the first error that would
+    /// have ended the connection.
     ///
-    /// `has_error` indicates that the connection is closing because of an error, in which case the wait has a
-    /// timeout.
+    /// `has_error` indicates that the connection is closing because of an error, in which case the
+    /// wait has a timeout.
     async fn finish(self, clock: Clock, has_error: bool) -> Result {
         let Self {
             mut session,
@@ -255,14 +258,16 @@ impl Connection<'_> {
         session.abort_transactions();
         session.close_subscriptions();
 
-        // Closing the provider connection discards blocked sends, so they first get time to complete.
+        // Closing the provider connection discards blocked sends, so they first get time to
+        // complete.
         let permit = driver.reserve_orphaned_sends();
         let patience = if permit.is_some() {
             limits.stall_timeout
         } else {
             Duration::ZERO
         };
-        // A client that has simply disconnected regards its messages as sent, so a timeout would lose them.
+        // A client that has simply disconnected regards its messages as sent, so a timeout would
+        // lose them.
         let has_timeout = has_error || permit.is_none();
         let (mut closed, mut errors) = (None, Vec::new());
         while driver.has_pending() {
@@ -287,8 +292,8 @@ impl Connection<'_> {
     }
 }
 
-/// Waits until the broker stops, or the client's user is modified or removed. Returns the error with which to
-/// close the connection.
+/// Waits until the broker stops, or the client's user is modified or removed. Returns the error
+/// with which to close the connection.
 async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     tokio::select! {

@@ -17,8 +17,8 @@ pub(crate) struct Error {
     pub(crate) receipt: Option<String>,
     /// The STOMP versions that the broker supports, if the client offered none of them.
     pub(crate) versions: Option<&'static str>,
-    /// Whether the broker is stopping or has failed. No `ERROR` frame is sent then, because clients reconnect after
-    /// a closed socket but take that frame for a rejection.
+    /// Whether the broker is stopping or has failed. No `ERROR` frame is sent then, because clients
+    /// reconnect after a closed socket but take that frame for a rejection.
     pub(crate) is_silent: bool,
 }
 

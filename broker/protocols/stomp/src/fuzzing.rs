@@ -8,8 +8,8 @@ use crate::message;
 /// Decodes STOMP frames and converts them to messages.
 ///
 /// # Panics
-/// Panics if the frames depend on how the input is divided into reads, or if a message does not survive
-/// encoding and decoding.
+/// Panics if the frames depend on how the input is divided into reads, or if a message does not
+/// survive encoding and decoding.
 pub fn fuzz(data: &[u8]) {
     let Some((&choice, input)) = data.split_first() else {
         return;

@@ -16,8 +16,8 @@ use crate::input::Input;
 use crate::options::{Heartbeat, StompOptions};
 
 /// Performs the STOMP handshake: reads the `CONNECT` frame, connects to the broker and encodes the
-/// `CONNECTED` reply. Returns the broker connection, or `None` if the client disconnects without sending a
-/// frame.
+/// `CONNECTED` reply. Returns the broker connection, or `None` if the client disconnects without
+/// sending a frame.
 pub(crate) async fn accept(
     broker: &BrokerContext,
     options: &StompOptions,

@@ -41,7 +41,8 @@ impl Input {
         }
     }
 
-    /// Returns the error to report to the client, unless the client has disconnected between two frames.
+    /// Returns the error to report to the client, unless the client has disconnected between two
+    /// frames.
     pub(crate) fn check_disconnect(&mut self, error: &driver::Error) -> Result {
         match error {
             // A reset connection is treated like a closed connection.

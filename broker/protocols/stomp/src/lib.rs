@@ -1,7 +1,8 @@
-//! The server side of STOMP 1.0, 1.1 and 1.2, over TCP and over WebSocket, with ActiveMQ's extensions.
+//! The server side of STOMP 1.0, 1.1 and 1.2, over TCP and over WebSocket, with ActiveMQ's
+//! extensions.
 //!
-//! Applications enable the `broker-stomp` feature of `corriere` and add a `stomp://` or `ws://` URL to
-//! `broker.listen`. The protocol can also be bound directly:
+//! Applications enable the `broker-stomp` feature of `corriere` and add a `stomp://` or `ws://` URL
+//! to `broker.listen`. The protocol can also be bound directly:
 //!
 //! ```no_run
 //! use corriere_broker_net::{BindError, BrokerContext, Listener, Protocols};
@@ -14,9 +15,9 @@
 //! }
 //! ```
 //!
-//! One task serves each connection. The `codec` module converts between bytes and frames without doing I/O,
-//! and `session` translates frames to the provider SPI. The event loop in `connection` joins these parts with
-//! the connection driver of `corriere-broker-net`.
+//! One task serves each connection. The `codec` module converts between bytes and frames without
+//! doing I/O, and `session` translates frames to the provider SPI. The event loop in `connection`
+//! joins these parts with the connection driver of `corriere-broker-net`.
 
 mod codec;
 mod connection;

@@ -1,5 +1,5 @@
-//! Converts between JMS messages and the headers and bodies of frames. The session converts destinations,
-//! because the names of temporary destinations depend on the connection.
+//! Converts between JMS messages and the headers and bodies of frames. The session converts
+//! destinations, because the names of temporary destinations depend on the connection.
 
 use corriere_broker_net::mapping::{self, BodyType};
 use corriere_core::{DeliveryMode, Headers, Message};
@@ -7,9 +7,9 @@ use corriere_core::{DeliveryMode, Headers, Message};
 use crate::codec::{Frame, FrameBuilder};
 use crate::error::{Error, Result};
 
-/// Returns whether a header describes the frame or the delivery rather than the message's content. Such
-/// headers are not converted to message properties, so a client can resend a received message without
-/// removing them.
+/// Returns whether a header describes the frame or the delivery rather than the message's content.
+/// Such headers are not converted to message properties, so a client can resend a received message
+/// without removing them.
 fn is_frame_header(name: &str) -> bool {
     matches!(
         name,
@@ -29,8 +29,8 @@ fn is_frame_header(name: &str) -> bool {
     )
 }
 
-/// Returns whether a property named `name` would clash with a STOMP header that carries one of the message's
-/// JMS headers.
+/// Returns whether a property named `name` would clash with a STOMP header that carries one of the
+/// message's JMS headers.
 fn is_jms_header(name: &str, headers: &Headers) -> bool {
     match name {
         "correlation-id" => headers.correlation_id.is_some(),

@@ -1,4 +1,5 @@
-//! The options of `stomp://` and `ws://` listen URLs. The names are those of ActiveMQ's transport connectors.
+//! The options of `stomp://` and `ws://` listen URLs. The names are those of ActiveMQ's transport
+//! connectors.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -37,8 +38,8 @@ pub(crate) struct Heartbeat {
 
 impl Heartbeat {
     pub(crate) const FORMAT: &str = "two numbers of milliseconds, such as `10000,10000`";
-    /// The minimum heartbeat interval. The limit prevents a client from keeping the broker busy with
-    /// heartbeats.
+    /// The minimum heartbeat interval. The limit prevents a client from keeping the broker busy
+    /// with heartbeats.
     const MIN_MILLISECONDS: u32 = 100;
 }
 

@@ -9,8 +9,8 @@ use corriere_core::{Destination, DiscardReason, SubscriptionId};
 use crate::codec::Encoder;
 use crate::error::{Error, Result};
 
-/// A client frame whose result is pending. Results are reported in frame order, because a `RECEIPT` also confirms
-/// the earlier frames that have had no `ERROR`.
+/// A client frame whose result is pending. Results are reported in frame order, because a `RECEIPT`
+/// also confirms the earlier frames that have had no `ERROR`.
 #[derive(Debug)]
 pub(crate) struct Request {
     /// The frame's `receipt` header.
@@ -23,7 +23,8 @@ pub(crate) struct Request {
 #[derive(Debug)]
 pub(crate) enum Kind {
     Send,
-    /// Settles messages. If the broker fails to do that, only the end of the connection has them delivered again.
+    /// Settles messages. If the broker fails to do that, only the end of the connection has them
+    /// delivered again.
     Settlement,
     /// Has the subscription and the number of each delivery that a rollback leaves unsettled.
     Commit(Vec<(SubscriptionId, u64)>),
@@ -31,7 +32,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Returns whether the broker's `error` leaves it open what has happened to the client's messages.
+    /// Returns whether the broker's `error` leaves it open what has happened to the client's
+    /// messages.
     fn is_in_doubt_after(&self, error: &ProviderError) -> bool {
         match self {
             Self::Settlement => true,
@@ -57,11 +59,11 @@ impl Receipts {
         }
     }
 
-    /// Encodes the `RECEIPT` or the `ERROR` for a completed request. Fails instead if the connection must end, and then
-    /// encodes no more receipts.
+    /// Encodes the `RECEIPT` or the `ERROR` for a completed request. Fails instead if the
+    /// connection must end, and then encodes no more receipts.
     ///
-    /// STOMP 1.2 ends a connection after any `ERROR`. ActiveMQ does not, and relays such as Spring's rely on that: they
-    /// send the messages of a whole application over one connection.
+    /// STOMP 1.2 ends a connection after any `ERROR`. ActiveMQ does not, and relays such as
+    /// Spring's rely on that: they send the messages of a whole application over one connection.
     pub(crate) fn confirm(
         &mut self,
         request: Request,
@@ -107,8 +109,8 @@ impl Receipts {
     }
 }
 
-/// Counts a send to the temporary destination of a requester that has left, which is an ordinary race and no error.
-/// Returns whether `error` reports such a send.
+/// Counts a send to the temporary destination of a requester that has left, which is an ordinary
+/// race and no error. Returns whether `error` reports such a send.
 fn discard_late_reply(error: &ProviderError) -> bool {
     let ProviderError::InvalidDestination { destination, .. } = error else {
         return false;

@@ -53,8 +53,8 @@ impl<'a> Address<'a> {
         name
     }
 
-    /// Returns the topic that the address names on the server `domain`. Clients expect rooms in a subdomain, such as
-    /// `conference`, so any subdomain is an alias.
+    /// Returns the topic that the address names on the server `domain`. Clients expect rooms in a
+    /// subdomain, such as `conference`, so any subdomain is an alias.
     pub(crate) fn topic(&self, domain: &str) -> Result<Destination, Rejection> {
         let (name, host) = (self.name(), self.domain.to_ascii_lowercase());
         if !host

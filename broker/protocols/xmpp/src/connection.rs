@@ -21,7 +21,8 @@ use crate::link::Link;
 use crate::options::XmppOptions;
 use crate::session::{Request, Session};
 
-/// The time without output after which the broker sends a space, so that TCP detects a client that has vanished.
+/// The time without output after which the broker sends a space, so that TCP detects a client that
+/// has vanished.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) async fn serve(
@@ -99,7 +100,8 @@ impl Connection<'_> {
             .charge_to(client.budget(), driver.limits().stall_timeout);
         link.writer.set_heartbeat_interval(Some(KEEPALIVE_INTERVAL));
         let mut interruption = pin!(interruption(client));
-        // A response can be much larger than its request, so the driver must also admit the buffered stanzas.
+        // A response can be much larger than its request, so the driver must also admit the
+        // buffered stanzas.
         let mut is_admitted = true;
         let mut is_writable = true;
         loop {
@@ -116,7 +118,8 @@ impl Connection<'_> {
                 is_admitted = driver.may_continue(link.encoder.buffer.len());
             }
             if !is_writable {
-                // Blocked sends can delay the end of the input, and these subscriptions could be what blocks them.
+                // Blocked sends can delay the end of the input, and these subscriptions could be
+                // what blocks them.
                 session.unsubscribe_all();
             }
             while let Ok(item) = inbound.try_recv() {
@@ -141,7 +144,8 @@ impl Connection<'_> {
                     Ok(Event::Completed(request, outcome)) => request.answer(outcome, &mut link.encoder)?,
                     Ok(Event::HeartbeatDue) => link.encoder.buffer.push(b' '),
                     Ok(Event::Writable | Event::Idle) => {}
-                    // A client that cannot be written to may have sent messages that the broker has not read yet.
+                    // A client that cannot be written to may have sent messages that the broker has
+                    // not read yet.
                     Err(driver::Error::Write(_)) => is_writable = false,
                     Err(driver::Error::Closed | driver::Error::Read(_)) => return Ok(()),
                     Err(error) => return Err(error.into()),
@@ -150,8 +154,8 @@ impl Connection<'_> {
         }
     }
 
-    /// Waits for the broker to confirm the client's messages, and closes the provider connection. Returns `result`, or
-    /// the error that has ended the provider connection meanwhile.
+    /// Waits for the broker to confirm the client's messages, and closes the provider connection.
+    /// Returns `result`, or the error that has ended the provider connection meanwhile.
     async fn finish(self, clock: Clock, mut result: Result) -> Result {
         let Self {
             mut session,
@@ -162,21 +166,24 @@ impl Connection<'_> {
         driver.stop_reading(&mut link.reader);
         session.unsubscribe_all();
 
-        // Closing the provider connection discards blocked sends, so they first get time to complete.
+        // Closing the provider connection discards blocked sends, so they first get time to
+        // complete.
         let permit = driver.reserve_orphaned_sends();
         let patience = if permit.is_some() {
             driver.limits().stall_timeout
         } else {
             Duration::ZERO
         };
-        // A client that has simply disconnected regards its messages as sent, so a timeout would lose them.
+        // A client that has simply disconnected regards its messages as sent, so a timeout would
+        // lose them.
         let has_timeout = result.is_err() || permit.is_none();
         let mut closed = None;
         while driver.has_pending() {
             tokio::select! {
                 biased;
                 Some((request, outcome)) = driver.next_completed() => {
-                    // The answer to an `iq` would vouch for earlier messages whose fate may be unknown.
+                    // The answer to an `iq` would vouch for earlier messages whose fate may be
+                    // unknown.
                     if (result.is_ok() || matches!(request, Request::Message { .. }))
                         && let Err(error) = request.answer(outcome, &mut link.encoder)
                     {
@@ -194,8 +201,8 @@ impl Connection<'_> {
     }
 }
 
-/// Waits until the broker stops, or the client's user is modified or removed. Returns the error with which to
-/// close the connection.
+/// Waits until the broker stops, or the client's user is modified or removed. Returns the error
+/// with which to close the connection.
 async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     tokio::select! {

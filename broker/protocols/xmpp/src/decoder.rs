@@ -1,7 +1,8 @@
 //! Finds the stanzas in a stream of bytes.
 //!
-//! An XML parser cannot resume in the middle of its input, so parsing again after each read would take quadratic time.
-//! The decoder visits each byte once to find the end of a stanza, which is then parsed once.
+//! An XML parser cannot resume in the middle of its input, so parsing again after each read would
+//! take quadratic time. The decoder visits each byte once to find the end of a stanza, which is
+//! then parsed once.
 
 use std::fmt::Display;
 
@@ -13,7 +14,8 @@ use crate::namespaces::{CLIENT, STREAMS};
 
 /// The levels that are read from a document, down to the text in `stream/iq/bind/resource`.
 const LEVELS: usize = 5;
-/// The maximum size of a tag, which also limits the ids and addresses that the broker retains and repeats.
+/// The maximum size of a tag, which also limits the ids and addresses that the broker retains and
+/// repeats.
 const MAX_TAG_BYTES: usize = 4 * 1024;
 const CDATA_START: &[u8] = b"<![CDATA[";
 
@@ -82,7 +84,8 @@ impl Decoder {
         }
     }
 
-    /// Removes the next frame from `buffer`, if it is complete. Between calls, the caller may only append to `buffer`.
+    /// Removes the next frame from `buffer`, if it is complete. Between calls, the caller may only
+    /// append to `buffer`.
     pub(crate) fn next_frame(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>> {
         while self.scan(buffer)? {
             let bytes = buffer.split_to(self.scanned);
@@ -100,7 +103,8 @@ impl Decoder {
         Ok(None)
     }
 
-    /// Visits the new bytes. Returns whether the visited bytes are a complete frame or an XML declaration.
+    /// Visits the new bytes. Returns whether the visited bytes are a complete frame or an XML
+    /// declaration.
     fn scan(&mut self, buffer: &mut BytesMut) -> Result<bool> {
         if self.scanned == 0 {
             // Clients send whitespace to keep the connection alive.
@@ -236,7 +240,8 @@ mod tests {
             ("<s><a>&#1;</a>".to_owned(), "not-well-formed"),
             ("<s>text".to_owned(), "not-well-formed"),
         ] {
-            // A decoder that scanned its buffer again after each read would take hours for the largest input.
+            // A decoder that scanned its buffer again after each read would take hours for the
+            // largest input.
             let error = match decode(input.as_bytes(), 1).pop().unwrap() {
                 Ok(Frame::Stanza(markup)) => markup.parse().unwrap_err(),
                 other => other.unwrap_err(),

@@ -164,7 +164,8 @@ impl Encoder {
         ));
     }
 
-    /// Tells the client `to` that it is in a room as `occupant`. `is_renamed` if it asked for another nickname.
+    /// Tells the client `to` that it is in a room as `occupant`. `is_renamed` if it asked for
+    /// another nickname.
     pub(crate) fn joined(&mut self, occupant: &str, to: &str, id: Option<&str>, is_renamed: bool) {
         let (from, to, id) = (escape(occupant), escape(to), optional("id", id));
         let renamed = if is_renamed {

@@ -11,8 +11,8 @@ pub(crate) type Result<T = (), E = Error> = std::result::Result<T, E>;
 // The text may quote the client, and this form is logged.
 #[error("{}", Escaped(.text))]
 pub(crate) struct Error {
-    /// The stream error condition of RFC 6120. `None` closes the socket without a word, because the client has gone
-    /// or because it should reconnect.
+    /// The stream error condition of RFC 6120. `None` closes the socket without a word, because the
+    /// client has gone or because it should reconnect.
     pub(crate) condition: Option<&'static str>,
     pub(crate) text: String,
 }

@@ -11,7 +11,8 @@ use crate::error::Result;
 /// Decodes an XMPP stream, and escapes it as the text of a message.
 ///
 /// # Panics
-/// Panics if the frames depend on how the input is divided into reads, or if escaped text exceeds its estimate.
+/// Panics if the frames depend on how the input is divided into reads, or if escaped text exceeds
+/// its estimate.
 pub fn fuzz(data: &[u8]) {
     let Some((&choice, input)) = data.split_first() else {
         return;

@@ -49,8 +49,8 @@ pub(crate) async fn limit_time<T>(negotiation: impl Future<Output = Result<T>>) 
     }
 }
 
-/// Reads the unencrypted stream up to `<starttls/>`, and answers it. No input outlives this call, so nothing that an
-/// attacker inserts before the TLS handshake can pass for encrypted input.
+/// Reads the unencrypted stream up to `<starttls/>`, and answers it. No input outlives this call,
+/// so nothing that an attacker inserts before the TLS handshake can pass for encrypted input.
 pub(crate) async fn negotiate_tls(socket: &mut TcpStream, encoder: &mut Encoder) -> Result {
     let (mut decoder, mut input) = (Decoder::new(SMALL_FRAME_BYTES), BytesMut::new());
     let disconnected = |error: io::Error| Error::silent(error.to_string());
@@ -90,7 +90,8 @@ pub(crate) async fn negotiate_tls(socket: &mut TcpStream, encoder: &mut Encoder)
         .map_err(disconnected)
 }
 
-/// Logs the client in and binds its resource. The listener has ensured that the stream is encrypted or local.
+/// Logs the client in and binds its resource. The listener has ensured that the stream is encrypted
+/// or local.
 pub(crate) async fn accept(
     broker: &BrokerContext,
     options: &XmppOptions,

@@ -1,7 +1,7 @@
 //! The server side of XMPP (RFC 6120), with chat rooms (XEP-0045) as topics. It does not federate.
 //!
-//! Applications enable the `broker-xmpp` feature of `corriere` and add an `xmpp://` URL to `broker.listen`. The protocol can
-//! also be bound directly:
+//! Applications enable the `broker-xmpp` feature of `corriere` and add an `xmpp://` URL to
+//! `broker.listen`. The protocol can also be bound directly:
 //!
 //! ```no_run
 //! use corriere_broker_net::{BindError, BrokerContext, Listener, Protocols};
@@ -14,9 +14,9 @@
 //! }
 //! ```
 //!
-//! One task serves each connection. `decoder` splits the input into stanzas, `encoder` writes the broker's
-//! stanzas, and `session` translates stanzas to the provider SPI. The event loop in `connection` joins these parts
-//! with the connection driver of `corriere-broker-net`.
+//! One task serves each connection. `decoder` splits the input into stanzas, `encoder` writes the
+//! broker's stanzas, and `session` translates stanzas to the provider SPI. The event loop in
+//! `connection` joins these parts with the connection driver of `corriere-broker-net`.
 
 mod address;
 mod connection;

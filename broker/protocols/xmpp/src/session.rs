@@ -28,8 +28,8 @@ const BATCH_BYTES: usize = 64 * 1024;
 /// The maximum size of a property that is copied into a stanza's tag.
 const MAX_ATTRIBUTE_BYTES: usize = 1024;
 
-/// A stanza whose answer waits for the broker. Answers keep the order of the stanzas, so the answer to an `iq`, such
-/// as a ping, confirms that each earlier message has been stored or rejected.
+/// A stanza whose answer waits for the broker. Answers keep the order of the stanzas, so the answer
+/// to an `iq`, such as a ping, confirms that each earlier message has been stored or rejected.
 #[derive(Debug)]
 pub(crate) enum Request {
     Message {
@@ -284,8 +284,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Subscribes to `topic` unless the client is already in `room`. Waits for the broker, so that the client learns
-    /// that it has joined before it receives a message.
+    /// Subscribes to `topic` unless the client is already in `room`. Waits for the broker, so that
+    /// the client learns that it has joined before it receives a message.
     async fn subscribe(
         &mut self,
         room: &str,
@@ -393,8 +393,9 @@ impl Session {
         Ok(())
     }
 
-    /// Encodes and acknowledges a batch of deliveries. Their subscriptions end with the connection, so a later
-    /// acknowledgement would not save a message. Call this only while `writer` is idle, which slows the broker down.
+    /// Encodes and acknowledges a batch of deliveries. Their subscriptions end with the connection,
+    /// so a later acknowledgement would not save a message. Call this only while `writer` is idle,
+    /// which slows the broker down.
     pub(crate) fn encode_deliveries(&mut self, encoder: &mut Encoder, writer: &mut Writer) {
         let limit = encoder.buffer.len() + BATCH_BYTES;
         while encoder.buffer.len() < limit
@@ -457,8 +458,8 @@ impl Session {
         Some(AckKind::Individual)
     }
 
-    /// Returns the name under which a message appears. Any producer can set `XMPPFrom`, so a broker with users relies
-    /// on the verified name alone.
+    /// Returns the name under which a message appears. Any producer can set `XMPPFrom`, so a broker
+    /// with users relies on the verified name alone.
     fn sender(&self, message: &Message) -> String {
         let name = if self.has_users {
             attribute(message, "JMSXUserID").map(str::to_owned)

@@ -11,10 +11,12 @@ replicas: 1
 usersSecret: ""
 # A Secret with `tls.crt` and `tls.key`. With it, the client port and the admin port use TLS.
 tlsSecret: ""
-# A Secret with `tls.crt`, `tls.key` and `ca.crt` for the traffic between members. By default, the chart creates one.
+# A Secret with `tls.crt`, `tls.key` and `ca.crt` for the traffic between members. By default, the
+# chart creates one.
 clusterSecret: ""
 
-# Further settings, as in broker.toml. The chart overrides the addresses, the paths and the two limits below.
+# Further settings, as in broker.toml. The chart overrides the addresses, the paths and the two
+# limits below.
 config: |
   [broker]
 
@@ -23,7 +25,8 @@ memoryLimit: 256MiB
 resources:
   requests: { cpu: 500m, memory: 1Gi }
 
-# `broker.store.store_limit`. A member's volume needs twice as much, plus 4 GiB for its log, plus `broker.temp_limit`.
+# `broker.store.store_limit`. A member's volume needs twice as much, plus 4 GiB for its log, plus
+# `broker.temp_limit`.
 storeLimit: 5GiB
 volumeSize: 20Gi
 # By default, the cluster's default class.

@@ -18,7 +18,8 @@ x-member: &member
   configs:
     - source: broker
       target: /etc/corriere/broker.toml
-  # Succeeds while this member has caught up with a leader. Exit code 3 means that only another member has not.
+  # Succeeds while this member has caught up with a leader. Exit code 3 means that only another
+  # member has not.
   healthcheck:
     test: >-
       corriere cluster status --config /etc/corriere/broker.toml --address "$$CORRIERE__BROKER__REPLICATION__NODE:61620"

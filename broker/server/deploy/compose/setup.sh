@@ -1,5 +1,6 @@
 #!/bin/sh
-# Creates the cluster's certificates and the first user in /secrets, unless an earlier run has done so.
+# Creates the cluster's certificates and the first user in /secrets, unless an earlier run has done
+# so.
 set -eu
 umask 077
 cd /secrets

@@ -109,12 +109,14 @@ impl<R: Read, W: Write> Read for Tee<R, W> {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Restore {
-    /// A file written by `corriere backup`, or `-` for standard input. If it is damaged, use `corriere store repair`.
+    /// A file written by `corriere backup`, or `-` for standard input. If it is damaged, use
+    /// `corriere store repair`.
     file: PathBuf,
     /// The broker's configuration file, which supplies its data directory and its name.
     #[arg(long, short, value_name = "FILE", env = "CORRIERE_CONFIG")]
     config: Option<PathBuf>,
-    /// The broker's data directory, as for `corriere broker`. Default: `data` in the current directory.
+    /// The broker's data directory, as for `corriere broker`. Default: `data` in the current
+    /// directory.
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
 }
@@ -177,7 +179,8 @@ impl Restore {
     }
 }
 
-/// Fails if root would fill another user's directory with files that this user's broker cannot open.
+/// Fails if root would fill another user's directory with files that this user's broker cannot
+/// open.
 #[cfg(unix)]
 fn check_owner(store: &Path) -> Result<()> {
     use std::os::unix::fs::MetadataExt;

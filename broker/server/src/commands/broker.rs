@@ -25,12 +25,13 @@ use crate::terminal::Terminal;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Configuration file. `CORRIERE__*` environment variables override the file. Command-line options take
-    /// precedence over both.
+    /// Configuration file. `CORRIERE__*` environment variables override the file. Command-line
+    /// options take precedence over both.
     #[arg(long, short, value_name = "FILE", env = "CORRIERE_CONFIG")]
     config: Option<PathBuf>,
-    /// URL on which to accept clients; may be repeated. The scheme selects the protocol: `tcp` (OpenWire),
-    /// `stomp`, `ws`, `amqp`, `mqtt`, `http`, `xmpp`, or `auto` for all but XMPP. Default: `tcp://127.0.0.1:61616`.
+    /// URL on which to accept clients; may be repeated. The scheme selects the protocol: `tcp`
+    /// (OpenWire), `stomp`, `ws`, `amqp`, `mqtt`, `http`, `xmpp`, or `auto` for all but XMPP.
+    /// Default: `tcp://127.0.0.1:61616`.
     #[arg(long, value_name = "URL")]
     listen: Vec<String>,
     /// Directory for persistent messages. Default: `data` in the current directory.
@@ -39,7 +40,8 @@ pub(crate) struct Options {
     /// Keep all messages in memory. The messages are lost when the broker stops.
     #[arg(long, conflicts_with = "data")]
     in_memory: bool,
-    /// Wait as a standby if another broker uses the data directory or database, and take over when that broker stops.
+    /// Wait as a standby if another broker uses the data directory or database, and take over when
+    /// that broker stops.
     #[arg(long, conflicts_with = "in_memory")]
     standby: bool,
     /// Address of the admin API and web console. Default: `127.0.0.1:8161`.
@@ -48,7 +50,8 @@ pub(crate) struct Options {
     /// Run as the member with this name in a replicated cluster.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["in_memory", "standby"], help_heading = "Cluster")]
     node: Option<String>,
-    /// Name and replication address of a member. Repeat the option for every member, including this one.
+    /// Name and replication address of a member. Repeat the option for every member, including this
+    /// one.
     #[arg(long, value_name = "NAME=HOST:PORT", help_heading = "Cluster")]
     member: Vec<String>,
     #[cfg(feature = "replication")]
@@ -60,14 +63,16 @@ impl Options {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let runtime = tokio::runtime::Runtime::new()?;
         let result = runtime.block_on(self.serve(terminal));
-        // A signal during startup must not wait for the store's recovery, which can resume after an exit at any point.
+        // A signal during startup must not wait for the store's recovery, which can resume after an
+        // exit at any point.
         runtime.shutdown_timeout(Duration::from_secs(1));
         result
     }
 
     async fn serve(self, terminal: Terminal) -> Result<()> {
-        // `systemctl reload` sends SIGHUP, which terminates a process that has no handler. The application
-        // installs its own handler only after recovery, and only if it has files to reload.
+        // `systemctl reload` sends SIGHUP, which terminates a process that has no handler. The
+        // application installs its own handler only after recovery, and only if it has files to
+        // reload.
         #[cfg(unix)]
         let _hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup())?;
         LogWriter::capture_panics();
@@ -84,9 +89,11 @@ impl Options {
         let mut filter = corriere_container::observability::log_filter();
         let warns = filter.would_enable("corriere_container", &tracing::Level::WARN);
         for (quiet, level) in [
-            // Raft logs every retry. The replication crate reports the same problems at a limited rate.
+            // Raft logs every retry. The replication crate reports the same problems at a limited
+            // rate.
             ("openraft", LevelFilter::OFF),
-            // The server reports its own start and stop. Operators do not know that it is an application inside.
+            // The server reports its own start and stop. Operators do not know that it is an
+            // application inside.
             (
                 "corriere_container",
                 if warns {
@@ -195,7 +202,8 @@ impl Options {
 
 /// Reads the file of `--config` and the environment.
 pub(super) fn load_configuration(file: Option<&Path>) -> Result<Document> {
-    // Unlike an application, the server ignores `./config.toml`, which usually belongs to one of its clients.
+    // Unlike an application, the server ignores `./config.toml`, which usually belongs to one of
+    // its clients.
     Ok(match file {
         Some(path) => Document::from_file(path)?,
         None => {

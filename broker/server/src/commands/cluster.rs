@@ -36,7 +36,8 @@ pub(crate) struct Options {
         help_heading = "Cluster"
     )]
     address: Vec<String>,
-    /// A member's configuration file, which supplies the addresses and certificates that are not given as options.
+    /// A member's configuration file, which supplies the addresses and certificates that are not
+    /// given as options.
     #[arg(
         long,
         short,
@@ -53,7 +54,8 @@ pub(crate) struct Options {
 /// The PEM files with which members and operators authenticate each other.
 #[derive(Debug, Args)]
 pub(crate) struct Certificates {
-    /// PEM file with a certificate from the cluster's CA. Required unless all members use loopback addresses.
+    /// PEM file with a certificate from the cluster's CA. Required unless all members use loopback
+    /// addresses.
     #[arg(long, global = true, value_name = "FILE", help_heading = "Cluster")]
     pub(crate) cluster_cert: Option<PathBuf>,
     /// PEM file with the private key. Default: the key in the --cluster-cert file.
@@ -68,8 +70,9 @@ pub(crate) struct Certificates {
 enum Action {
     /// List the members with their roles and lag. This is the default command.
     ///
-    /// Exits with 0 if all members have caught up, so that one may be stopped. Exits with 1 if the member that was
-    /// asked has no working leader or has not caught up, and with 3 if the cluster cannot spare a member.
+    /// Exits with 0 if all members have caught up, so that one may be stopped. Exits with 1 if the
+    /// member that was asked has no working leader or has not caught up, and with 3 if the cluster
+    /// cannot spare a member.
     Status,
     /// Permit a new member to join. It becomes a voter when it has been started and has caught up.
     Add {

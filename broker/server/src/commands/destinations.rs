@@ -41,7 +41,8 @@ enum Action {
 enum QueueAction {
     #[command(flatten)]
     Common(Action),
-    /// Stop dispatching messages until the queue is resumed, even after a restart. Sends are still accepted.
+    /// Stop dispatching messages until the queue is resumed, even after a restart. Sends are still
+    /// accepted.
     Pause(DestinationName),
     /// Resume a paused queue.
     Resume(DestinationName),

@@ -1,8 +1,9 @@
-//! `corriere migrate --drain`: moves the backlog of a running ActiveMQ into a running Corriere broker.
+//! `corriere migrate --drain`: moves the backlog of a running ActiveMQ into a running Corriere
+//! broker.
 //!
-//! Each batch is imported through the admin API, and removed from ActiveMQ once Corriere has stored it. Its duplicate
-//! ids make a repetition harmless, so the command keeps no state of its own. An import bypasses routing, so a message
-//! reaches only the queue or subscription that held it.
+//! Each batch is imported through the admin API, and removed from ActiveMQ once Corriere has stored
+//! it. Its duplicate ids make a repetition harmless, so the command keeps no state of its own. An
+//! import bypasses routing, so a message reaches only the queue or subscription that held it.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -29,7 +30,8 @@ use super::Incomplete;
 use crate::api::{Api, Endpoint, parse};
 use crate::terminal::{Terminal, progress};
 
-/// The limit on passes that move messages. Messages can arrive during a pass, as dead letters or from the scheduler.
+/// The limit on passes that move messages. Messages can arrive during a pass, as dead letters or
+/// from the scheduler.
 const MAX_BUSY_PASSES: u32 = 5;
 /// The time that ActiveMQ gets to notice that the connections of a killed run have ended.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -54,7 +56,8 @@ pub(crate) struct Options {
     /// Move the backlog of the ActiveMQ at this URL into the Corriere broker that --admin names.
     #[arg(long, value_name = "URL", help_heading = "Backlog")]
     drain: Option<String>,
-    /// User name on ActiveMQ. The password is read from the `ACTIVEMQ_PASSWORD` variable, or from the terminal.
+    /// User name on ActiveMQ. The password is read from the `ACTIVEMQ_PASSWORD` variable, or from
+    /// the terminal.
     #[arg(
         long,
         value_name = "USER",
@@ -187,8 +190,8 @@ fn password(user: &str) -> Result<String> {
     ))?)
 }
 
-/// Returns the job id and the timestamp, which a job shares with its delivery. The id alone is not enough, because
-/// ActiveMQ can reuse it, and applications can copy it to other messages.
+/// Returns the job id and the timestamp, which a job shares with its delivery. The id alone is not
+/// enough, because ActiveMQ can reuse it, and applications can copy it to other messages.
 fn job_key(message: &Message) -> Option<(String, u64)> {
     match (
         message.property::<String>(JOB_ID),
@@ -249,7 +252,8 @@ struct Drain {
     rows: BTreeMap<Part, Row>,
     /// The [`job_key`] of each job with a single delivery that this run has copied.
     single_jobs: HashSet<(String, u64)>,
-    /// The empty queues and subscriptions that Corriere does not get, each with advice. They do not fail the drain.
+    /// The empty queues and subscriptions that Corriere does not get, each with advice. They do not
+    /// fail the drain.
     not_copied: BTreeSet<(Part, &'static str)>,
 }
 
@@ -265,8 +269,8 @@ impl Drain {
                 (busy_passes, was_idle) = (busy_passes + 1, false);
                 continue;
             }
-            // One idle pass proves nothing. Reading a queue makes ActiveMQ move its expired messages to a dead-letter
-            // queue, which that pass may already have visited.
+            // One idle pass proves nothing. Reading a queue makes ActiveMQ move its expired
+            // messages to a dead-letter queue, which that pass may already have visited.
             if was_idle {
                 return Ok(());
             }
@@ -328,7 +332,8 @@ impl Drain {
         })
     }
 
-    /// Notes why `part` is incomplete. Fails instead if a broker is unreachable, because every other part would too.
+    /// Notes why `part` is incomplete. Fails instead if a broker is unreachable, because every
+    /// other part would too.
     fn record(&mut self, part: &Part, result: Result<()>) -> Result<()> {
         let Err(error) = result else { return Ok(()) };
         let is_unreachable = match error.downcast_ref::<ProviderError>() {
@@ -357,7 +362,8 @@ impl Drain {
 
     async fn move_queue(&mut self, name: &Arc<str>, survey: &Survey) -> Result<()> {
         let part = Part::Queue(Arc::clone(name));
-        // Half of a surrogate pair is read as U+FFFD, so an earlier pass has opened another queue with a name like this.
+        // Half of a surrogate pair is read as U+FFFD, so an earlier pass has opened another queue
+        // with a name like this.
         let namesakes = survey.queues.iter().filter(|other| *other == name);
         let is_ambiguous = name.contains(char::REPLACEMENT_CHARACTER) && namesakes.count() > 1;
         ensure!(
@@ -370,7 +376,8 @@ impl Drain {
         };
         let mut reader = self.source.queue(name).await?;
         let result = match Destination::queue(name) {
-            // A wildcard consumer leaves an empty queue with such a name, but a producer can also send to one.
+            // A wildcard consumer leaves an empty queue with such a name, but a producer can also
+            // send to one.
             _ if is_pattern(name) => {
                 expect_empty(
                     &mut reader,
@@ -419,7 +426,8 @@ impl Drain {
         subscription: &Subscription,
         survey: &Survey,
     ) -> Result<()> {
-        // A connector with link stealing would disconnect the client instead of rejecting the login.
+        // A connector with link stealing would disconnect the client instead of rejecting the
+        // login.
         ensure!(
             !survey.client_ids.contains(&subscription.client_id),
             "the subscriber is connected"
@@ -428,7 +436,8 @@ impl Drain {
             .selector
             .as_deref()
             .filter(|selector| !selector.trim().is_empty());
-        // Half of a surrogate pair is read as U+FFFD. ActiveMQ would take that for a changed subscription, and empty it.
+        // Half of a surrogate pair is read as U+FFFD. ActiveMQ would take that for a changed
+        // subscription, and empty it.
         let settings = [
             &*subscription.client_id,
             &*subscription.name,
@@ -480,7 +489,8 @@ impl Drain {
         result
     }
 
-    /// Leaves `part` on ActiveMQ. Fails with `reason` if it has messages, and otherwise notes `advice` for the report.
+    /// Leaves `part` on ActiveMQ. Fails with `reason` if it has messages, and otherwise notes
+    /// `advice` for the report.
     async fn skip(
         &mut self,
         reader: &mut Reader,
@@ -493,7 +503,8 @@ impl Drain {
         Ok(())
     }
 
-    /// Creates the queue or subscription even if it is empty, because it must receive what is published from now on.
+    /// Creates the queue or subscription even if it is empty, because it must receive what is
+    /// published from now on.
     fn create(&mut self, part: &Part, section: &Record) -> Result<()> {
         if !self.row(part).is_created {
             import(&self.api, Some(section), Vec::new())?;
@@ -502,7 +513,8 @@ impl Drain {
         Ok(())
     }
 
-    /// Moves messages until the source is empty, or until only messages that arrived after `start` follow.
+    /// Moves messages until the source is empty, or until only messages that arrived after `start`
+    /// follow.
     async fn move_messages(
         &mut self,
         reader: &mut Reader,
@@ -540,8 +552,9 @@ impl Drain {
         Ok(())
     }
 
-    /// Makes Corriere skip the delivery of a job that came due on ActiveMQ after Corriere had stored it. A queue and its
-    /// schedule share their duplicate ids, and the duplicate id of a job is its job id.
+    /// Makes Corriere skip the delivery of a job that came due on ActiveMQ after Corriere had
+    /// stored it. A queue and its schedule share their duplicate ids, and the duplicate id of a job
+    /// is its job id.
     fn match_deliveries_to_jobs(&mut self, transfers: &mut [Transfer]) {
         for transfer in transfers {
             if let Some(key) = job_key(&transfer.message)
@@ -561,7 +574,8 @@ impl Drain {
             omission = omission.or(batch.omission);
             let mut by_destination = BTreeMap::<String, Vec<Transfer>>::new();
             for job in batch.transfers {
-                // The deliveries of a recurring job cannot be told apart, so skipping one could lose a message.
+                // The deliveries of a recurring job cannot be told apart, so skipping one could
+                // lose a message.
                 if let Ok(Some(schedule)) = Schedule::of(&job.message)
                     && !schedule.is_recurring()
                 {
@@ -620,7 +634,8 @@ async fn expect_empty(reader: &mut Reader, reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// Imports `transfers` into the queue, subscription or schedule that `section` declares, and waits until they are stored.
+/// Imports `transfers` into the queue, subscription or schedule that `section` declares, and waits
+/// until they are stored.
 fn import(api: &Api, section: Option<&Record>, transfers: Vec<Transfer>) -> Result<()> {
     let messages = transfers.len() as u64;
     let mut body = Vec::new();

@@ -20,10 +20,11 @@ use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Export {
-    /// The file to write the export to, or `-` for standard output. An export that lacks damaged messages goes to
-    /// `FILE.partial-N` instead.
+    /// The file to write the export to, or `-` for standard output. An export that lacks damaged
+    /// messages goes to `FILE.partial-N` instead.
     file: PathBuf,
-    /// Export only this queue. Pass `topic://NAME` to export only the durable subscriptions of a topic.
+    /// Export only this queue. Pass `topic://NAME` to export only the durable subscriptions of a
+    /// topic.
     #[arg(long)]
     destination: Option<String>,
     #[command(flatten)]
@@ -88,8 +89,8 @@ struct Contents {
     unreadable: BTreeMap<String, u64>,
 }
 
-/// Writes the export to a temporary file and then renames it, so that neither a failed nor a partial export replaces an
-/// earlier one. Also returns the file's name.
+/// Writes the export to a temporary file and then renames it, so that neither a failed nor a
+/// partial export replaces an earlier one. Also returns the file's name.
 fn save(export: impl Read, path: &Path, terminal: Terminal) -> Result<(Contents, PathBuf)> {
     let absolute = std::path::absolute(path)?;
     let directory = absolute.parent().unwrap_or(&absolute);
@@ -135,7 +136,8 @@ impl Import {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let failure = || format!("cannot import {}", self.file.display());
         let mut file = open_seekable(&self.file).with_context(failure)?;
-        // An import is not atomic, so reject a corrupt file before the broker receives any part of it.
+        // An import is not atomic, so reject a corrupt file before the broker receives any part of
+        // it.
         for (source, count) in verify(&file).with_context(failure)?.unreadable {
             terminal.warn(&format!(
                 "the export lacks {count} unreadable message(s) of {source}"
@@ -143,7 +145,8 @@ impl Import {
         }
         file.rewind()?;
         let api = self.endpoint.client()?;
-        // A rejected upload would appear as a broken pipe, so check the credentials with a small request.
+        // A rejected upload would appear as a broken pipe, so check the credentials with a small
+        // request.
         api.request(Method::GET, "overview", ())?;
         let upload = SendBody::from_owned_reader(
             progress("Importing", Some(file.metadata()?.len())).wrap_read(file),

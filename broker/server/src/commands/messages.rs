@@ -20,8 +20,8 @@ use crate::terminal::{Terminal, progress};
 
 /// The maximum number of messages to send or receive in one admin API request.
 const BATCH_MESSAGES: u64 = 500;
-/// The size threshold for a batch, in bytes. A batch is sent as soon as its message bodies reach this total
-/// size.
+/// The size threshold for a batch, in bytes. A batch is sent as soon as its message bodies reach
+/// this total size.
 const BATCH_BYTES: usize = 256 * 1024;
 /// The longest time that one request to the admin API may wait for a message.
 const MAX_WAIT_MILLISECONDS: u64 = 60_000;
@@ -45,7 +45,8 @@ pub(crate) struct Send {
     /// Number of copies to send.
     #[arg(long, short = 'n', default_value_t = 1, conflicts_with = "lines")]
     count: usize,
-    /// Message property; may be repeated. `NAME=VALUE` sets a string, and `NAME:=VALUE` sets a number or boolean.
+    /// Message property; may be repeated. `NAME=VALUE` sets a string, and `NAME:=VALUE` sets a
+    /// number or boolean.
     #[arg(long = "property", short, value_name = "NAME=VALUE", value_parser = parse_property)]
     properties: Vec<(String, TypedValue)>,
     /// Priority from 0 to 9. Default: 4.
@@ -180,7 +181,8 @@ impl Send {
         Ok(())
     }
 
-    /// Returns the bodies of the messages to send. The bodies are Base64-encoded if `--bytes` is set.
+    /// Returns the bodies of the messages to send. The bodies are Base64-encoded if `--bytes` is
+    /// set.
     fn bodies(&self) -> Result<Box<dyn Iterator<Item = io::Result<String>> + '_>> {
         let input = open_input(self.body.as_deref(), self.file.as_deref())?;
         if self.lines {
@@ -249,7 +251,8 @@ impl Receive {
                     self.count
                 ))
             })?;
-            // Acknowledge only after printing, so that a full disk or a closed pipe does not lose the message.
+            // Acknowledge only after printing, so that a full disk or a closed pipe does not lose
+            // the message.
             if let Err(error) = messages
                 .iter()
                 .try_for_each(|message| print_received(message, terminal))

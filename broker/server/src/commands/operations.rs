@@ -109,7 +109,8 @@ pub(crate) struct Retry {
     /// Make the message a bytes message instead of a text message.
     #[arg(long, requires = "new_body", help_heading = "Editing one message")]
     bytes: bool,
-    /// Set a property; may be repeated. `NAME=VALUE` sets a string, and `NAME:=VALUE` sets a number or boolean.
+    /// Set a property; may be repeated. `NAME=VALUE` sets a string, and `NAME:=VALUE` sets a number
+    /// or boolean.
     #[arg(long = "property", short, value_name = "NAME=VALUE", value_parser = parse_property)]
     #[arg(help_heading = "Editing one message")]
     properties: Vec<(String, TypedValue)>,
@@ -190,8 +191,8 @@ impl Move {
     }
 }
 
-/// Posts an operation to `path` and prints its result. `verb` is the past-tense verb that starts the printed
-/// summary.
+/// Posts an operation to `path` and prints its result. `verb` is the past-tense verb that starts
+/// the printed summary.
 pub(super) fn execute(
     api: &Api,
     path: &str,

@@ -94,8 +94,8 @@ impl Options {
         )
     }
 
-    /// Runs the benchmark. Returns the latency of each message in microseconds, and the duration of the whole
-    /// run.
+    /// Runs the benchmark. Returns the latency of each message in microseconds, and the duration of
+    /// the whole run.
     async fn measure(
         &self,
         template: &JmsTemplate,

@@ -13,13 +13,14 @@ use ureq::http::Method;
 use crate::api::{Endpoint, encode};
 use crate::terminal::Terminal;
 
-/// A kind of broker resource that can be listed and deleted, such as a queue. The implementing type holds the
-/// command-line arguments that identify one resource, and defines the table that `list` prints.
+/// A kind of broker resource that can be listed and deleted, such as a queue. The implementing type
+/// holds the command-line arguments that identify one resource, and defines the table that `list`
+/// prints.
 pub(crate) trait Resource: Args {
     type Info: Serialize + DeserializeOwned;
     const HEADER: &[&str];
-    /// The side effect of deleting the resource. It completes the confirmation prompt "delete KIND NAME and
-    /// ...".
+    /// The side effect of deleting the resource. It completes the confirmation prompt "delete KIND
+    /// NAME and ...".
     const CONSEQUENCE: &str = "discard its messages";
 
     fn row(info: &Self::Info) -> Vec<String>;
@@ -44,7 +45,8 @@ pub(super) enum Action<R: Resource> {
 }
 
 impl<R: Resource> Manage<R> {
-    /// Runs the `list` or `delete` command. `kind` is the resource type in singular form, such as `queue`.
+    /// Runs the `list` or `delete` command. `kind` is the resource type in singular form, such as
+    /// `queue`.
     pub(crate) fn run(self, kind: &str, terminal: Terminal) -> Result<()> {
         let api = self.endpoint.client()?;
         let Some(Action::Delete(resource)) = self.action else {

@@ -120,7 +120,8 @@ impl Command {
     }
 }
 
-/// Unpacks a backup next to `dest`, and repairs that copy. Also returns what is wrong with the file as a whole.
+/// Unpacks a backup next to `dest`, and repairs that copy. Also returns what is wrong with the file
+/// as a whole.
 fn repair_backup(
     files: &Arc<dyn FileSystem>,
     backup: &Path,

@@ -1,5 +1,5 @@
-//! The `corriere user` command, which edits the users file (`broker.users_file`). A running broker picks up
-//! the changes automatically.
+//! The `corriere user` command, which edits the users file (`broker.users_file`). A running broker
+//! picks up the changes automatically.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -34,7 +34,8 @@ enum Action {
     Add {
         /// User name.
         name: String,
-        /// Groups of the user, repeated or separated by commas. Members of `admins` have all permissions.
+        /// Groups of the user, repeated or separated by commas. Members of `admins` have all
+        /// permissions.
         #[arg(long = "group", short, value_name = "GROUP", value_delimiter = ',')]
         groups: Vec<String>,
     },

@@ -1,4 +1,5 @@
-//! Checks that MQTT sessions and exactly-once delivery survive `kill -9`, with a client that sends single packets.
+//! Checks that MQTT sessions and exactly-once delivery survive `kill -9`, with a client that sends
+//! single packets.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -19,7 +20,8 @@ const SUBSCRIBE: u8 = 0x82;
 const SUBACK: u8 = 0x90;
 const TOPIC: &[u8] = b"\0\x06orders";
 
-/// An MQTT 3.1.1 connection with a persistent session. All of its packets are shorter than 128 bytes.
+/// An MQTT 3.1.1 connection with a persistent session. All of its packets are shorter than 128
+/// bytes.
 struct Connection {
     socket: TcpStream,
     is_resumed: bool,
@@ -73,7 +75,8 @@ impl Connection {
     }
 }
 
-/// Repeats `exchange` on new connections until it completes, because an election can interrupt it at any time.
+/// Repeats `exchange` on new connections until it completes, because an election can interrupt it
+/// at any time.
 fn complete(
     addresses: &[String],
     client_id: &str,
@@ -138,7 +141,8 @@ impl Subscriber {
     }
 }
 
-/// Calls `crash` with exchanges unfinished in both directions. It returns the addresses to use from then on.
+/// Calls `crash` with exchanges unfinished in both directions. It returns the addresses to use from
+/// then on.
 pub(crate) fn check_exactly_once(addresses: &[String], mut crash: impl FnMut() -> Vec<String>) {
     complete(addresses, "subscriber", |mut connection| {
         connection.request(SUBSCRIBE, &[&[0, 1], TOPIC, &[2]], (SUBACK, &[0, 1, 2]))

@@ -111,8 +111,8 @@ fn rescue_tools_keep_everything_but_the_damaged_message() {
     assert_others_remain(&start());
 }
 
-/// Runs an export. Returns its records other than the first and the last, and the number of messages that it reports
-/// as unreadable.
+/// Runs an export. Returns its records other than the first and the last, and the number of
+/// messages that it reports as unreadable.
 fn export(server: &Server) -> (Vec<Value>, u64) {
     let output = server.command("export -").output().unwrap();
     let (mut records, mut unreadable) = (Vec::new(), 0);

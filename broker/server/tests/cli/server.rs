@@ -172,7 +172,8 @@ fn shell_completion_script_lists_the_subcommands() {
 
 #[test]
 fn command_whose_output_is_closed_fails_without_a_message() {
-    // Closing a pipe would be a race, because a process that another test is starting holds a copy of it.
+    // Closing a pipe would be a race, because a process that another test is starting holds a copy
+    // of it.
     let (output, _reader) = UnixStream::pair().unwrap();
     output.shutdown(Shutdown::Write).unwrap();
     let directory = tempdir().unwrap();

@@ -98,7 +98,8 @@ fn corrupt_store_is_detected_and_repaired() {
     assert_eq!(stored.collect::<Vec<_>>(), (2..=20).collect::<Vec<_>>());
 }
 
-/// This test is only meaningful when run as a non-root user, because root can write to read-only files.
+/// This test is only meaningful when run as a non-root user, because root can write to read-only
+/// files.
 #[cfg(unix)]
 #[test]
 fn store_commands_succeed_on_a_read_only_data_directory() {

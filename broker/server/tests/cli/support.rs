@@ -8,7 +8,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-/// Returns a command that runs the program in `directory` with the whitespace-separated `arguments`.
+/// Returns a command that runs the program in `directory` with the whitespace-separated
+/// `arguments`.
 pub(crate) fn corriere(directory: &Path, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_corriere"));
     command
@@ -22,7 +23,8 @@ pub(crate) fn corriere(directory: &Path, arguments: &str) -> Command {
     command
 }
 
-/// Runs `command` with the given standard input, checks its exit code, and returns its combined output.
+/// Runs `command` with the given standard input, checks its exit code, and returns its combined
+/// output.
 #[track_caller]
 pub(crate) fn finish(command: &mut Command, input: &str, code: i32) -> String {
     let mut child = command.spawn().unwrap();

@@ -16,8 +16,8 @@ use crate::machine::ids::{
 /// The origin, arrival time and deadline of a send that has not been answered yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendRequest {
-    /// A broker-wide sequence number, assigned when the send arrives. A retried send keeps its number, so
-    /// that it keeps its place among the blocked sends.
+    /// A broker-wide sequence number, assigned when the send arrives. A retried send keeps its
+    /// number, so that it keeps its place among the blocked sends.
     pub(crate) number: u64,
     pub(crate) id: RequestId,
     pub(crate) connection: ConnectionKey,
@@ -35,7 +35,8 @@ impl SendRequest {
 /// The resource that a blocked send is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resource {
-    /// Broker memory, or free capacity in a destination or in the sender's share of a nearly full store.
+    /// Broker memory, or free capacity in a destination or in the sender's share of a nearly full
+    /// store.
     Memory,
     Store,
 }
@@ -45,14 +46,17 @@ pub(crate) enum Resource {
 pub(crate) enum Origin {
     /// A client, or the broker on its behalf.
     Producer,
-    /// A session that has unsettled deliveries, and is therefore assumed to run a handler. It may overdraw.
+    /// A session that has unsettled deliveries, and is therefore assumed to run a handler. It may
+    /// overdraw.
     Handler,
-    /// The last delivery of a scheduled message. It replaces its job, so it needs no further space in the store.
+    /// The last delivery of a scheduled message. It replaces its job, so it needs no further space
+    /// in the store.
     Due,
     /// An import or a copy. Only the limits of the whole broker apply.
     Operator,
-    /// A batch of retained messages for one new subscription. Their topics have accepted them before, so no destination's
-    /// limits apply. The batch adds `store_bytes` to the store, and may overdraw if its consumer has nothing else.
+    /// A batch of retained messages for one new subscription. Their topics have accepted them
+    /// before, so no destination's limits apply. The batch adds `store_bytes` to the store, and may
+    /// overdraw if its consumer has nothing else.
     Replay { store_bytes: u64, is_awaited: bool },
 }
 
@@ -60,8 +64,8 @@ pub(crate) enum Origin {
 #[derive(Clone, Debug)]
 pub(crate) struct Demand {
     pub(crate) destination: Destination,
-    /// The message, on which the recipients of `destination` can depend. `None` for a replay, whose messages are loaded
-    /// only once they are admitted.
+    /// The message, on which the recipients of `destination` can depend. `None` for a replay, whose
+    /// messages are loaded only once they are admitted.
     pub(crate) message: Option<Arc<Message>>,
     pub(crate) size: u64,
     pub(crate) origin: Origin,
@@ -106,25 +110,25 @@ impl BlockedSend {
     }
 }
 
-/// Identifies a FIFO queue of blocked sends. Sends in the same lane are admitted in arrival order, while
-/// sends in different lanes can overtake each other.
+/// Identifies a FIFO queue of blocked sends. Sends in the same lane are admitted in arrival order,
+/// while sends in different lanes can overtake each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Lane {
-    /// A lane shared by one user's producers of one destination. FIFO order prevents a stream of small messages
-    /// from starving a large message.
+    /// A lane shared by one user's producers of one destination. FIFO order prevents a stream of
+    /// small messages from starving a large message.
     Destination(Destination, Arc<str>),
     /// The lane shared by all sends that are waiting for free space in the store.
     Store,
-    /// A lane for the blocked sends of a single producer. They do not wait behind the sends of other
-    /// producers.
+    /// A lane for the blocked sends of a single producer. They do not wait behind the sends of
+    /// other producers.
     Producer(ProducerKey),
 }
 
 /// The sends that are blocked by flow control, keyed by arrival number.
 ///
-/// Only the oldest blocked send of each producer is placed in a [`Lane`]. The producer's later sends wait
-/// behind that send, even if they target other destinations, because duplicate detection requires each
-/// producer's sends to stay in order.
+/// Only the oldest blocked send of each producer is placed in a [`Lane`]. The producer's later
+/// sends wait behind that send, even if they target other destinations, because duplicate detection
+/// requires each producer's sends to stay in order.
 #[derive(Debug, Default)]
 pub(crate) struct BlockedSends {
     sends: BTreeMap<u64, (BlockedSend, Lane)>,
@@ -136,8 +140,8 @@ pub(crate) struct BlockedSends {
 }
 
 impl BlockedSends {
-    /// Inserts a blocked send in arrival order. A retried send keeps its original arrival number, so it is
-    /// placed ahead of newer sends.
+    /// Inserts a blocked send in arrival order. A retried send keeps its original arrival number,
+    /// so it is placed ahead of newer sends.
     pub(super) fn insert(&mut self, blocked: BlockedSend, lane: Lane) {
         let (number, producer) = (blocked.request.number, blocked.request.producer_key());
         self.leave_lane(producer);
@@ -206,7 +210,8 @@ impl BlockedSends {
         self.sends.get(&number)
     }
 
-    /// Returns the oldest send of each [`Lane`] in arrival order, starting at the arrival number `first`.
+    /// Returns the oldest send of each [`Lane`] in arrival order, starting at the arrival number
+    /// `first`.
     pub(crate) fn fronts(&self, first: u64) -> impl Iterator<Item = &(BlockedSend, Lane)> {
         self.fronts
             .range(first..)

@@ -1,12 +1,13 @@
 //! Detects duplicate sends of stored messages, based on each producer's sequence numbers.
 //!
-//! A resent message is a duplicate only if the original send succeeded. Duplicates are not stored again.
-//! Every id in this module is a [`send_id`](corriere_broker_store::producers::send_id), so users cannot affect each other.
+//! A resent message is a duplicate only if the original send succeeded. Duplicates are not stored
+//! again. Every id in this module is a [`send_id`](corriere_broker_store::producers::send_id), so
+//! users cannot affect each other.
 //!
-//! If the original send belongs to a transaction whose outcome is still unknown, the broker rejects the
-//! resend with an error, because neither alternative is safe. Storing the resend would duplicate the message
-//! if the transaction commits. Silently dropping the resend would lose the message if the transaction rolls
-//! back.
+//! If the original send belongs to a transaction whose outcome is still unknown, the broker rejects
+//! the resend with an error, because neither alternative is safe. Storing the resend would
+//! duplicate the message if the transaction commits. Silently dropping the resend would lose the
+//! message if the transaction rolls back.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -30,11 +31,11 @@ pub(crate) enum Original {
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateDetector {
     producers: RecentProducers<Sequences>,
-    /// The sequence numbers of each producer's sends that are in doubt. A hash table of this size would stall the
-    /// broker each time it grows.
+    /// The sequence numbers of each producer's sends that are in doubt. A hash table of this size
+    /// would stall the broker each time it grows.
     in_doubt: BTreeMap<Arc<str>, BTreeSet<u64>>,
-    /// The non-transacted messages that the store is currently writing. Each value lists the resends of that
-    /// message that are waiting for the write to finish.
+    /// The non-transacted messages that the store is currently writing. Each value lists the
+    /// resends of that message that are waiting for the write to finish.
     storing: HashMap<MessageId, Vec<SendRequest>, DefaultHashBuilder>,
 }
 
@@ -46,8 +47,8 @@ impl DuplicateDetector {
         }
     }
 
-    /// Checks whether a send with message id `id` is a duplicate. If so, returns whether the original message
-    /// is stored, still being written or in doubt. Otherwise returns `None`.
+    /// Checks whether a send with message id `id` is a duplicate. If so, returns whether the
+    /// original message is stored, still being written or in doubt. Otherwise returns `None`.
     pub(crate) fn find(&self, id: &MessageId) -> Option<Original> {
         if self
             .producers
@@ -80,8 +81,8 @@ impl DuplicateDetector {
         self.storing.entry(id.clone()).or_default().push(resend);
     }
 
-    /// Records that the store has finished writing message `id`. Returns the resends that were waiting for
-    /// the outcome of that write.
+    /// Records that the store has finished writing message `id`. Returns the resends that were
+    /// waiting for the outcome of that write.
     pub(crate) fn end_storing(&mut self, id: &MessageId) -> Vec<SendRequest> {
         self.storing.remove(id).unwrap_or_default()
     }

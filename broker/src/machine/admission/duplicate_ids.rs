@@ -1,8 +1,9 @@
-//! Remembers the duplicate detection ids (`_AMQ_DUPL_ID`) that applications have recently sent to each
-//! destination.
+//! Remembers the duplicate detection ids (`_AMQ_DUPL_ID`) that applications have recently sent to
+//! each destination.
 //!
-//! The id of a stored message has a fact, which is written in the batch of the message or of its transaction's commit.
-//! A prepare writes it too, with the name of its branch, so that the id is still claimed after a restart.
+//! The id of a stored message has a fact, which is written in the batch of the message or of its
+//! transaction's commit. A prepare writes it too, with the name of its branch, so that the id is
+//! still claimed after a restart.
 
 use std::sync::Arc;
 
@@ -37,8 +38,8 @@ pub(crate) struct DuplicateKey {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Scope {
     pub(crate) destination: Destination,
-    /// The sender. Empty if the sender is anonymous, or if a policy shares the destination's ids. All
-    /// bridges count as one sender, and so do the imports into one queue or subscription.
+    /// The sender. Empty if the sender is anonymous, or if a policy shares the destination's ids.
+    /// All bridges count as one sender, and so do the imports into one queue or subscription.
     user: Box<str>,
 }
 
@@ -67,7 +68,8 @@ impl DuplicateKey {
         };
         let destination = reserved_names::job_target(to).unwrap_or_else(|| to.clone());
         let user = if message.is_bridged() {
-            // One publication can arrive over several bridges. Its id already includes the original sender.
+            // One publication can arrive over several bridges. Its id already includes the original
+            // sender.
             BRIDGE_MARKER
         } else if config
             .policy_for(&destination)
@@ -86,11 +88,13 @@ impl DuplicateKey {
         }))
     }
 
-    /// Returns the key of a message that is imported into `recipient`, which belongs to `destination`.
+    /// Returns the key of a message that is imported into `recipient`, which belongs to
+    /// `destination`.
     pub(crate) fn of_import(recipient: &Recipient, destination: Destination, id: Arc<str>) -> Self {
         let user = match recipient {
             Recipient::Queue(_) => IMPORT_USER.to_owned(),
-            // The quoted form is unambiguous, and has no line break that would end the user's name in a fact.
+            // The quoted form is unambiguous, and has no line break that would end the user's name
+            // in a fact.
             Recipient::Subscription(it) => {
                 format!("{IMPORT_USER} {:?} {:?}", it.client_id, it.name)
             }
@@ -173,7 +177,8 @@ impl RecoveredId {
     }
 }
 
-/// The duplicate detection ids of one scope, oldest first. Each maps to its arrival time and whether it has a fact.
+/// The duplicate detection ids of one scope, oldest first. Each maps to its arrival time and
+/// whether it has a fact.
 type History = LinkedHashMap<Arc<str>, (Timestamp, bool)>;
 
 #[derive(Debug, Default)]
@@ -181,7 +186,8 @@ pub(crate) struct DuplicateIds {
     accepted: LookupMap<Scope, History>,
     claims: LookupMap<DuplicateKey, (Claim, Persistence)>,
     by_transaction: LookupMap<TransactionKey, Vec<DuplicateKey>>,
-    /// The forgotten ids that still have a fact. They are deleted together, because each deletion costs an fsync.
+    /// The forgotten ids that still have a fact. They are deleted together, because each deletion
+    /// costs an fsync.
     forgotten: Vec<DuplicateKey>,
     last_number: u64,
 }
@@ -202,7 +208,8 @@ impl DuplicateIds {
         self.claims.get(key).map(|(claim, _)| claim)
     }
 
-    /// Fails if `transaction` may not claim another id. Waiting cannot cure that, so the error is not back pressure.
+    /// Fails if `transaction` may not claim another id. Waiting cannot cure that, so the error is
+    /// not back pressure.
     pub(crate) fn check_room(&self, transaction: &TransactionKey) -> Result<(), ProviderError> {
         if self.by_transaction.get(transaction).map_or(0, Vec::len) < MAX_IDS_PER_TRANSACTION {
             return Ok(());
@@ -242,7 +249,8 @@ impl DuplicateIds {
         self.last_number = last;
     }
 
-    /// Returns the operation that stores `key`. `branch` is the transaction that is being prepared, if any.
+    /// Returns the operation that stores `key`. `branch` is the transaction that is being prepared,
+    /// if any.
     pub(crate) fn next_fact(
         &mut self,
         key: &DuplicateKey,
@@ -264,7 +272,8 @@ impl DuplicateIds {
         )
     }
 
-    /// Returns the operations that store the ids of a transaction together with its commit or prepare.
+    /// Returns the operations that store the ids of a transaction together with its commit or
+    /// prepare.
     pub(crate) fn facts_of(
         &mut self,
         transaction: &TransactionKey,
@@ -337,7 +346,8 @@ impl DuplicateIds {
         count
     }
 
-    /// Returns the operations that delete the facts of the forgotten ids, if there are at least `minimum`.
+    /// Returns the operations that delete the facts of the forgotten ids, if there are at least
+    /// `minimum`.
     pub(crate) fn take_deletions(&mut self, minimum: usize) -> Vec<StoreOperation> {
         if self.forgotten.len() < minimum {
             return Vec::new();

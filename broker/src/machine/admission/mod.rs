@@ -1,12 +1,13 @@
 //! Producer flow control and duplicate detection.
 //!
-//! While memory or the store is full, a send blocks until space is available or the send times out. There is
-//! one wait queue for memory and another for store space. Sends from one producer stay in order. A blocked
-//! send delays the commit of its own transaction, but never delays acknowledgements or close requests.
+//! While memory or the store is full, a send blocks until space is available or the send times out.
+//! There is one wait queue for memory and another for store space. Sends from one producer stay in
+//! order. A blocked send delays the commit of its own transaction, but never delays
+//! acknowledgements or close requests.
 //!
-//! A send that a full store has rejected must not be overtaken by newer sends. After rejecting one append,
-//! the store therefore rejects all further appends until the broker re-enables them. The broker re-enables
-//! appends when the store has space again and no appends are in flight.
+//! A send that a full store has rejected must not be overtaken by newer sends. After rejecting one
+//! append, the store therefore rejects all further appends until the broker re-enables them. The
+//! broker re-enables appends when the store has space again and no appends are in flight.
 
 mod blocked_sends;
 mod dedup;
@@ -38,10 +39,12 @@ pub(crate) enum Limit {
     StoreFull,
 }
 
-/// The progress and findings of a *review*, which tries to admit the first send of each lane that waits for memory.
+/// The progress and findings of a *review*, which tries to admit the first send of each lane that
+/// waits for memory.
 ///
-/// A change of memory usage or of a limit restarts the review at the oldest send. A review that needs more than one
-/// step is finished first, so that constant changes cannot starve the newer sends.
+/// A change of memory usage or of a limit restarts the review at the oldest send. A review that
+/// needs more than one step is finished first, so that constant changes cannot starve the newer
+/// sends.
 #[derive(Debug, Default)]
 pub(crate) struct Shortage {
     /// The memory usage in bytes after the broker last tried to admit the blocked sends.
@@ -54,21 +57,23 @@ pub(crate) struct Shortage {
     pub(crate) next: u64,
     /// The size in bytes of the largest send that is blocked by the broker-wide memory limit.
     pub(crate) bytes_needed: Option<u64>,
-    /// The arrival number and size of each blocked send that has first claim on broker-wide memory as it is freed.
-    /// Newer sends can use only the overdraft and their share.
+    /// The arrival number and size of each blocked send that has first claim on broker-wide memory
+    /// as it is freed. Newer sends can use only the overdraft and their share.
     pub(crate) claims: BTreeMap<u64, u64>,
-    /// The blocked sends to which the broker has not yet applied the destination's `FullPolicy`. Each entry
-    /// holds the send's arrival sequence number and the limit that blocked the send.
+    /// The blocked sends to which the broker has not yet applied the destination's `FullPolicy`.
+    /// Each entry holds the send's arrival sequence number and the limit that blocked the send.
     pub(crate) sends: VecDeque<(u64, Limit)>,
 }
 
 impl Shortage {
-    /// Returns the size of the oldest send that has claimed the memory, if it arrived before the send `number`.
+    /// Returns the size of the oldest send that has claimed the memory, if it arrived before the
+    /// send `number`.
     pub(crate) fn claim_before(&self, number: u64) -> Option<u64> {
         self.claims.range(..number).next().map(|(_, size)| *size)
     }
 
-    /// Begins or continues a review. Returns `false` if the last one is still valid with `used` bytes of memory.
+    /// Begins or continues a review. Returns `false` if the last one is still valid with `used`
+    /// bytes of memory.
     pub(crate) fn begin_review(&mut self, used: u64) -> bool {
         self.is_stale |= self.used != used;
         if self.is_interrupted {
@@ -105,8 +110,8 @@ pub(crate) struct Admission {
     for_memory: BlockedSends,
     /// Why the sends in `for_memory` are still blocked.
     shortage: Shortage,
-    /// The limits that last blocked the sends that are expensive to check, by arrival number. Reviews assume that such
-    /// a limit still applies, until `Timer::RecheckSend` removes it.
+    /// The limits that last blocked the sends that are expensive to check, by arrival number.
+    /// Reviews assume that such a limit still applies, until `Timer::RecheckSend` removes it.
     pub(crate) assumed_limits: LookupMap<u64, Limit>,
     /// Sends waiting for space in the store, and any later sends from the same producers.
     for_store: BlockedSends,
@@ -114,7 +119,8 @@ pub(crate) struct Admission {
     store_full: Option<Arc<str>>,
     /// Whether the store has reported free space since it was last full.
     store_has_space: bool,
-    /// The arrival number at which the search continues for sends in `for_memory` that must now wait for the store.
+    /// The arrival number at which the search continues for sends in `for_memory` that must now
+    /// wait for the store.
     pub(crate) next_to_move: u64,
 }
 
@@ -126,7 +132,8 @@ impl Admission {
         }
     }
 
-    /// Creates the request for a new send, recording its order of arrival and the time at which it times out.
+    /// Creates the request for a new send, recording its order of arrival and the time at which it
+    /// times out.
     pub(crate) fn register(
         &mut self,
         connection: ConnectionKey,
@@ -160,8 +167,9 @@ impl Admission {
         self.for_memory.insert(blocked, lane);
     }
 
-    /// Adds a send to the queue of sends waiting for store space. Pass `false` for `needs_store` if the send
-    /// needs no store space itself, but must stay behind an earlier blocked send from the same producer.
+    /// Adds a send to the queue of sends waiting for store space. Pass `false` for `needs_store` if
+    /// the send needs no store space itself, but must stay behind an earlier blocked send from the
+    /// same producer.
     pub(crate) fn wait_for_store(&mut self, blocked: BlockedSend, needs_store: bool) {
         let lane = if needs_store {
             Lane::Store
@@ -184,8 +192,8 @@ impl Admission {
         Some(blocked.request.number)
     }
 
-    /// Returns the destinations that the blocked sends name, each with a number of sends. A destination can appear
-    /// once for each wait queue.
+    /// Returns the destinations that the blocked sends name, each with a number of sends. A
+    /// destination can appear once for each wait queue.
     pub(crate) fn blocked_counts(&self) -> impl Iterator<Item = (&Destination, usize)> {
         self.for_memory.counts().chain(self.for_store.counts())
     }
@@ -209,7 +217,8 @@ impl Admission {
         &mut self.shortage
     }
 
-    /// Schedules another attempt to admit the blocked sends. Call this when space may have become available.
+    /// Schedules another attempt to admit the blocked sends. Call this when space may have become
+    /// available.
     pub(crate) fn recheck(&mut self) {
         self.shortage.is_stale = true;
     }
@@ -277,8 +286,8 @@ impl Admission {
         self.store_has_space = true;
     }
 
-    /// Clears the `store_full` state if the store has reported free space. Returns `true` if this call
-    /// cleared the state.
+    /// Clears the `store_full` state if the store has reported free space. Returns `true` if this
+    /// call cleared the state.
     pub(crate) fn try_resume(&mut self) -> bool {
         self.store_has_space && self.store_full.take().is_some()
     }

@@ -1,8 +1,9 @@
 //! Queue browsers, which read messages without consuming them.
 //!
-//! A browser sees the messages that were in the queue when the browser was opened, including in-flight and
-//! delayed messages. It skips messages that have since been removed or quarantined. Browsing does not page
-//! messages back into the queue: the browser reads paged-out messages into its own bounded buffer.
+//! A browser sees the messages that were in the queue when the browser was opened, including
+//! in-flight and delayed messages. It skips messages that have since been removed or quarantined.
+//! Browsing does not page messages back into the queue: the browser reads paged-out messages into
+//! its own bounded buffer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use crate::machine::ids::{EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, BrowseCursor, Entry, EntryState, Queue};
 
 const MAX_READ_AHEAD_MESSAGES: u64 = 16;
-/// The maximum number of bytes that a browser reads ahead from the store. A message larger than this limit is
-/// loaded on its own.
+/// The maximum number of bytes that a browser reads ahead from the store. A message larger than
+/// this limit is loaded on its own.
 const MAX_READ_AHEAD_BYTES: u64 = 1024 * 1024;
 
 #[derive(Debug)]
@@ -33,8 +34,8 @@ pub(crate) struct Browser {
     pub(super) opened_on: Option<QueueKey>,
     /// The queue being browsed and the position in it. `None` once the browser has reached the end.
     cursor: Option<(QueueKey, BrowseCursor)>,
-    /// Paged-out messages that have been requested from the store but not yet delivered. Each body is `None`
-    /// until it is loaded.
+    /// Paged-out messages that have been requested from the store but not yet delivered. Each body
+    /// is `None` until it is loaded.
     read_ahead: VecDeque<(Position, StoredId, Option<Arc<Message>>)>,
     last_number: u64,
     _charge: Option<Charge>,
@@ -52,7 +53,8 @@ pub(crate) enum BrowseStep {
 }
 
 impl Browser {
-    /// Creates a browser. If the queue does not exist (`queue` is `None`), the browser returns no messages.
+    /// Creates a browser. If the queue does not exist (`queue` is `None`), the browser returns no
+    /// messages.
     pub(crate) fn new(
         id: SubscriptionId,
         session: SessionId,
@@ -76,7 +78,8 @@ impl Browser {
         }
     }
 
-    /// Returns the queue being browsed, or `None` once the browser has reached the end of the queue.
+    /// Returns the queue being browsed, or `None` once the browser has reached the end of the
+    /// queue.
     pub(crate) fn queue(&self) -> Option<QueueKey> {
         self.cursor.map(|(queue, _)| queue)
     }
@@ -85,8 +88,8 @@ impl Browser {
         self.cursor.is_some() && !self.credit.is_drained()
     }
 
-    /// Handles the result of loading a message. If the load failed, `body` is `None` and the browser skips
-    /// the message.
+    /// Handles the result of loading a message. If the load failed, `body` is `None` and the
+    /// browser skips the message.
     pub(crate) fn on_loaded(&mut self, id: StoredId, body: Option<&Arc<Message>>) {
         let Some(index) = self
             .read_ahead
@@ -101,8 +104,8 @@ impl Browser {
         }
     }
 
-    /// Returns the browser's next action, or `None` while it waits for credit or for a message to load.
-    /// `backlog` is `None` if the queue was deleted.
+    /// Returns the browser's next action, or `None` while it waits for credit or for a message to
+    /// load. `backlog` is `None` if the queue was deleted.
     pub(crate) fn poll(
         &mut self,
         backlog: Option<&Backlog>,
@@ -146,8 +149,8 @@ impl Browser {
         Some(self.deliver(Arc::clone(body), entry.delivery_count(), budget))
     }
 
-    /// Finds the next message that is not quarantined. Returns the message's key, its index entry if the
-    /// entry is in memory, and a cursor positioned after the message.
+    /// Finds the next message that is not quarantined. Returns the message's key, its index entry
+    /// if the entry is in memory, and a cursor positioned after the message.
     fn peek<'a>(
         &mut self,
         backlog: &'a Backlog,
@@ -163,8 +166,9 @@ impl Browser {
         }
     }
 
-    /// Returns a step that loads the next paged-out messages from the store. The number of messages is capped
-    /// by the read-ahead limits. For a browser without a selector, it is also capped by the available credit.
+    /// Returns a step that loads the next paged-out messages from the store. The number of messages
+    /// is capped by the read-ahead limits. For a browser without a selector, it is also capped by
+    /// the available credit.
     fn start_read_ahead(&mut self, backlog: &Backlog) -> BrowseStep {
         let (mut loads, mut bytes) = (Vec::new(), 0_u64);
         let wanted = if self.selector.is_some() {

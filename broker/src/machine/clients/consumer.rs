@@ -1,16 +1,19 @@
 //! Per-consumer state: credit, unacknowledged deliveries and pending redeliveries.
 //!
-//! A dispatched message starts out *prefetched*. It becomes *delivered* when the client reports that the
-//! application has received it. Only delivered messages can have their delivery count incremented.
+//! A dispatched message starts out *prefetched*. It becomes *delivered* when the client reports
+//! that the application has received it. Only delivered messages can have their delivery count
+//! incremented.
 //!
-//! A wildcard or composite queue consumer receives from several queues, which share its credit. Telling
-//! all of them whenever the credit runs out or returns would make each message cost as much as the number of queues.
-//! Instead, each queue assumes that the consumer has demand until it tries to dispatch to it. If the consumer has
-//! none, the queue starts *waiting*. When the demand returns, the waiting queues get their turns one at a time.
+//! A wildcard or composite queue consumer receives from several queues, which share its credit.
+//! Telling all of them whenever the credit runs out or returns would make each message cost as much
+//! as the number of queues. Instead, each queue assumes that the consumer has demand until it tries
+//! to dispatch to it. If the consumer has none, the queue starts *waiting*. When the demand
+//! returns, the waiting queues get their turns one at a time.
 //!
-//! A consumer is *stalled* when it has no credit left because the application has received all dispatched
-//! messages but has not acknowledged them. If a message is waiting and no other consumer can take it, the
-//! broker emits a slow-consumer event. The event is emitted at most once per stall.
+//! A consumer is *stalled* when it has no credit left because the application has received all
+//! dispatched messages but has not acknowledged them. If a message is waiting and no other consumer
+//! can take it, the broker emits a slow-consumer event. The event is emitted at most once per
+//! stall.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,7 +36,8 @@ use crate::machine::unsettled::Tally;
 use crate::machine::usage::UsageToken;
 use crate::status::ConsumerStatus;
 
-/// The broker-side state of a consumer. A closed consumer is retained until all its deliveries are settled.
+/// The broker-side state of a consumer. A closed consumer is retained until all its deliveries are
+/// settled.
 #[derive(Debug)]
 pub(crate) struct Consumer {
     key: ConsumerKey,
@@ -43,29 +47,31 @@ pub(crate) struct Consumer {
     sources: BTreeMap<QueueKey, Source>,
     /// The queue of the latest delivery. Round-robin over the consumer's queues resumes after it.
     last_queue: QueueKey,
-    /// The queues that are waiting for this consumer's demand to return. `None` for a consumer of a single queue,
-    /// which always keeps that queue's dispatcher up to date.
+    /// The queues that are waiting for this consumer's demand to return. `None` for a consumer of a
+    /// single queue, which always keeps that queue's dispatcher up to date.
     waiting: Option<BTreeSet<QueueKey>>,
     flow: Flow,
     /// Whether the prefetch comes from the destination policy rather than from the client.
     uses_default_prefetch: bool,
     /// Whether the consumer could accept new messages at the last call of `sync_dispatchers`.
     has_demand: bool,
-    /// Whether the consumer was stalled at the last check, in which case a dispatcher may still list it as
-    /// stalled. A stalled consumer has no credit, and the application has received all of its unacknowledged
-    /// messages.
+    /// Whether the consumer was stalled at the last check, in which case a dispatcher may still
+    /// list it as stalled. A stalled consumer has no credit, and the application has received all
+    /// of its unacknowledged messages.
     was_stalled: bool,
     is_closed: bool,
-    /// Whether a slow-consumer event has already been emitted for the current stall. Reset when the consumer
-    /// regains credit.
+    /// Whether a slow-consumer event has already been emitted for the current stall. Reset when the
+    /// consumer regains credit.
     is_reported_slow: bool,
-    /// The number of redelivery requests that this consumer has made. Each delivery is tagged with the
-    /// current value, so that the client can discard messages that were dispatched before its latest request.
+    /// The number of redelivery requests that this consumer has made. Each delivery is tagged with
+    /// the current value, so that the client can discard messages that were dispatched before its
+    /// latest request.
     epoch: u32,
     /// Messages to redeliver to this consumer before any new message.
     reserved: BTreeSet<EntryKey>,
-    /// Whether the reserved messages become due when the consumer closes. An AMQP client reports its unfinished
-    /// messages as failed just before it closes, and later messages must not overtake them.
+    /// Whether the reserved messages become due when the consumer closes. An AMQP client reports
+    /// its unfinished messages as failed just before it closes, and later messages must not
+    /// overtake them.
     pub(crate) ends_delays_on_close: bool,
     /// Unsettled deliveries, keyed by delivery number.
     unacked: SequenceMap<u64, Unacked>,
@@ -73,17 +79,19 @@ pub(crate) struct Consumer {
     delivered_through: u64,
     /// The number of `unacked` deliveries that reached the application.
     delivered_unacked: u64,
-    /// The total size in bytes of the dispatched messages that have not yet been passed to the application or
-    /// written to the network.
+    /// The total size in bytes of the dispatched messages that have not yet been passed to the
+    /// application or written to the network.
     buffered_bytes: u64,
-    /// The size of the most recently dispatched message, used to estimate the size of future messages.
+    /// The size of the most recently dispatched message, used to estimate the size of future
+    /// messages.
     last_size: u64,
     written_through: u64,
     /// The last delivery whose body may be paged out.
     released_through: u64,
     /// Counts `unacked` towards the limit of the connection, if it has one.
     pub(super) tally: Option<Tally>,
-    /// Whether a message has been dispatched since the broker last released the bodies of all consumers.
+    /// Whether a message has been dispatched since the broker last released the bodies of all
+    /// consumers.
     pub(crate) has_new_bodies: bool,
     /// The quota charge of a remote consumer, and the size in bytes on which it is based.
     pub(crate) charge: Option<(Charge, usize)>,
@@ -105,15 +113,16 @@ pub(crate) struct Unacked {
     was_reserved: bool,
     /// The number of bytes that this delivery contributes to `Consumer::buffered_bytes`.
     buffered_bytes: u64,
-    /// Whether the client reported this particular message as delivered to the application. Unlike a
-    /// cumulative report, this does not imply that earlier messages were delivered.
+    /// Whether the client reported this particular message as delivered to the application. Unlike
+    /// a cumulative report, this does not imply that earlier messages were delivered.
     is_delivered: bool,
 }
 
 #[derive(Debug)]
 enum Flow {
-    /// A window that allows `prefetch` unacknowledged messages. Each message that the application has
-    /// received but not acknowledged extends the window by one, up to `extension` extra messages.
+    /// A window that allows `prefetch` unacknowledged messages. Each message that the application
+    /// has received but not acknowledged extends the window by one, up to `extension` extra
+    /// messages.
     Window {
         prefetch: u64,
         extension: u64,
@@ -188,8 +197,8 @@ impl Consumer {
         &self.subscribe.destination
     }
 
-    /// Adds `queue` to the queues from which the consumer receives. Returns `true` if the queue must be
-    /// scheduled for dispatch.
+    /// Adds `queue` to the queues from which the consumer receives. Returns `true` if the queue
+    /// must be scheduled for dispatch.
     pub(crate) fn attach(&mut self, queue: &mut Queue) -> bool {
         if self.receives_from(queue.key()) {
             return false;
@@ -224,7 +233,8 @@ impl Consumer {
         self.has_demand
     }
 
-    /// Tells `queue` that the consumer has no demand, and gives the queue a turn when the demand returns.
+    /// Tells `queue` that the consumer has no demand, and gives the queue a turn when the demand
+    /// returns.
     pub(crate) fn keep_waiting(&mut self, queue: &mut Queue) {
         queue.dispatcher_mut().set_demand(self.key, false);
         queue
@@ -244,7 +254,8 @@ impl Consumer {
                 .is_some_and(|waiting| !waiting.is_empty())
     }
 
-    /// Tells the next waiting queue, in round-robin order, that the consumer has demand. Returns that queue.
+    /// Tells the next waiting queue, in round-robin order, that the consumer has demand. Returns
+    /// that queue.
     pub(crate) fn serve_waiting<'a>(
         &mut self,
         destinations: &'a mut Destinations,
@@ -311,7 +322,8 @@ impl Consumer {
         self.is_closed
     }
 
-    /// Closes the consumer. The caller must release the messages that are reserved for redelivery to it.
+    /// Closes the consumer. The caller must release the messages that are reserved for redelivery
+    /// to it.
     pub(crate) fn close(&mut self) {
         self.is_closed = true;
     }
@@ -364,16 +376,16 @@ impl Consumer {
         self.can_receive() && self.reserved.is_empty()
     }
 
-    /// Calls `update` on the credit that the client has granted. Does nothing if the consumer uses a prefetch
-    /// window instead.
+    /// Calls `update` on the credit that the client has granted. Does nothing if the consumer uses
+    /// a prefetch window instead.
     pub(super) fn update_credit(&mut self, update: impl FnOnce(&mut ExplicitCredit)) {
         if let Flow::Explicit(credit) = &mut self.flow {
             update(credit);
         }
     }
 
-    /// Resizes the prefetch window. Messages that were already dispatched stay with the client. Does nothing
-    /// if the consumer uses explicit credit instead of a window.
+    /// Resizes the prefetch window. Messages that were already dispatched stay with the client.
+    /// Does nothing if the consumer uses explicit credit instead of a window.
     pub(crate) fn set_window(&mut self, prefetch: u32, extension: Option<u32>) {
         if matches!(self.flow, Flow::Window { .. }) {
             self.flow = Flow::window(prefetch, extension);
@@ -381,11 +393,11 @@ impl Consumer {
         }
     }
 
-    /// Sets the consumer's prefetch to the queue's default, unless the client chose its own prefetch. If the
-    /// value changed, returns a `PrefetchChanged` event for the client.
+    /// Sets the consumer's prefetch to the queue's default, unless the client chose its own
+    /// prefetch. If the value changed, returns a `PrefetchChanged` event for the client.
     ///
-    /// If the consumer has a bounded prefetch extension, the bound is reset to half of the new prefetch,
-    /// rounded up.
+    /// If the consumer has a bounded prefetch extension, the bound is reset to half of the new
+    /// prefetch, rounded up.
     pub(crate) fn apply_default_prefetch(&mut self, default: u32) -> Option<Event> {
         let (default, is_bounded) = (default.max(1), self.flow.has_bounded_extension());
         let Flow::Window {
@@ -408,8 +420,9 @@ impl Consumer {
         })
     }
 
-    /// Determines whether the consumer can take new messages and whether it is stalled, and tells the dispatchers
-    /// that must know. Calls `schedule` for each queue that now needs a dispatch pass.
+    /// Determines whether the consumer can take new messages and whether it is stalled, and tells
+    /// the dispatchers that must know. Calls `schedule` for each queue that now needs a dispatch
+    /// pass.
     pub(crate) fn sync_dispatchers(
         &mut self,
         destinations: &mut Destinations,
@@ -445,8 +458,9 @@ impl Consumer {
         }
     }
 
-    /// Schedules a slow-consumer check in the queues that may have a message for this consumer of several queues.
-    /// One queue that has such a message is enough, because a stall is reported only once.
+    /// Schedules a slow-consumer check in the queues that may have a message for this consumer of
+    /// several queues. One queue that has such a message is enough, because a stall is reported
+    /// only once.
     fn announce_stall(
         &self,
         destinations: &mut Destinations,
@@ -476,7 +490,8 @@ impl Consumer {
             && !self.has_credit()
     }
 
-    /// Returns a slow-consumer event if the consumer is stalled and a message is waiting to be dispatched.
+    /// Returns a slow-consumer event if the consumer is stalled and a message is waiting to be
+    /// dispatched.
     pub(crate) fn report_if_slow(&mut self, queue: &mut Queue, now: Timestamp) -> Option<Event> {
         if self.is_reported_slow || !self.is_stalled() {
             return None;
@@ -495,14 +510,15 @@ impl Consumer {
         })
     }
 
-    /// Returns `true` if this consumer is waiting for a store read, a selector scan or a later step that may yield its
-    /// next message. The broker delays its reply to a subscribe or drain request during this wait.
+    /// Returns `true` if this consumer is waiting for a store read, a selector scan or a later step
+    /// that may yield its next message. The broker delays its reply to a subscribe or drain request
+    /// during this wait.
     ///
-    /// A consumer with explicit credit waits for the whole scan, because an early reply to its drain request
-    /// would wrongly tell the client that no message matches.
+    /// A consumer with explicit credit waits for the whole scan, because an early reply to its
+    /// drain request would wrongly tell the client that no message matches.
     ///
-    /// A consumer with a prefetch window stops waiting once the scan has skipped `max_skips` messages, so
-    /// that its subscribe request does not time out on a large backlog.
+    /// A consumer with a prefetch window stops waiting once the scan has skipped `max_skips`
+    /// messages, so that its subscribe request does not time out on a large backlog.
     pub(super) fn is_waiting_for_load(&self, queue: &Queue, max_skips: usize, now: Moment) -> bool {
         if queue.is_paused() {
             return false;
@@ -543,8 +559,8 @@ impl Consumer {
         self.reserved.remove(&at);
     }
 
-    /// Dispatches the message at `position` to this consumer. Returns `None` if the message does not exist or
-    /// its body is not in memory.
+    /// Dispatches the message at `position` to this consumer. Returns `None` if the message does
+    /// not exist or its body is not in memory.
     ///
     /// Redelivering a message to the same consumer does not advance the queue's round-robin order.
     pub(crate) fn dispatch(
@@ -570,7 +586,8 @@ impl Consumer {
             if delivery_count == 1 {
                 marks.set(attempt.stored, true);
             }
-            // A redelivery waits too, because the mark of the first delivery may not be recorded yet.
+            // A redelivery waits too, because the mark of the first delivery may not be recorded
+            // yet.
             marks.hold(self.key);
         }
         let unacked = Unacked {
@@ -604,13 +621,15 @@ impl Consumer {
 
     /// Handles a client's redelivery request.
     ///
-    /// The client and the broker each keep a counter of redelivery requests, called the epoch. To keep both
-    /// counters equal, this method increments the epoch even if there is nothing to redeliver.
+    /// The client and the broker each keep a counter of redelivery requests, called the epoch. To
+    /// keep both counters equal, this method increments the epoch even if there is nothing to
+    /// redeliver.
     pub(crate) fn begin_redelivery(&mut self) {
         self.epoch = self.epoch.wrapping_add(1);
     }
 
-    /// Records that the application has received all deliveries up to and including sequence number `number`.
+    /// Records that the application has received all deliveries up to and including sequence number
+    /// `number`.
     pub(crate) fn mark_delivered_through(&mut self, number: u64) {
         let number = number.min(self.last_number);
         if number > self.delivered_through {
@@ -645,8 +664,8 @@ impl Consumer {
         }
     }
 
-    /// Records that the application has received the deliveries numbered `first..=last`. Earlier deliveries
-    /// are not affected.
+    /// Records that the application has received the deliveries numbered `first..=last`. Earlier
+    /// deliveries are not affected.
     pub(crate) fn mark_delivered(&mut self, first: u64, last: u64) {
         let first = first.max(self.delivered_through + 1);
         self.unacked.update_range(first, last, |_, unacked| {
@@ -656,16 +675,16 @@ impl Consumer {
         });
     }
 
-    /// Returns the last delivery that the application received, or `None` if that delivery is already
-    /// settled.
+    /// Returns the last delivery that the application received, or `None` if that delivery is
+    /// already settled.
     pub(crate) fn latest_delivered(&self) -> Option<(u64, &Unacked)> {
         self.unacked
             .get(self.delivered_through)
             .map(|unacked| (self.delivered_through, unacked))
     }
 
-    /// Returns the oldest unsettled delivery and its sequence number. Returns `None` if there is no such
-    /// delivery or the application has not received it yet.
+    /// Returns the oldest unsettled delivery and its sequence number. Returns `None` if there is no
+    /// such delivery or the application has not received it yet.
     pub(crate) fn oldest_delivered(&self) -> Option<(u64, &Unacked)> {
         let (number, unacked) = self.unacked.iter().next()?;
         (number <= self.delivered_through || unacked.is_delivered).then_some((number, unacked))
@@ -705,8 +724,8 @@ impl Consumer {
         self.unacked.values().map(|unacked| unacked.at.position)
     }
 
-    /// Finds the first unsettled delivery in `first..=last`. Skips deliveries that have been acknowledged in a
-    /// transaction.
+    /// Finds the first unsettled delivery in `first..=last`. Skips deliveries that have been
+    /// acknowledged in a transaction.
     pub(crate) fn next_unacked(&self, first: u64, last: u64) -> Option<(u64, EntryKey)> {
         self.search(first, last, |unacked| unacked.transaction.is_none())
     }
@@ -738,8 +757,8 @@ impl Consumer {
             .map(|(number, unacked)| (number, unacked.at))
     }
 
-    /// Removes delivery `number` from the unacknowledged deliveries. Returns `true` if the application had
-    /// received the message.
+    /// Removes delivery `number` from the unacknowledged deliveries. Returns `true` if the
+    /// application had received the message.
     pub(crate) fn settle(&mut self, number: u64) -> bool {
         let Some(unacked) = self.unacked.remove(number).expected() else {
             return false;
@@ -753,8 +772,8 @@ impl Consumer {
         was_delivered
     }
 
-    /// Like [`Self::settle`], for the deliveries in `first..=last` that no transaction has acknowledged. Returns their
-    /// queue entries.
+    /// Like [`Self::settle`], for the deliveries in `first..=last` that no transaction has
+    /// acknowledged. Returns their queue entries.
     pub(crate) fn settle_range(&mut self, first: u64, last: u64) -> Vec<EntryKey> {
         let mut settled =
             Vec::with_capacity(last.saturating_sub(first).min(self.unacked_count()) as usize + 1);
@@ -774,11 +793,11 @@ impl Consumer {
         settled
     }
 
-    /// Recalls the prefetched delivery `number`, which the application has not received, and refunds one
-    /// credit to the consumer.
+    /// Recalls the prefetched delivery `number`, which the application has not received, and
+    /// refunds one credit to the consumer.
     ///
-    /// Returns `true` if the message was reserved for redelivery to this consumer and the consumer is still
-    /// open. The caller must then put the message back in the consumer's `reserved` set.
+    /// Returns `true` if the message was reserved for redelivery to this consumer and the consumer
+    /// is still open. The caller must then put the message back in the consumer's `reserved` set.
     pub(crate) fn recall(&mut self, number: u64) -> bool {
         let was_reserved = self
             .unacked
@@ -789,8 +808,8 @@ impl Consumer {
         was_reserved && !self.is_closed
     }
 
-    /// Records that transaction `id` has acknowledged the deliveries in `first..=last`, and calls `enlist` for each. Skips
-    /// those that are in a transaction already.
+    /// Records that transaction `id` has acknowledged the deliveries in `first..=last`, and calls
+    /// `enlist` for each. Skips those that are in a transaction already.
     pub(crate) fn join_transaction(
         &mut self,
         first: u64,

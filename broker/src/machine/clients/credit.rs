@@ -1,11 +1,11 @@
-//! Credit-based flow control, an alternative to a prefetch window. The client explicitly tells the broker how
-//! many messages to dispatch.
+//! Credit-based flow control, an alternative to a prefetch window. The client explicitly tells the
+//! broker how many messages to dispatch.
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ExplicitCredit {
     available: u64,
-    /// The unused credit that was granted before the client's current drain request. This credit is revoked
-    /// when the drain ends.
+    /// The unused credit that was granted before the client's current drain request. This credit is
+    /// revoked when the drain ends.
     draining: u64,
 }
 
@@ -23,8 +23,8 @@ impl ExplicitCredit {
         self.draining = self.draining.saturating_sub(1);
     }
 
-    /// Starts a drain. During a drain, the broker dispatches as many available messages as the credit allows.
-    /// `end_drain` then revokes any unused credit.
+    /// Starts a drain. During a drain, the broker dispatches as many available messages as the
+    /// credit allows. `end_drain` then revokes any unused credit.
     pub(super) fn begin_drain(&mut self) {
         self.draining = self.available;
     }

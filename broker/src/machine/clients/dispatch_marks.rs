@@ -1,14 +1,15 @@
-//! Records which stored messages have been dispatched, so that crash recovery can flag them as redelivered.
+//! Records which stored messages have been dispatched, so that crash recovery can flag them as
+//! redelivered.
 //!
-//! Message ids are divided into *blocks* of 128 consecutive ids. A block's *dispatch mark* is a bitmap of its
-//! dispatched messages. Each bitmap is saved in a fixed-size *slot* in the store, at most once per state
-//! machine step. A high-water mark per queue would not be enough, because selectors, priorities and message
-//! groups cause out-of-order dispatch.
+//! Message ids are divided into *blocks* of 128 consecutive ids. A block's *dispatch mark* is a
+//! bitmap of its dispatched messages. Each bitmap is saved in a fixed-size *slot* in the store, at
+//! most once per state machine step. A high-water mark per queue would not be enough, because
+//! selectors, priorities and message groups cause out-of-order dispatch.
 //!
-//! Acknowledging a message does not update the bitmap, because recovery ignores messages that have been
-//! removed. Instead, an occasional *sweep* finds the blocks that have no unacknowledged messages and frees
-//! their slots. A large sweep takes several steps. Each step does a part of it, so it needs no timer: without
-//! steps, no slots are needed either.
+//! Acknowledging a message does not update the bitmap, because recovery ignores messages that have
+//! been removed. Instead, an occasional *sweep* finds the blocks that have no unacknowledged
+//! messages and frees their slots. A large sweep takes several steps. Each step does a part of it,
+//! so it needs no timer: without steps, no slots are needed either.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,11 +20,12 @@ use crate::machine::ids::{BatchId, ConsumerKey};
 
 const BLOCK_IDS: u64 = u128::BITS as u64;
 
-/// The minimum number of new bitmap blocks that must be allocated before the next sweep for unused blocks.
+/// The minimum number of new bitmap blocks that must be allocated before the next sweep for unused
+/// blocks.
 const MIN_BLOCKS_PER_SWEEP: usize = 16;
 
-/// Each multiple of this many consumers adds one to the number of blocks that triggers a sweep for unused
-/// blocks. A sweep scans every consumer, so it should run less often when there are many.
+/// Each multiple of this many consumers adds one to the number of blocks that triggers a sweep for
+/// unused blocks. A sweep scans every consumer, so it should run less often when there are many.
 const CONSUMERS_PER_BLOCK: usize = 16;
 
 /// The most consumers, deliveries and blocks that one step of a sweep visits together.
@@ -34,24 +36,25 @@ pub(crate) struct DispatchMarks {
     blocks: BTreeMap<u64, Block>,
     /// The blocks for which the current sweep has found no use so far. They are not in `blocks`.
     unused: BTreeMap<u64, Block>,
-    /// The consumers that the current sweep has yet to visit, each with the first and last delivery to visit.
+    /// The consumers that the current sweep has yet to visit, each with the first and last delivery
+    /// to visit.
     ///
-    /// Later deliveries need no visit. A first delivery sets its mark, which keeps the block. A redelivery has its
-    /// delivery count in the store.
+    /// Later deliveries need no visit. A first delivery sets its mark, which keeps the block. A
+    /// redelivery has its delivery count in the store.
     unvisited: Vec<(ConsumerKey, u64, u64)>,
-    /// The blocks of message ids whose dispatch bitmaps changed in the current state machine step and must be
-    /// written to the store. Each entry is a key of `blocks`.
+    /// The blocks of message ids whose dispatch bitmaps changed in the current state machine step
+    /// and must be written to the store. Each entry is a key of `blocks`.
     dirty: Vec<u64>,
-    /// The store slots whose bitmaps are obsolete but that cannot be reused yet. Each slot is paired with the
-    /// store batch that must complete first.
+    /// The store slots whose bitmaps are obsolete but that cannot be reused yet. Each slot is
+    /// paired with the store batch that must complete first.
     ///
-    /// Until that batch completes, the acks for the messages in the bitmap may not be on disk, so crash
-    /// recovery may still need the bitmap.
+    /// Until that batch completes, the acks for the messages in the bitmap may not be on disk, so
+    /// crash recovery may still need the bitmap.
     retired: VecDeque<(BatchId, u32)>,
     free: BTreeSet<u32>,
     allocated: u32,
-    /// The number of bitmap blocks that remained after the last sweep for unused blocks. Used to decide when
-    /// the next sweep is due.
+    /// The number of bitmap blocks that remained after the last sweep for unused blocks. Used to
+    /// decide when the next sweep is due.
     retained: usize,
     /// The consumers that depend on the marks written up to the end of the current step.
     waiting: Vec<ConsumerKey>,
@@ -65,8 +68,8 @@ struct Block {
 }
 
 impl DispatchMarks {
-    /// Sets or clears a message's dispatched bit. Callers clear the bit if a dispatched message never reached
-    /// the application.
+    /// Sets or clears a message's dispatched bit. Callers clear the bit if a dispatched message
+    /// never reached the application.
     pub(crate) fn set(&mut self, id: StoredId, is_dispatched: bool) {
         let (number, bit) = (id.0 / BLOCK_IDS, 1 << (id.0 % BLOCK_IDS));
         let block = self.blocks.entry(number).or_insert_with(|| {
@@ -104,7 +107,8 @@ impl DispatchMarks {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Returns the bitmaps that changed since the last call, as `(slot, bitmap)` pairs to write to the store.
+    /// Returns the bitmaps that changed since the last call, as `(slot, bitmap)` pairs to write to
+    /// the store.
     pub(crate) fn take_updates(&mut self) -> Vec<(u32, DispatchMark)> {
         let mut updates = Vec::new();
         for number in &self.dirty {
@@ -124,9 +128,9 @@ impl DispatchMarks {
         updates
     }
 
-    /// Begins a sweep if one is due, and does one step's part of it. The sweep removes each block that contains no
-    /// unacknowledged message. Its slot can be reused once `last_batch`, the most recently submitted store batch, has
-    /// completed.
+    /// Begins a sweep if one is due, and does one step's part of it. The sweep removes each block
+    /// that contains no unacknowledged message. Its slot can be reused once `last_batch`, the most
+    /// recently submitted store batch, has completed.
     ///
     /// Call this after [`Self::take_updates`].
     pub(crate) fn sweep(&mut self, clients: &Clients, last_batch: BatchId) {
@@ -167,8 +171,8 @@ impl DispatchMarks {
         self.retained = self.blocks.len();
     }
 
-    /// Frees the store slots that held the bitmaps of removed blocks. A slot is freed only after the store
-    /// has completed every batch that was submitted before the block was removed.
+    /// Frees the store slots that held the bitmaps of removed blocks. A slot is freed only after
+    /// the store has completed every batch that was submitted before the block was removed.
     pub(crate) fn reclaim(&mut self, is_complete_through: impl Fn(BatchId) -> bool) {
         while self
             .retired

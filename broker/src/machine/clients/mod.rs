@@ -32,20 +32,23 @@ use traffic::{ClosedSenders, Traffic};
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    /// Each listener has its own connection, so every delivery looks one up among possibly thousands.
+    /// Each listener has its own connection, so every delivery looks one up among possibly
+    /// thousands.
     connections: LinkedHashMap<ConnectionKey, Connection>,
     sessions: BTreeMap<(ConnectionKey, SessionId), Session>,
-    /// Every send looks its producer up, so this map has a faster hash function than a [`LookupMap`].
+    /// Every send looks its producer up, so this map has a faster hash function than a
+    /// [`LookupMap`].
     producers: HashMap<ProducerKey, SessionId, DefaultHashBuilder>,
     consumers: LinkedHashMap<ConsumerKey, Consumer>,
     browsers: LookupMap<ConsumerKey, Browser>,
     /// The queue on which each browser was opened, so that a deleted queue finds its own.
     browsed: BTreeSet<(QueueKey, ConsumerKey)>,
-    /// Requests whose replies are deferred until the available messages have been dispatched, keyed by
-    /// consumer or browser. These are requests to subscribe, to change the prefetch or to drain credit.
+    /// Requests whose replies are deferred until the available messages have been dispatched, keyed
+    /// by consumer or browser. These are requests to subscribe, to change the prefetch or to drain
+    /// credit.
     awaiting_dispatch: LookupMap<ConsumerKey, Vec<RequestId>>,
-    /// The connections that have buffered deliveries to send at the end of the current state machine step.
-    /// Each connection is appended when its first delivery is buffered.
+    /// The connections that have buffered deliveries to send at the end of the current state
+    /// machine step. Each connection is appended when its first delivery is buffered.
     with_deliveries: Vec<ConnectionKey>,
     /// The consumers whose `has_new_bodies` flag is set.
     with_new_bodies: BTreeSet<ConsumerKey>,
@@ -70,7 +73,8 @@ struct Connection {
 struct Session {
     _charge: Option<Charge>,
     producers: LookupMap<ProducerId, Option<Charge>>,
-    /// The ids of the session's consumers and browsers. A consumer and a browser never have the same id.
+    /// The ids of the session's consumers and browsers. A consumer and a browser never have the
+    /// same id.
     consumers: BTreeSet<SubscriptionId>,
 }
 
@@ -127,8 +131,8 @@ impl Clients {
             .ok_or(ProviderError::ConnectionLost)
     }
 
-    /// Returns the id that identifies a connection's local transactions in the store. It includes the user,
-    /// because different users can choose the same connection id.
+    /// Returns the id that identifies a connection's local transactions in the store. It includes
+    /// the user, because different users can choose the same connection id.
     pub(crate) fn store_id(&self, key: ConnectionKey) -> Result<&ConnectionId, ProviderError> {
         let Some(connection) = self.connections.get(&key) else {
             return Err(ProviderError::ConnectionLost);
@@ -145,7 +149,8 @@ impl Clients {
         self.ledger.as_ref()
     }
 
-    /// Returns the user whose shares a connection's sends use. The name is empty unless the client has logged in.
+    /// Returns the user whose shares a connection's sends use. The name is empty unless the client
+    /// has logged in.
     pub(crate) fn user(&self, key: ConnectionKey) -> Arc<str> {
         self.peer(key)
             .and_then(|peer| peer.verified_user.clone())
@@ -164,7 +169,8 @@ impl Clients {
             .transpose()
     }
 
-    /// Returns the tally for a new transaction, or `None` if the connection has no user and therefore no limit.
+    /// Returns the tally for a new transaction, or `None` if the connection has no user and
+    /// therefore no limit.
     pub(crate) fn transaction_tally(&self, key: ConnectionKey) -> Option<Tally> {
         let account = self.account(key).filter(|it| it.user().is_some())?;
         Some(
@@ -310,8 +316,8 @@ impl Clients {
             .flat_map(|session| session.producers.keys().copied())
     }
 
-    /// Removes a session and its producers and browsers. Returns the session's consumers, which the caller
-    /// must close.
+    /// Removes a session and its producers and browsers. Returns the session's consumers, which the
+    /// caller must close.
     pub(crate) fn close_session(&mut self, key: ConnectionKey, id: SessionId) -> Vec<ConsumerKey> {
         let session = self
             .sessions
@@ -520,8 +526,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Defers the reply to `request` until all available messages have been dispatched to the consumer or
-    /// browser.
+    /// Defers the reply to `request` until all available messages have been dispatched to the
+    /// consumer or browser.
     pub(crate) fn confirm_after_dispatch(&mut self, key: ConsumerKey, request: RequestId) {
         self.awaiting_dispatch.entry(key).or_default().push(request);
     }
@@ -530,10 +536,11 @@ impl Clients {
         !self.awaiting_dispatch.is_empty()
     }
 
-    /// Removes and returns the deferred requests that are ready for a reply (see `confirm_after_dispatch`). A
-    /// request is ready once its consumer or browser is no longer waiting for messages to load, and all of its queues
-    /// have had their turn. A drain request also waits while `is_filling` tells that published messages may still
-    /// reach the consumer's queue.
+    /// Removes and returns the deferred requests that are ready for a reply (see
+    /// `confirm_after_dispatch`). A request is ready once its consumer or browser is no longer
+    /// waiting for messages to load, and all of its queues have had their turn. A drain request
+    /// also waits while `is_filling` tells that published messages may still reach the consumer's
+    /// queue.
     ///
     /// Completing a drain request also revokes the consumer's unused credit.
     pub(crate) fn take_dispatched<'a>(
@@ -588,8 +595,8 @@ impl Clients {
         std::mem::take(&mut self.with_new_bodies)
     }
 
-    /// Buffers a delivery for a connection. Buffered deliveries are sent together at the end of the current
-    /// state machine step.
+    /// Buffers a delivery for a connection. Buffered deliveries are sent together at the end of the
+    /// current state machine step.
     #[inline]
     pub(crate) fn push_delivery(&mut self, key: ConnectionKey, dispatch: Dispatch) {
         let Some(connection) = self.connections.get_mut(&key).expected() else {

@@ -1,6 +1,7 @@
 //! Counts the clients' messages, so that an operator can find who floods a destination.
 //!
-//! Sends are counted by connection, because a producer need not have a destination and may last for only one message.
+//! Sends are counted by connection, because a producer need not have a destination and may last for
+//! only one message.
 
 use std::hash::BuildHasher;
 
@@ -13,7 +14,8 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::ConnectionKey;
 use crate::status::traffic::{MessageCounter, Sender};
 
-/// The number of destinations for which one connection's sends are counted. The quietest makes way for a new one.
+/// The number of destinations for which one connection's sends are counted. The quietest makes way
+/// for a new one.
 const MAX_DESTINATIONS: usize = 16;
 /// The number of senders that are remembered after their connections have closed.
 const MAX_CLOSED_SENDERS: usize = 128;

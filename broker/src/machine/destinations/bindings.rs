@@ -1,7 +1,8 @@
-//! The binding table, which connects destination names to their other recipients and to forwarding rules.
+//! The binding table, which connects destination names to their other recipients and to forwarding
+//! rules.
 //!
-//! The table is a trie of name segments. A lookup follows only the branches that match the name, so its cost
-//! does not depend on the number of other bindings.
+//! The table is a trie of name segments. A lookup follows only the branches that match the name, so
+//! its cost does not depend on the number of other bindings.
 
 use std::collections::HashMap;
 use std::str::Split;
@@ -15,11 +16,12 @@ use crate::machine::ids::ConsumerKey;
 /// The effect that a binding has on the destinations that match its pattern.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Binding {
-    /// Copies a topic's messages to the consumer queue of a virtual topic, or to the subscriptions of a
-    /// wildcard or composite topic.
+    /// Copies a topic's messages to the consumer queue of a virtual topic, or to the subscriptions
+    /// of a wildcard or composite topic.
     Forward(Destination),
-    /// Copies a virtual topic's messages to the queue with this prefix, such as `Consumer.<group>.`, and creates
-    /// the queue if necessary. A consumer of `Consumer.<group>.VirtualTopic.>` owns this binding.
+    /// Copies a virtual topic's messages to the queue with this prefix, such as
+    /// `Consumer.<group>.`, and creates the queue if necessary. A consumer of
+    /// `Consumer.<group>.VirtualTopic.>` owns this binding.
     Group(Arc<str>, ConsumerKey),
     /// Attaches a wildcard consumer to each matching queue when the queue is created.
     Consumer(ConsumerKey),
@@ -68,8 +70,8 @@ impl Bindings {
         }
     }
 
-    /// Calls `visit` for each binding that matches a physical destination. A binding with several matching
-    /// patterns is visited once per pattern. Temporary destinations never match.
+    /// Calls `visit` for each binding that matches a physical destination. A binding with several
+    /// matching patterns is visited once per pattern. Temporary destinations never match.
     pub(super) fn for_each_match(
         &self,
         destination: &Destination,

@@ -1,14 +1,14 @@
-//! Durable subscriptions: topic subscriptions that outlive their consumer. Each is identified by a client id
-//! and a name. Shared durable subscriptions have a reserved client id.
+//! Durable subscriptions: topic subscriptions that outlive their consumer. Each is identified by a
+//! client id and a name. Shared durable subscriptions have a reserved client id.
 //!
-//! - Resubscribing with a different topic, selector or `no_local` value replaces the subscription. The old
-//!   subscription stops receiving messages, but keeps its backlog until the replacement is persisted. If
-//!   persisting fails, the old subscription is restored.
-//! - A repair of the store may have lost the settings. The first subscriber after it therefore supplies them, and
-//!   keeps the backlog.
-//! - `no_local` excludes messages from any connection with the same client id, even while the subscription is
-//!   inactive (Jakarta Messaging 3.1, section 8.3.3). ActiveMQ, by contrast, excludes only messages from the
-//!   subscriber's own connection.
+//! - Resubscribing with a different topic, selector or `no_local` value replaces the subscription.
+//!   The old subscription stops receiving messages, but keeps its backlog until the replacement is
+//!   persisted. If persisting fails, the old subscription is restored.
+//! - A repair of the store may have lost the settings. The first subscriber after it therefore
+//!   supplies them, and keeps the backlog.
+//! - `no_local` excludes messages from any connection with the same client id, even while the
+//!   subscription is inactive (Jakarta Messaging 3.1, section 8.3.3). ActiveMQ, by contrast,
+//!   excludes only messages from the subscriber's own connection.
 //! - Names are stored names, unless they are called public. See `renames`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,13 +34,14 @@ pub(crate) struct Durable {
     pub(crate) consumers: BTreeSet<ConsumerKey>,
     /// Whether the subscription has been persisted.
     pub(crate) is_stored: bool,
-    /// When the periodic cleanup of offline subscriptions first noticed that this subscription had no
-    /// consumer.
+    /// When the periodic cleanup of offline subscriptions first noticed that this subscription had
+    /// no consumer.
     pub(crate) offline_since: Option<Timestamp>,
     pub(crate) rescue: Option<Rescue>,
 }
 
-/// The state of a subscription that the store has recovered as [rescued](corriere_broker_store::RecoveredSubscription::is_rescued).
+/// The state of a subscription that the store has recovered as
+/// [rescued](corriere_broker_store::RecoveredSubscription::is_rescued).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rescue {
     AwaitsSubscriber,
@@ -50,9 +51,9 @@ pub(crate) enum Rescue {
 
 #[derive(Debug, Default)]
 pub(crate) struct DurableSubscriptions {
-    /// The versions of each durable subscription, oldest first. Resubscribing with different settings adds a
-    /// version. The older versions are kept until the new version is persisted, so that the change can be
-    /// undone.
+    /// The versions of each durable subscription, oldest first. Resubscribing with different
+    /// settings adds a version. The older versions are kept until the new version is persisted, so
+    /// that the change can be undone.
     versions: BTreeMap<SubscriptionName, Vec<Durable>>,
     renames: Renames,
 }
@@ -115,8 +116,8 @@ impl DurableSubscriptions {
         self.versions.get(name)?.last()
     }
 
-    /// Returns the subscriptions with the public names from `first` onwards, while `is_inside` accepts the names.
-    /// A renamed subscription can appear twice.
+    /// Returns the subscriptions with the public names from `first` onwards, while `is_inside`
+    /// accepts the names. A renamed subscription can appear twice.
     pub(crate) fn range(
         &self,
         first: &SubscriptionName,
@@ -137,8 +138,8 @@ impl DurableSubscriptions {
             .collect()
     }
 
-    /// Creates a durable subscription that has no consumer yet, and returns the key of its backing queue. An
-    /// older subscription with the same name stops receiving messages.
+    /// Creates a durable subscription that has no consumer yet, and returns the key of its backing
+    /// queue. An older subscription with the same name stops receiving messages.
     pub(crate) fn create(
         &mut self,
         name: &SubscriptionName,
@@ -212,8 +213,8 @@ impl DurableSubscriptions {
         }
     }
 
-    /// Marks a durable subscription as persisted. Returns the backing queues of any older subscriptions that
-    /// it replaces. The caller must delete those queues.
+    /// Marks a durable subscription as persisted. Returns the backing queues of any older
+    /// subscriptions that it replaces. The caller must delete those queues.
     pub(crate) fn mark_stored(
         &mut self,
         name: &SubscriptionName,
@@ -229,8 +230,9 @@ impl DurableSubscriptions {
             .collect()
     }
 
-    /// Undoes the creation of a durable subscription that could not be persisted. If it was replacing an
-    /// older subscription, restores the older subscription and returns its backing queue.
+    /// Undoes the creation of a durable subscription that could not be persisted. If it was
+    /// replacing an older subscription, restores the older subscription and returns its backing
+    /// queue.
     pub(crate) fn revert(
         &mut self,
         name: &SubscriptionName,
@@ -259,8 +261,8 @@ impl DurableSubscriptions {
     }
 
     /// Removes the durable subscription `name`, including any older versions that are kept while a
-    /// resubscribe is being persisted. Returns the backing queue of each version, which the caller must
-    /// delete.
+    /// resubscribe is being persisted. Returns the backing queue of each version, which the caller
+    /// must delete.
     pub(crate) fn remove(&mut self, name: &SubscriptionName) -> Vec<QueueKey> {
         self.versions
             .remove(name)
@@ -290,7 +292,8 @@ impl DurableSubscriptions {
         current.filter(|(_, durable)| durable.is_stored && durable.consumers.is_empty())
     }
 
-    /// Sets or clears a subscription's `offline_since` timestamp. Returns `true` if the timestamp changed.
+    /// Sets or clears a subscription's `offline_since` timestamp. Returns `true` if the timestamp
+    /// changed.
     pub(crate) fn set_offline_since(
         &mut self,
         name: &SubscriptionName,
@@ -316,8 +319,8 @@ impl DurableSubscriptions {
         }
     }
 
-    /// Builds the error for an unknown subscription. If the same client id has a subscription with a similar
-    /// name, the error suggests that name.
+    /// Builds the error for an unknown subscription. If the same client id has a subscription with
+    /// a similar name, the error suggests that name.
     pub(crate) fn not_found(&self, name: &SubscriptionName) -> ProviderError {
         let name = self.public_name(name);
         let all = self.versions.keys().map(|other| self.public_name(other));

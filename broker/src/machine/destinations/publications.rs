@@ -1,5 +1,5 @@
-//! The topic messages that have not been offered to all non-durable subscriptions yet, because a step ran out of
-//! its work budget.
+//! The topic messages that have not been offered to all non-durable subscriptions yet, because a
+//! step ran out of its work budget.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -10,8 +10,8 @@ use corriere_core::collections::LookupMap;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};
 
-/// A message on its way to the non-durable subscriptions of one topic. It counts towards the memory limit, so flow
-/// control slows a publisher that is faster than the topic's selectors.
+/// A message on its way to the non-durable subscriptions of one topic. It counts towards the memory
+/// limit, so flow control slows a publisher that is faster than the topic's selectors.
 #[derive(Debug)]
 pub(crate) struct Publication {
     /// The message, without copies or forwards.
@@ -19,13 +19,15 @@ pub(crate) struct Publication {
     pub(crate) reason: EnqueueReason,
     /// The publisher's connection, for `no_local`.
     pub(crate) from: Option<ConnectionKey>,
-    /// The subscriptions that have yet to be visited. Those created after the publication have greater keys.
+    /// The subscriptions that have yet to be visited. Those created after the publication have
+    /// greater keys.
     pub(crate) remaining: RangeInclusive<QueueKey>,
     /// The subscription limit at the time of the publication.
     pub(crate) subscription_limit: Option<QueueKey>,
     /// Whether the message is known to have reached a queue.
     pub(crate) has_recipient: bool,
-    /// The number of queue entries that are charged in advance while the publication waits for its turn.
+    /// The number of queue entries that are charged in advance while the publication waits for its
+    /// turn.
     pub(crate) reserved_entries: u64,
 }
 
@@ -33,7 +35,8 @@ pub(crate) struct Publication {
 #[derive(Debug, Default)]
 pub(crate) struct Publications {
     pending: LookupMap<TopicKey, VecDeque<Publication>>,
-    /// The newest subscription that may receive the message being enqueued, if that was sent with a delivery delay.
+    /// The newest subscription that may receive the message being enqueued, if that was sent with a
+    /// delivery delay.
     subscription_limit: Option<QueueKey>,
 }
 

@@ -29,8 +29,8 @@ use crate::status::stats::DestinationStats;
 
 /// All queues and topics.
 ///
-/// Lookups by key can fail. A destination or a subscription may be deleted while a timer, a store write,
-/// a transaction or a closed consumer still refers to it.
+/// Lookups by key can fail. A destination or a subscription may be deleted while a timer, a store
+/// write, a transaction or a closed consumer still refers to it.
 #[derive(Debug, Default)]
 pub(crate) struct Destinations {
     config: BrokerConfig,
@@ -43,7 +43,8 @@ pub(crate) struct Destinations {
     /// The distinct policies, which the destinations share. The configuration limits their number.
     policies: Vec<Weak<Policy>>,
     queue_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
-    /// The keys of `queue_names` in order, so that a wildcard is compared only with the names that share its prefix.
+    /// The keys of `queue_names` in order, so that a wildcard is compared only with the names that
+    /// share its prefix.
     sorted_queue_names: BTreeSet<Arc<str>>,
     topic_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     temporaries: Temporaries,
@@ -59,7 +60,8 @@ pub(crate) struct Destinations {
     /// The entries of `config.destinations` without wildcards.
     declared: LookupSet<Destination>,
     last_key: u64,
-    /// The destinations whose creation (`true`) or deletion (`false`) has yet to be published as an advisory.
+    /// The destinations whose creation (`true`) or deletion (`false`) has yet to be published as an
+    /// advisory.
     changes: VecDeque<(Destination, bool)>,
 }
 
@@ -187,8 +189,8 @@ impl Destinations {
         self.queue(key)
     }
 
-    /// Resolves a destination, creating it on first use unless it is temporary. Returns `None` for a wildcard
-    /// or composite destination.
+    /// Resolves a destination, creating it on first use unless it is temporary. Returns `None` for
+    /// a wildcard or composite destination.
     pub(crate) fn find_or_create(&mut self, destination: &Destination) -> Option<Target> {
         if destination.is_physical() {
             self.find_or_register(destination)
@@ -279,8 +281,9 @@ impl Destinations {
         names.take_while(move |name| name.starts_with(prefix))
     }
 
-    /// Creates the backing queue for a subscription to `topic`, which can be a wildcard or composite. Returns
-    /// `None` if `topic` is not a valid topic, or is a temporary topic that does not exist.
+    /// Creates the backing queue for a subscription to `topic`, which can be a wildcard or
+    /// composite. Returns `None` if `topic` is not a valid topic, or is a temporary topic that does
+    /// not exist.
     pub(super) fn add_subscription(
         &mut self,
         topic: &Destination,
@@ -337,8 +340,8 @@ impl Destinations {
         policy
     }
 
-    /// Deletes a queue and returns its backlog. If the queue backs a topic subscription, the topic's
-    /// statistics record the remaining messages as discarded.
+    /// Deletes a queue and returns its backlog. If the queue backs a topic subscription, the
+    /// topic's statistics record the remaining messages as discarded.
     pub(crate) fn delete_queue(&mut self, key: QueueKey) -> Option<Backlog> {
         let mut stats = self.queue(key)?.stats();
         stats.discard_all();
@@ -394,7 +397,8 @@ impl Destinations {
         }
     }
 
-    /// Creates a non-durable topic subscription for a consumer of `connection`, and returns its queue.
+    /// Creates a non-durable topic subscription for a consumer of `connection`, and returns its
+    /// queue.
     pub(crate) fn subscribe(
         &mut self,
         connection: ConnectionKey,
@@ -427,9 +431,9 @@ impl Destinations {
         ))
     }
 
-    /// Suspends the topic subscription whose messages are held in `queue`, so that it receives no newly
-    /// published messages, and returns that queue. Does nothing and returns `None` unless `queue` belongs to
-    /// an unshared, non-durable subscription.
+    /// Suspends the topic subscription whose messages are held in `queue`, so that it receives no
+    /// newly published messages, and returns that queue. Does nothing and returns `None` unless
+    /// `queue` belongs to an unshared, non-durable subscription.
     pub(crate) fn suspend(&mut self, queue: QueueKey) -> Option<&mut Queue> {
         self.queue(queue).filter(|it| !it.kind().is_shared())?;
         self.topic_of(queue)?
@@ -487,11 +491,11 @@ impl Destinations {
         self.durable_filter(queue)?.selector.as_ref()
     }
 
-    /// Returns `true` if `queue` backs a durable subscription that a client is replacing by resubscribing
-    /// with different settings.
+    /// Returns `true` if `queue` backs a durable subscription that a client is replacing by
+    /// resubscribing with different settings.
     ///
-    /// The store may already have deleted the old subscription's messages, so the broker must not load,
-    /// expire or dead-letter them.
+    /// The store may already have deleted the old subscription's messages, so the broker must not
+    /// load, expire or dead-letter them.
     pub(crate) fn is_being_replaced(&self, queue: QueueKey) -> bool {
         self.durable_filter(queue)
             .is_some_and(|filter| filter.is_suspended)
@@ -514,8 +518,8 @@ impl Destinations {
             .map(|(queue, _)| *queue)
     }
 
-    /// Returns the non-durable subscription queues that a published message is routed to. `from` is the
-    /// publisher's connection, used for `no_local` filtering.
+    /// Returns the non-durable subscription queues that a published message is routed to. `from` is
+    /// the publisher's connection, used for `no_local` filtering.
     pub(crate) fn non_durable_queues(
         &self,
         topic: TopicKey,
@@ -532,8 +536,8 @@ impl Destinations {
             .collect()
     }
 
-    /// Like [`Self::non_durable_queues`], but visits only the subscriptions in `keys`. If `budget` runs out, also
-    /// returns the first subscription that was not visited.
+    /// Like [`Self::non_durable_queues`], but visits only the subscriptions in `keys`. If `budget`
+    /// runs out, also returns the first subscription that was not visited.
     pub(crate) fn match_non_durable(
         &self,
         topic: TopicKey,
@@ -558,8 +562,8 @@ impl Destinations {
         (queues, None)
     }
 
-    /// Returns whether a message sent to `destination` would reach at least one queue, or `None` if `budget` runs
-    /// out first.
+    /// Returns whether a message sent to `destination` would reach at least one queue, or `None` if
+    /// `budget` runs out first.
     pub(crate) fn has_recipients(
         &self,
         destination: &Destination,
@@ -612,7 +616,8 @@ impl Destinations {
             .map_or(0, |topic| topic.non_durable.len() as u64)
     }
 
-    /// Returns the cost of [`Self::non_durable_queues`] for a message with `header_bytes` of headers.
+    /// Returns the cost of [`Self::non_durable_queues`] for a message with `header_bytes` of
+    /// headers.
     pub(crate) fn non_durable_cost(&self, topic: TopicKey, header_bytes: usize) -> u64 {
         let filters = self
             .topics
@@ -622,8 +627,9 @@ impl Destinations {
         filters.map(|filter| filter.cost(header_bytes)).sum()
     }
 
-    /// Returns the cost of the durable subscriptions that can receive a message together with one to `destination`.
-    /// With an `owner`, counts only the subscriptions that are charged to that account.
+    /// Returns the cost of the durable subscriptions that can receive a message together with one
+    /// to `destination`. With an `owner`, counts only the subscriptions that are charged to that
+    /// account.
     pub(crate) fn overlapping_durable_cost(
         &self,
         destination: &Destination,
@@ -659,14 +665,15 @@ impl Destinations {
         cost
     }
 
-    /// Returns whether a message with `header_bytes` of headers can be routed to `destination` in one step.
+    /// Returns whether a message with `header_bytes` of headers can be routed to `destination` in
+    /// one step.
     pub(crate) fn is_routing_affordable(
         &self,
         destination: &Destination,
         header_bytes: usize,
     ) -> bool {
-        // Only a composite can reach a subscription more than once. Otherwise the number of copies is at most the
-        // number of subscriptions.
+        // Only a composite can reach a subscription more than once. Otherwise the number of copies
+        // is at most the number of subscriptions.
         let copy_cost = if destination.is_composite() {
             COPY_COST
         } else {
@@ -691,9 +698,9 @@ impl Destinations {
         true
     }
 
-    /// Builds the store operation that persists `routed` for all of its recipients. Returns `None` if none of
-    /// them stores the message. The `transaction` closure supplies the enclosing store transaction, and is
-    /// called only if the message is persisted.
+    /// Builds the store operation that persists `routed` for all of its recipients. Returns `None`
+    /// if none of them stores the message. The `transaction` closure supplies the enclosing store
+    /// transaction, and is called only if the message is persisted.
     pub(crate) fn append_operation(
         &self,
         routed: &RoutedMessage,
@@ -775,8 +782,8 @@ impl Destinations {
         &self.config
     }
 
-    /// Returns the queues and topics that have been empty and unused for at least their idle timeout.
-    /// Idleness is sampled each time this method is called.
+    /// Returns the queues and topics that have been empty and unused for at least their idle
+    /// timeout. Idleness is sampled each time this method is called.
     pub(crate) fn idle(&self, now: Timestamp) -> impl Iterator<Item = &Destination> {
         self.config
             .idle_destination_timeout
@@ -800,7 +807,8 @@ impl Destinations {
                 queues
                     .chain(topics)
                     .filter_map(move |(destination, usage, is_empty)| {
-                        // The consumer queue of a virtual topic must collect messages while its consumers are offline.
+                        // The consumer queue of a virtual topic must collect messages while its
+                        // consumers are offline.
                         let is_exempt = destination.is_temporary()
                             || self.config.virtual_topic(destination).is_some()
                             || self.is_declared(destination);
@@ -841,8 +849,8 @@ impl Destinations {
         !self.config.policies.is_empty()
     }
 
-    /// Returns the limits that apply to `destination`. Pass `None` for `target` if the destination has not
-    /// been created yet.
+    /// Returns the limits that apply to `destination`. Pass `None` for `target` if the destination
+    /// has not been created yet.
     pub(crate) fn limits(
         &self,
         destination: &Destination,
@@ -876,21 +884,21 @@ impl Destinations {
             .unwrap_or_default()
     }
 
-    /// Returns the number of messages that were sent to `target` but are not enqueued yet, because they are
-    /// waiting for a store write or a commit.
+    /// Returns the number of messages that were sent to `target` but are not enqueued yet, because
+    /// they are waiting for a store write or a commit.
     pub(crate) fn incoming(&self, target: Target) -> u64 {
         self.usage(target).map_or(0, Usage::incoming)
     }
 
-    /// If `target` is a queue, returns that queue. If `target` is a topic, returns the subscription queue
-    /// with the largest backlog.
+    /// If `target` is a queue, returns that queue. If `target` is a topic, returns the subscription
+    /// queue with the largest backlog.
     pub(crate) fn longest_queue(&self, target: Target) -> Option<&Queue> {
         self.queues_of(target)
             .max_by_key(|queue| queue.backlog().len())
     }
 
-    /// Returns all queues and topics in creation order. The internal queues that back topic subscriptions are
-    /// not included.
+    /// Returns all queues and topics in creation order. The internal queues that back topic
+    /// subscriptions are not included.
     pub(crate) fn list(&self) -> Vec<Destination> {
         let queues = self
             .queues
@@ -905,8 +913,8 @@ impl Destinations {
         queues.chain(topics).cloned().collect()
     }
 
-    /// Returns the queues that hold a destination's messages: one for a queue destination, or one per
-    /// subscription for a topic.
+    /// Returns the queues that hold a destination's messages: one for a queue destination, or one
+    /// per subscription for a topic.
     pub(crate) fn queues_of(&self, target: Target) -> impl Iterator<Item = &Queue> {
         let (queue, topic) = match target {
             Target::Queue(queue) => (Some(queue), None),

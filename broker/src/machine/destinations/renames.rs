@@ -1,9 +1,9 @@
 //! The names of the durable subscriptions that an operator has renamed.
 //!
-//! A store files every message under the name of its subscription, so a subscription keeps its *stored name* for
-//! life. Clients and operators use its *public name*. A rename swaps two public names, which leaves the old name free
-//! for a new subscription. Each swap is a fact. One small write therefore
-//! renames a subscription atomically in every kind of store.
+//! A store files every message under the name of its subscription, so a subscription keeps its
+//! *stored name* for life. Clients and operators use its *public name*. A rename swaps two public
+//! names, which leaves the old name free for a new subscription. Each swap is a fact. One small
+//! write therefore renames a subscription atomically in every kind of store.
 
 use std::collections::BTreeMap;
 
@@ -81,7 +81,8 @@ impl Renames {
         self.stored.range(first..).map(|(public, _)| public)
     }
 
-    /// Returns the next swap, or `None` while another is being stored. A repeated request would undo the first.
+    /// Returns the next swap, or `None` while another is being stored. A repeated request would
+    /// undo the first.
     pub(super) fn begin(&mut self, names: [SubscriptionName; 2]) -> Option<Swap> {
         if self.pending.is_some() {
             return None;

@@ -22,11 +22,13 @@ pub(crate) struct Replay {
     pub(crate) selector: Option<Selector>,
     /// The last topic that was visited.
     pub(crate) after: Option<Arc<str>>,
-    /// The filter has received the messages with higher ids when they were published. No two replays have the same id.
+    /// The filter has received the messages with higher ids when they were published. No two
+    /// replays have the same id.
     pub(crate) last_id: StoredId,
     /// The fact of a replay whose persistent copies are stored.
     pub(crate) fact: Option<FactKey>,
-    /// The most topics of the next batch. It falls to 1 if a batch is not admitted, and grows with each replayed topic.
+    /// The most topics of the next batch. It falls to 1 if a batch is not admitted, and grows with
+    /// each replayed topic.
     pub(crate) max_topics: usize,
 }
 

@@ -1,11 +1,11 @@
 //! The messages that topics retain for retroactive consumers.
 //!
-//! Consumers cannot free retained messages, so these messages must not count towards the limit that blocks
-//! producers. They have separate budgets.
+//! Consumers cannot free retained messages, so these messages must not count towards the limit that
+//! blocks producers. They have separate budgets.
 //!
-//! The *recent* messages that a policy retains are a cache, from which the oldest are dropped. A *flagged* message, which
-//! was published with the `RETAIN` property, never makes way for another topic's. It is stored with a fact that
-//! describes it, and is then paged out and loaded on demand.
+//! The *recent* messages that a policy retains are a cache, from which the oldest are dropped. A
+//! *flagged* message, which was published with the `RETAIN` property, never makes way for another
+//! topic's. It is stored with a fact that describes it, and is then paged out and loaded on demand.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -34,7 +34,8 @@ use crate::machine::facts::{FactKey, Fields};
 use crate::machine::ids::QueueKey;
 use crate::status::traffic::RetainedStatus;
 
-/// The memory for recent messages, and that for flagged ones, is `memory_limit / BUDGET_DIVISOR` bytes.
+/// The memory for recent messages, and that for flagged ones, is `memory_limit / BUDGET_DIVISOR`
+/// bytes.
 const BUDGET_DIVISOR: u64 = 8;
 /// The number of users who can all reach their limit of flagged messages.
 const FULL_USERS: u64 = 4;
@@ -88,8 +89,8 @@ struct Flagged {
 struct History {
     topic: Destination,
     flagged: Option<Flagged>,
-    /// The flagged messages that are being stored and have not been published, oldest first. Each has whether its
-    /// fact is still in the right order with the others.
+    /// The flagged messages that are being stored and have not been published, oldest first. Each
+    /// has whether its fact is still in the right order with the others.
     incoming: Vec<(RetainedIds, bool)>,
     /// The recent messages and their positions, oldest first.
     recent: VecDeque<(u64, Arc<Message>)>,
@@ -178,8 +179,8 @@ impl RetainedMessages {
         Err(ProviderError::QuotaExceeded { reason })
     }
 
-    /// Fails if `subject` alone needs more than the whole budget. Waiting cannot cure that, so the error is not one
-    /// that clients retry as back pressure.
+    /// Fails if `subject` alone needs more than the whole budget. Waiting cannot cure that, so the
+    /// error is not one that clients retry as back pressure.
     pub(crate) fn check_size(
         subject: &str,
         bytes: u64,
@@ -196,7 +197,8 @@ impl RetainedMessages {
         Err(MessageError::property_value(RETAIN, reason).into())
     }
 
-    /// Returns whether there is room for a flagged message that can no longer be rejected, such as a will or a commit.
+    /// Returns whether there is room for a flagged message that can no longer be rejected, such as
+    /// a will or a commit.
     pub(crate) fn fits_overdraft(&self, topic: &Destination, message: &Message) -> bool {
         self.fits(
             topic,
@@ -227,7 +229,8 @@ impl RetainedMessages {
         self.flagged(topic.name())?.debit.clone()
     }
 
-    /// Returns the operations that store the flagged `message`. One without a body deletes the topic's message.
+    /// Returns the operations that store the flagged `message`. One without a body deletes the
+    /// topic's message.
     pub(crate) fn store_operations(
         topic: &Destination,
         message: &Message,
@@ -243,7 +246,8 @@ impl RetainedMessages {
         let append = StoreOperation::Append {
             stored: ids.stored,
             recipients: [Addressee::queue(queue)].into(),
-            // The message has been admitted, so a store that has filled up since must accept its copy.
+            // The message has been admitted, so a store that has filled up since must accept its
+            // copy.
             reason: EnqueueReason::MovedIn,
             message: to_retained(message),
             delivery_time: None,
@@ -292,7 +296,8 @@ impl RetainedMessages {
         Ok(())
     }
 
-    /// Makes the flagged `message` the retained message of `topic`. One without a body only removes the previous one.
+    /// Makes the flagged `message` the retained message of `topic`. One without a body only removes
+    /// the previous one.
     pub(crate) fn set_flagged(
         &mut self,
         topic: &Destination,
@@ -327,7 +332,8 @@ impl RetainedMessages {
         self.history_mut(topic).flagged = Some(flagged);
     }
 
-    /// Returns the operation that deletes the message's fact, unless an incoming message has replaced that already.
+    /// Returns the operation that deletes the message's fact, unless an incoming message has
+    /// replaced that already.
     fn remove_flagged(&mut self, name: &str) -> Option<StoreOperation> {
         let history = self.topics.get_mut(name)?;
         let flagged = history.flagged.take()?;
@@ -349,7 +355,8 @@ impl RetainedMessages {
         }
     }
 
-    /// Removes some of the flagged messages that have expired. Returns the operations that delete their facts.
+    /// Removes some of the flagged messages that have expired. Returns the operations that delete
+    /// their facts.
     pub(crate) fn expire(&mut self, now: Timestamp) -> Vec<StoreOperation> {
         let expired = self
             .expiring
@@ -363,7 +370,8 @@ impl RetainedMessages {
             .collect()
     }
 
-    /// Removes the messages of a physical destination. Returns the operation that deletes its fact, if it has one.
+    /// Removes the messages of a physical destination. Returns the operation that deletes its fact,
+    /// if it has one.
     pub(crate) fn clear(&mut self, destination: &Destination) -> Option<StoreOperation> {
         if !destination.is_topic() {
             return None;
@@ -377,7 +385,8 @@ impl RetainedMessages {
         self.history_mut(topic).incoming.push((ids, true));
     }
 
-    /// Returns the ids of the message that is being published, if its fact has been written in the right order.
+    /// Returns the ids of the message that is being published, if its fact has been written in the
+    /// right order.
     pub(crate) fn written_ids(&self, topic: &str, routed: StoredId) -> Option<RetainedIds> {
         match self.topics.get(topic)?.incoming.first() {
             Some(&(ids, true)) if ids.routed == routed => Some(ids),
@@ -385,8 +394,9 @@ impl RetainedMessages {
         }
     }
 
-    /// Notes that a fact is written for a message that has been published. It has overtaken any incoming messages, so
-    /// they must be written again for the store to end with the one that is published last.
+    /// Notes that a fact is written for a message that has been published. It has overtaken any
+    /// incoming messages, so they must be written again for the store to end with the one that is
+    /// published last.
     pub(crate) fn note_late_write(&mut self, topic: &str) {
         self.write_count += 1;
         if let Some(history) = self.topics.get_mut(topic) {
@@ -401,7 +411,8 @@ impl RetainedMessages {
         self.write_count
     }
 
-    /// Ends the write of a flagged message. If that has failed, a published message stays in memory.
+    /// Ends the write of a flagged message. If that has failed, a published message stays in
+    /// memory.
     pub(crate) fn end_write(&mut self, topic: &Destination, ids: RetainedIds, is_stored: bool) {
         let Some(history) = self.topics.get_mut(topic.name()) else {
             return;
@@ -436,7 +447,8 @@ impl RetainedMessages {
         }
     }
 
-    /// Makes `waiter` wait for the messages of `topics`. Returns the ids to load, or `None` if too much is being loaded.
+    /// Makes `waiter` wait for the messages of `topics`. Returns the ids to load, or `None` if too
+    /// much is being loaded.
     pub(crate) fn begin_loads(
         &mut self,
         topics: Vec<Arc<str>>,
@@ -468,8 +480,9 @@ impl RetainedMessages {
         Some(new_ids)
     }
 
-    /// Ends the load of `stored`, if it is a retained message, and adds the subscriptions that can continue to `waiters`.
-    /// `body` is `None` if the load has failed. Returns the topic if it has no retained message because of that.
+    /// Ends the load of `stored`, if it is a retained message, and adds the subscriptions that can
+    /// continue to `waiters`. `body` is `None` if the load has failed. Returns the topic if it has
+    /// no retained message because of that.
     pub(crate) fn end_load(
         &mut self,
         stored: StoredId,
@@ -500,8 +513,8 @@ impl RetainedMessages {
         Some(topic)
     }
 
-    /// Adds a message to the `count` recent messages that the policy of `topic` retains. Returns `false` if a message
-    /// had to be dropped to stay within the budget.
+    /// Adds a message to the `count` recent messages that the policy of `topic` retains. Returns
+    /// `false` if a message had to be dropped to stay within the budget.
     pub(crate) fn add_recent(
         &mut self,
         topic: &Destination,
@@ -594,7 +607,8 @@ impl RetainedMessages {
             .collect()
     }
 
-    /// Returns the stored id of the flagged message of `topic`, and the message unless it is paged out.
+    /// Returns the stored id of the flagged message of `topic`, and the message unless it is paged
+    /// out.
     pub(crate) fn find_flagged(
         &self,
         topic: &Destination,
@@ -603,8 +617,9 @@ impl RetainedMessages {
             .map(|it| (it.ids.stored, it.body.clone()))
     }
 
-    /// Returns the retained messages of all topics that match `destination`, in publication order, and whether those
-    /// are all. If any flagged message is paged out, the flagged ones are left to a [`Replay`].
+    /// Returns the retained messages of all topics that match `destination`, in publication order,
+    /// and whether those are all. If any flagged message is paged out, the flagged ones are left to
+    /// a [`Replay`].
     pub(crate) fn matching(&self, destination: &Destination) -> (Vec<Arc<Message>>, bool) {
         let flagged = self
             .histories(destination)
@@ -624,7 +639,8 @@ impl RetainedMessages {
         self.merge_recent(destination, Vec::new())
     }
 
-    /// Adds the recent messages that match `destination` to `found`, and sorts all by their positions.
+    /// Adds the recent messages that match `destination` to `found`, and sorts all by their
+    /// positions.
     fn merge_recent(
         &self,
         destination: &Destination,
@@ -659,8 +675,9 @@ impl RetainedMessages {
                 ids.routed <= replay.last_id && replay.filter.includes(&history.topic)
             };
             let flagged = history.flagged.as_ref().filter(|it| wants(it.ids));
-            // An incoming message that was routed before the filter was bound can reach it only through the replay. A
-            // later one could overtake the copy of the message that it replaces.
+            // An incoming message that was routed before the filter was bound can reach it only
+            // through the replay. A later one could overtake the copy of the message that it
+            // replaces.
             let awaits_write = history
                 .incoming
                 .first()
@@ -699,13 +716,15 @@ impl RetainedMessages {
         batch
     }
 
-    /// Returns whether `topic` still has a flagged message that was published before `replay` began.
+    /// Returns whether `topic` still has a flagged message that was published before `replay`
+    /// began.
     pub(crate) fn is_current(&self, topic: &str, replay: &Replay) -> bool {
         self.flagged(topic)
             .is_some_and(|it| it.ids.routed <= replay.last_id)
     }
 
-    /// Returns whether `topic` has, or is storing, a flagged message that was routed after `routed`.
+    /// Returns whether `topic` has, or is storing, a flagged message that was routed after
+    /// `routed`.
     pub(crate) fn has_newer(&self, topic: &str, routed: StoredId) -> bool {
         let Some(history) = self.topics.get(topic) else {
             return false;

@@ -1,8 +1,9 @@
-//! Routing for wildcard, composite, virtual and forwarding destinations, based on the table in `bindings`.
+//! Routing for wildcard, composite, virtual and forwarding destinations, based on the table in
+//! `bindings`.
 //!
-//! A wildcard or composite topic is registered as a topic of its own, named after the pattern, for as long as
-//! it has subscriptions. This topic receives a copy of each matching message and has its own statistics and
-//! limits.
+//! A wildcard or composite topic is registered as a topic of its own, named after the pattern, for
+//! as long as it has subscriptions. This topic receives a copy of each matching message and has its
+//! own statistics and limits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::machine::errors::invalid_destination;
 use crate::machine::ids::{ConsumerKey, QueueKey, Target};
 use crate::reserved_names::is_internal;
 
-/// The most that one send spends on selectors before it stops consulting those of selector-aware queues, which clients
-/// choose. The remaining queues get the message.
+/// The most that one send spends on selectors before it stops consulting those of selector-aware
+/// queues, which clients choose. The remaining queues get the message.
 const MAX_SELECTION_COST: u64 = MAX_ATOMIC_COST / 16;
 
 /// Where a message that is sent to one physical destination goes.
@@ -37,7 +38,8 @@ pub(crate) struct Routes {
     pub(crate) cost: u64,
     /// The index of a forwarding rule that was skipped because it has produced an invalid name.
     pub(crate) failed_rule: Option<usize>,
-    /// The destinations that have been reached, so that each gets one copy however many routes lead to it.
+    /// The destinations that have been reached, so that each gets one copy however many routes lead
+    /// to it.
     visited: LookupSet<Destination>,
 }
 
@@ -46,7 +48,8 @@ impl Destinations {
         !self.config().forwards.is_empty()
     }
 
-    /// Returns `true` if nothing copies or redirects the messages sent to the physical `destination`.
+    /// Returns `true` if nothing copies or redirects the messages sent to the physical
+    /// `destination`.
     pub(crate) fn is_direct(&self, destination: &Destination) -> bool {
         let mut is_direct = true;
         if self.can_be_forwarded(destination) {
@@ -57,13 +60,15 @@ impl Destinations {
         is_direct
     }
 
-    /// Returns whether the binding table must be searched for the recipients of the physical `destination`.
+    /// Returns whether the binding table must be searched for the recipients of the physical
+    /// `destination`.
     pub(crate) fn can_be_forwarded(&self, destination: &Destination) -> bool {
         (destination.is_topic() || (self.has_forward_rules() && !is_internal(destination)))
             && self.bindings.may_match(destination)
     }
 
-    /// Returns whether a rule derives further destinations from the name of the physical `destination`.
+    /// Returns whether a rule derives further destinations from the name of the physical
+    /// `destination`.
     pub(crate) fn is_mirrored(&self, destination: &Destination) -> bool {
         self.config()
             .forwards
@@ -71,8 +76,8 @@ impl Destinations {
             .any(|rule| rule.from.matches(destination) && rule.is_mirror())
     }
 
-    /// Returns where `message` goes if it is sent to the physical destination `source`. Without a message, returns
-    /// everywhere that some message can go.
+    /// Returns where `message` goes if it is sent to the physical destination `source`. Without a
+    /// message, returns everywhere that some message can go.
     pub(crate) fn routes(&self, source: &Destination, message: Option<&Message>) -> Routes {
         let mut routes = Routes::default();
         let skips_queues = message.is_some_and(|it| {
@@ -86,7 +91,8 @@ impl Destinations {
         routes
     }
 
-    /// Adds the routes of a message that has reached `source`. `skips_queues` leaves out the consumer queues of `source`.
+    /// Adds the routes of a message that has reached `source`. `skips_queues` leaves out the
+    /// consumer queues of `source`.
     fn follow(
         &self,
         source: &Destination,
@@ -139,7 +145,8 @@ impl Destinations {
             copies.dedup();
             for to in copies {
                 if to.is_topic() {
-                    // A wildcard subscriber needs to know the topic to which the message was published.
+                    // A wildcard subscriber needs to know the topic to which the message was
+                    // published.
                     routes.recipients.push((to, source.clone()));
                 } else if !skips_queues && self.is_selected(&to, message, routes) {
                     self.follow(&to, message, is_mirrored, false, routes);
@@ -173,8 +180,8 @@ impl Destinations {
         is_selected
     }
 
-    /// Records the selector of a new consumer of the queue `key`, if that is selector-aware. A change makes
-    /// [`Self::pop_new_queue`] return the queue, so that it is stored again.
+    /// Records the selector of a new consumer of the queue `key`, if that is selector-aware. A
+    /// change makes [`Self::pop_new_queue`] return the queue, so that it is stored again.
     pub(crate) fn remember_selector(&mut self, key: QueueKey, selector: Option<&Selector>) {
         let Some(queue) = self.name(Target::Queue(key)) else {
             return;
@@ -192,7 +199,8 @@ impl Destinations {
         }
     }
 
-    /// Returns the remembered selectors of a consumer queue, in the form that [`Self::recover_selection`] reads.
+    /// Returns the remembered selectors of a consumer queue, in the form that
+    /// [`Self::recover_selection`] reads.
     pub(crate) fn stored_selection(&self, queue: &Destination) -> Option<Arc<str>> {
         self.selections.get(queue).map(Selection::to_stored)
     }
@@ -205,7 +213,8 @@ impl Destinations {
         }
     }
 
-    /// Fails if `destination` names a queue or topic that does not exist and that a client may not create.
+    /// Fails if `destination` names a queue or topic that does not exist and that a client may not
+    /// create.
     #[inline]
     pub(crate) fn check_declared(&self, destination: &Destination) -> Result<(), ProviderError> {
         if self.config().auto_create {
@@ -227,7 +236,8 @@ impl Destinations {
         self.find(destination).is_some() || self.config().may_create(destination)
     }
 
-    /// Returns the wildcard consumers whose groups get a copy of the messages of `topic`, each with its group's queue.
+    /// Returns the wildcard consumers whose groups get a copy of the messages of `topic`, each with
+    /// its group's queue.
     pub(crate) fn group_queues(&self, topic: &Destination) -> Vec<(ConsumerKey, Destination)> {
         let mut queues = Vec::new();
         self.bindings.for_each_match(topic, |binding| {
@@ -247,7 +257,8 @@ impl Destinations {
         is_valid.then_some(queue)
     }
 
-    /// Returns every destination that can receive a message sent to `destination`, even if not yet created.
+    /// Returns every destination that can receive a message sent to `destination`, even if not yet
+    /// created.
     pub(crate) fn recipients(
         &self,
         destination: &Destination,
@@ -255,8 +266,8 @@ impl Destinations {
         self.recipients_of(destination, None)
     }
 
-    /// Like [`Self::recipients`], but a `message` leaves out the forwarding rules and selector-aware queues that do not
-    /// select it.
+    /// Like [`Self::recipients`], but a `message` leaves out the forwarding rules and
+    /// selector-aware queues that do not select it.
     pub(crate) fn recipients_of(
         &self,
         destination: &Destination,
@@ -285,8 +296,9 @@ impl Destinations {
         queues.map(Target::Queue).chain(self.find(destination))
     }
 
-    /// Returns the queues that a new queue consumer names without wildcards, and creates them if necessary.
-    /// Also registers a wildcard consumer, so that it is attached to future matching queues.
+    /// Returns the queues that a new queue consumer names without wildcards, and creates them if
+    /// necessary. Also registers a wildcard consumer, so that it is attached to future matching
+    /// queues.
     pub(crate) fn bind_consumer(
         &mut self,
         key: ConsumerKey,
@@ -310,7 +322,8 @@ impl Destinations {
         }
     }
 
-    /// Forwards the messages of the topics that match `pattern` to `mailbox`, the private topic of a mailbox.
+    /// Forwards the messages of the topics that match `pattern` to `mailbox`, the private topic of
+    /// a mailbox.
     pub(crate) fn bind_mailbox(&mut self, pattern: &Destination, mailbox: &Destination) {
         self.bindings
             .insert(pattern, &Binding::Forward(mailbox.clone()));
@@ -335,8 +348,8 @@ impl Destinations {
     }
 }
 
-/// Returns the routing table entries, as `(pattern, binding)`, that a consumer needs for the wildcard queues
-/// in `destination`.
+/// Returns the routing table entries, as `(pattern, binding)`, that a consumer needs for the
+/// wildcard queues in `destination`.
 fn consumer_bindings(
     config: &BrokerConfig,
     key: ConsumerKey,

@@ -1,4 +1,5 @@
-//! The selectors that decide which messages a selector-aware consumer queue gets from its virtual topic.
+//! The selectors that decide which messages a selector-aware consumer queue gets from its virtual
+//! topic.
 
 use std::sync::Arc;
 
@@ -8,13 +9,13 @@ use corriere_core::{Message, Selector};
 /// The most selectors that a queue remembers. A queue that exceeds either limit gets every message.
 const MAX_SELECTORS: usize = 16;
 const MAX_SELECTOR_BYTES: usize = 4096;
-/// Separates the selectors in the store. Within a selector it can occur only in a string literal. The parts then fail
-/// to parse, and the queue gets every message.
+/// Separates the selectors in the store. Within a selector it can occur only in a string literal.
+/// The parts then fail to parse, and the queue gets every message.
 const SEPARATOR: &str = "\u{1e}";
 const STORED_ALL: &str = "TRUE";
 
-/// The messages that the past and present consumers of a queue have asked for. It only grows, so that a consumer
-/// misses nothing while it is away.
+/// The messages that the past and present consumers of a queue have asked for. It only grows, so
+/// that a consumer misses nothing while it is away.
 #[derive(Debug)]
 pub(super) enum Selection {
     Matching(Vec<Selector>),

@@ -1,5 +1,5 @@
-//! Tracks which connection owns each temporary destination, and sends notifications when a temporary
-//! destination is created or deleted.
+//! Tracks which connection owns each temporary destination, and sends notifications when a
+//! temporary destination is created or deleted.
 
 use std::collections::VecDeque;
 
@@ -25,8 +25,8 @@ impl Temporaries {
         self.by_name.get(destination).copied()
     }
 
-    /// Returns an error if `destination` is temporary and does not exist. Non-temporary destinations always
-    /// pass, because they are created on first use.
+    /// Returns an error if `destination` is temporary and does not exist. Non-temporary
+    /// destinations always pass, because they are created on first use.
     pub(crate) fn check_exists(
         &self,
         destination: Option<&Destination>,
@@ -62,8 +62,8 @@ impl Temporaries {
         self.unannounced.pop_front()
     }
 
-    /// Subscribes the connection `watcher` to notifications about temporary destinations. Returns an initial
-    /// notification for each temporary destination that already exists.
+    /// Subscribes the connection `watcher` to notifications about temporary destinations. Returns
+    /// an initial notification for each temporary destination that already exists.
     pub(crate) fn watch(
         &mut self,
         watcher: ConnectionKey,
@@ -81,7 +81,8 @@ impl Temporaries {
         })
     }
 
-    /// Builds the events that tell each watching connection that `destination` was created or deleted.
+    /// Builds the events that tell each watching connection that `destination` was created or
+    /// deleted.
     pub(crate) fn notify(
         &self,
         destination: &Destination,
@@ -94,8 +95,8 @@ impl Temporaries {
         self.watchers.iter().map(move |watcher| (*watcher, event()))
     }
 
-    /// Unregisters a closed connection. Returns the temporary destinations that the connection owned, which
-    /// the caller must delete.
+    /// Unregisters a closed connection. Returns the temporary destinations that the connection
+    /// owned, which the caller must delete.
     pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> LookupSet<Destination> {
         self.watchers.remove(&connection);
         self.by_owner.remove(&connection).unwrap_or_default()

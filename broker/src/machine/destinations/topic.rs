@@ -1,4 +1,5 @@
-//! A topic and its subscriptions. Each subscription has its own queue, so topics need no separate dispatch path.
+//! A topic and its subscriptions. Each subscription has its own queue, so topics need no separate
+//! dispatch path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,21 +20,25 @@ pub(super) struct Topic {
     pub(super) usage: Usage,
     pub(super) non_durable: BTreeMap<QueueKey, Filter<ConnectionKey>>,
     pub(super) durable: BTreeMap<QueueKey, Filter<Arc<str>>>,
-    /// Topic-level statistics: the counters carried over from deleted subscriptions, and the number of
-    /// dropped duplicate messages.
+    /// Topic-level statistics: the counters carried over from deleted subscriptions, and the number
+    /// of dropped duplicate messages.
     pub(super) stats: DestinationStats,
 }
 
-/// Decides which published messages a subscription receives. `P` identifies the publisher for `no_local`: a
-/// connection key for a non-durable subscription, or a client id for a durable subscription.
+/// Decides which published messages a subscription receives. `P` identifies the publisher for
+/// `no_local`: a connection key for a non-durable subscription, or a client id for a durable
+/// subscription.
 #[derive(Debug)]
 pub(super) struct Filter<P> {
-    /// For a JMS `noLocal` subscription, the publisher whose messages the subscriber must not receive.
+    /// For a JMS `noLocal` subscription, the publisher whose messages the subscriber must not
+    /// receive.
     pub(super) no_local: Option<P>,
     pub(super) selector: Option<Selector>,
-    /// Whether the filter rejects all messages, because the subscription is closed or is being replaced.
+    /// Whether the filter rejects all messages, because the subscription is closed or is being
+    /// replaced.
     pub(super) is_suspended: bool,
-    /// Whether the filter rejects non-persistent messages, because its mailbox or group has no consumer.
+    /// Whether the filter rejects non-persistent messages, because its mailbox or group has no
+    /// consumer.
     pub(super) is_offline: bool,
 }
 
@@ -47,7 +52,8 @@ impl<P: PartialEq> Filter<P> {
         }
     }
 
-    /// Returns the cost of the selector for a message whose headers and properties take `header_bytes`.
+    /// Returns the cost of the selector for a message whose headers and properties take
+    /// `header_bytes`.
     pub(super) fn cost(&self, header_bytes: usize) -> u64 {
         VISIT_COST
             + self

@@ -8,7 +8,8 @@ use crate::machine::state::Machine;
 use crate::reserved_names::public_name;
 
 impl Machine {
-    /// Fails the blocked sends and ends the consumers and browsers of `connection` that `access` does not permit.
+    /// Fails the blocked sends and ends the consumers and browsers of `connection` that `access`
+    /// does not permit.
     pub(super) fn reauthorize(&mut self, connection: ConnectionKey, access: &dyn AccessCheck) {
         for number in self.admission.blocked_from(connection) {
             if let Some(blocked) = self.admission.blocked(number)
@@ -22,8 +23,8 @@ impl Machine {
         }
     }
 
-    /// Ends an open consumer or browser unless `access` permits reading its destination, and writing to the
-    /// dead-letter queue that it has named.
+    /// Ends an open consumer or browser unless `access` permits reading its destination, and
+    /// writing to the dead-letter queue that it has named.
     fn end_if_denied(&mut self, key: ConsumerKey, access: &dyn AccessCheck) {
         let destination = if let Some(consumer) = self.clients.consumer(key)
             && !consumer.is_closed()

@@ -1,7 +1,7 @@
 //! Handles acknowledgements and delivery notifications from consumers.
 //!
-//! Only the `Standard`, `Individual` and `Unmatched` kinds of acknowledgement can be part of a transaction.
-//! All other kinds take effect immediately and cannot be rolled back.
+//! Only the `Standard`, `Individual` and `Unmatched` kinds of acknowledgement can be part of a
+//! transaction. All other kinds take effect immediately and cannot be rolled back.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::machine::state::Machine;
 use crate::machine::transactions::TransactedAck;
 
 impl Machine {
-    /// Applies an acknowledgement. Returns `true` if the acknowledgement was added to a transaction.
+    /// Applies an acknowledgement. Returns `true` if the acknowledgement was added to a
+    /// transaction.
     pub(super) fn acknowledge(
         &mut self,
         connection: ConnectionKey,
@@ -41,7 +42,8 @@ impl Machine {
         Ok(ack.transaction.is_some() && can_be_transacted(&ack.kind))
     }
 
-    /// Acts on the credit that a consumer has regained, or removes the consumer if it is closed and has nothing left.
+    /// Acts on the credit that a consumer has regained, or removes the consumer if it is closed and
+    /// has nothing left.
     fn after_settling(&mut self, key: ConsumerKey) {
         self.schedule_consumer(key);
         self.attempts.mark_dirty(key);
@@ -132,7 +134,8 @@ impl Machine {
             }
             AckKind::Expired => self.settle_each(key, range, |machine, at| {
                 machine.clear_attempt(key, at);
-                // The consumer's clock may be ahead, so trust it unless the message cannot expire at all.
+                // The consumer's clock may be ahead, so trust it unless the message cannot expire
+                // at all.
                 match machine
                     .destinations
                     .entry(at)
@@ -150,14 +153,15 @@ impl Machine {
         }
     }
 
-    /// Makes sure that future deliveries of the consumer's messages have `JMSRedelivered` set. Call this before closing
-    /// a consumer whose client can no longer report which of its prefetched messages reached the application.
+    /// Makes sure that future deliveries of the consumer's messages have `JMSRedelivered` set. Call
+    /// this before closing a consumer whose client can no longer report which of its prefetched
+    /// messages reached the application.
     pub(super) fn flag_possibly_delivered(&mut self, key: ConsumerKey) {
         self.update_each(key, 0..=u64::MAX, Entry::flag_redelivered);
     }
 
-    /// Returns one delivery to its queue without recalling the consumer's other deliveries. If `failure` is
-    /// set, the delivery counts as failed and the redelivery policy applies.
+    /// Returns one delivery to its queue without recalling the consumer's other deliveries. If
+    /// `failure` is set, the delivery counts as failed and the redelivery policy applies.
     pub(super) fn requeue_delivery(
         &mut self,
         key: ConsumerKey,
@@ -201,8 +205,9 @@ impl Machine {
         }
     }
 
-    /// Acknowledges a range of deliveries as part of transaction `id`. The message removals are submitted
-    /// to the store now rather than at commit, so that the commit needs only a small write.
+    /// Acknowledges a range of deliveries as part of transaction `id`. The message removals are
+    /// submitted to the store now rather than at commit, so that the commit needs only a small
+    /// write.
     fn acknowledge_in_transaction(&mut self, key: ConsumerKey, ack: &Ack, id: &TransactionId) {
         let transaction_key = transaction_key(key.0, id);
         let Some(consumer) = self.clients.consumer_mut(key).expected() else {
@@ -245,8 +250,8 @@ impl Machine {
         }
     }
 
-    /// Removes each delivery in `range` from the consumer's unacknowledged deliveries, and calls `handle`
-    /// with the key of the message's queue entry.
+    /// Removes each delivery in `range` from the consumer's unacknowledged deliveries, and calls
+    /// `handle` with the key of the message's queue entry.
     pub(super) fn settle_each(
         &mut self,
         key: ConsumerKey,
@@ -256,8 +261,8 @@ impl Machine {
         self.for_each_unacked(key, range, Consumer::settle, handle);
     }
 
-    /// Calls `update` on each of the consumer's unacknowledged messages whose delivery number is in `range`.
-    /// If `update` returns `true`, the message's delivery state is persisted.
+    /// Calls `update` on each of the consumer's unacknowledged messages whose delivery number is in
+    /// `range`. If `update` returns `true`, the message's delivery state is persisted.
     fn update_each(
         &mut self,
         key: ConsumerKey,
@@ -272,8 +277,8 @@ impl Machine {
         self.for_each_unacked(key, range, |_, _| (), handle);
     }
 
-    /// Calls `update_consumer` and then `handle` for each of the consumer's unacknowledged deliveries whose
-    /// sequence number is in `range`.
+    /// Calls `update_consumer` and then `handle` for each of the consumer's unacknowledged
+    /// deliveries whose sequence number is in `range`.
     fn for_each_unacked<T>(
         &mut self,
         key: ConsumerKey,
@@ -291,8 +296,8 @@ impl Machine {
         }
     }
 
-    /// Records that the consumer's deliveries up to and including delivery `number` reached the application.
-    /// Has no effect on a browser.
+    /// Records that the consumer's deliveries up to and including delivery `number` reached the
+    /// application. Has no effect on a browser.
     pub(super) fn mark_delivered(
         &mut self,
         key: ConsumerKey,
@@ -309,19 +314,19 @@ impl Machine {
         Ok(())
     }
 
-    /// Clears the recorded delivery attempt of a message, so that crash recovery does not increment the
-    /// message's delivery count.
+    /// Clears the recorded delivery attempt of a message, so that crash recovery does not increment
+    /// the message's delivery count.
     ///
-    /// The attempt must be cleared even if the message is about to be dead-lettered. Dead-lettering can fail
-    /// when the store is full, which leaves the message in its original queue.
+    /// The attempt must be cleared even if the message is about to be dead-lettered. Dead-lettering
+    /// can fail when the store is full, which leaves the message in its original queue.
     fn clear_attempt(&mut self, key: ConsumerKey, at: EntryKey) {
         if let Some(consumer) = self.clients.consumer(key).expected() {
             self.attempts.clear(consumer, at);
         }
     }
 
-    /// Updates the stored delivery attempts of every consumer whose deliveries changed during the current
-    /// state machine step.
+    /// Updates the stored delivery attempts of every consumer whose deliveries changed during the
+    /// current state machine step.
     pub(super) fn refresh_attempts(&mut self) {
         while let Some(key) = self.attempts.pop_dirty() {
             if let Some(consumer) = self.clients.consumer(key) {
@@ -340,7 +345,8 @@ fn can_be_transacted(kind: &AckKind) -> bool {
     )
 }
 
-/// Returns whether an acknowledgement implies that the application has received all deliveries up to its last one.
+/// Returns whether an acknowledgement implies that the application has received all deliveries up
+/// to its last one.
 fn is_cumulative(kind: &AckKind) -> bool {
     matches!(
         kind,

@@ -1,11 +1,14 @@
-//! Admin requests. These rules apply to the requests that purge, retry, move or copy queued messages:
+//! Admin requests. These rules apply to the requests that purge, retry, move or copy queued
+//! messages:
 //!
 //! - A message that is no longer in the queue is skipped.
 //! - An in-flight message can be copied, but cannot be purged, retried or moved.
 //! - A moved or copied message is appended to its new queue with its delivery count reset.
-//! - Copying needs free memory and store space. If either is exhausted, the copy fails instead of blocking.
+//! - Copying needs free memory and store space. If either is exhausted, the copy fails instead of
+//!   blocking.
 //! - A dead letter from a topic is retried only in the durable subscription that has failed on it.
-//! - A message is never moved to a topic without matching subscribers, because the message would be lost.
+//! - A message is never moved to a topic without matching subscribers, because the message would be
+//!   lost.
 
 use std::sync::Arc;
 
@@ -240,8 +243,8 @@ impl Machine {
         );
     }
 
-    /// Enqueues an imported message. If the target is a durable subscription, the message is added only to
-    /// that subscription and is not published to the topic.
+    /// Enqueues an imported message. If the target is a durable subscription, the message is added
+    /// only to that subscription and is not published to the topic.
     pub(super) fn complete_import(&mut self, request: RequestId, routed: RoutedMessage) {
         let audience = if routed.copies.is_empty() {
             Audience::All
@@ -319,8 +322,9 @@ impl Machine {
         )
     }
 
-    /// Restores a message's queue entry if the entry has been evicted from memory. An admin request selects
-    /// its messages by browsing the queue first, and an entry may be evicted before the request is executed.
+    /// Restores a message's queue entry if the entry has been evicted from memory. An admin request
+    /// selects its messages by browsing the queue first, and an entry may be evicted before the
+    /// request is executed.
     fn restore_browsed(
         &mut self,
         Location {
@@ -333,7 +337,8 @@ impl Machine {
         if let Some(queue) = self.destinations.queue(at.queue)
             && queue.backlog().pages().contains(at.position)
         {
-            // A job is browsed in the form in which it was sent, so `group_key` would not recognize it.
+            // A job is browsed in the form in which it was sent, so `group_key` would not recognize
+            // it.
             let group = match queue.job_ids() {
                 Some(_) => job::id(message).map(|id| job::key(&id)),
                 None => group_key(message),
@@ -364,8 +369,8 @@ impl Machine {
                 self.discard(at, DiscardReason::Purged);
                 return self.transfers.count(request, |counts| counts.done += 1);
             }
-            // A message sent directly to the dead-letter queue has no original destination. If it is parked
-            // (withheld from consumers), retry it in the same queue.
+            // A message sent directly to the dead-letter queue has no original destination. If it
+            // is parked (withheld from consumers), retry it in the same queue.
             AdminAction::Retry => match message.original_destination() {
                 Some(original) => Some(original),
                 None if self.destinations.entry(at).is_some_and(Entry::is_parked) => {
@@ -388,7 +393,8 @@ impl Machine {
         message.headers_mut().destination = destination;
         if matches!(action, AdminAction::Retry) {
             if message.original_destination().is_some() {
-                // The expiration of a dead letter applies only to its stay in the dead-letter queue.
+                // The expiration of a dead letter applies only to its stay in the dead-letter
+                // queue.
                 message.headers_mut().expiration = None;
             }
             remove_failure(&mut message);
@@ -398,7 +404,8 @@ impl Machine {
             .destination
             .as_ref()
             .filter(|to| !to.is_wildcard());
-        // The other recipients of a queue's forwarding rules have had their copies of a retried message.
+        // The other recipients of a queue's forwarding rules have had their copies of a retried
+        // message.
         let retry_queue = match destination {
             Some(to) if matches!(action, AdminAction::Retry) => self.destinations.find(to),
             _ => None,
@@ -442,7 +449,8 @@ impl Machine {
         self.store_admin_transfer(request, routed, source, reason, Audience::All);
     }
 
-    /// Moves a dead letter back into one subscription. The topic's other subscribers have had their copies.
+    /// Moves a dead letter back into one subscription. The topic's other subscribers have had their
+    /// copies.
     fn retry_in_subscription(
         &mut self,
         request: RequestId,
@@ -516,8 +524,8 @@ impl Machine {
                 },
             );
         } else {
-            // The target destination does not store the message, so enqueue it there before removing the
-            // original from the store.
+            // The target destination does not store the message, so enqueue it there before
+            // removing the original from the store.
             self.complete_admin_transfer(request, routed, source, audience);
             if let Some(removal) = removal {
                 self.writes.push(removal);
@@ -525,7 +533,8 @@ impl Machine {
         }
     }
 
-    /// Admits an operator's message for `destination`. It uses nobody's share, so its ticket is empty.
+    /// Admits an operator's message for `destination`. It uses nobody's share, so its ticket is
+    /// empty.
     fn admit_copy(&mut self, destination: &Destination, message: &Arc<Message>) -> bool {
         let demand = Demand::internal(
             destination.clone(),
@@ -563,8 +572,9 @@ impl Machine {
         self.transfers.count(request, |counts| counts.done += 1);
     }
 
-    /// Rolls back a move or copy after a store error. A moved message returns to its original queue position
-    /// and keeps its redelivery delay. Any pending redelivery to a specific consumer is restored as well.
+    /// Rolls back a move or copy after a store error. A moved message returns to its original queue
+    /// position and keeps its redelivery delay. Any pending redelivery to a specific consumer is
+    /// restored as well.
     pub(super) fn revert_admin_transfer(
         &mut self,
         request: RequestId,

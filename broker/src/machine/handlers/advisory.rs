@@ -39,7 +39,8 @@ impl Machine {
         }
     }
 
-    /// Publishes an advisory if the queue `key`, which is about to be deleted, backs a durable subscription.
+    /// Publishes an advisory if the queue `key`, which is about to be deleted, backs a durable
+    /// subscription.
     pub(super) fn advise_subscription_deleted(&mut self, key: QueueKey) {
         let Some(queue) = self.destinations.queue(key) else {
             return;
@@ -59,7 +60,8 @@ impl Machine {
         }
     }
 
-    /// Publishes an expiry advisory for the message if `is_expired` is set, or else a dead-letter advisory.
+    /// Publishes an expiry advisory for the message if `is_expired` is set, or else a dead-letter
+    /// advisory.
     pub(super) fn advise_removal(&mut self, at: EntryKey, is_expired: bool) {
         self.advisories.publish(|| {
             let entry = self.destinations.entry(at)?;
@@ -101,8 +103,8 @@ impl Machine {
             .publish(|| Notice::new(AdvisoryTopic::Full, destination, advisory()));
     }
 
-    /// Finds consumers whose prefetch window is full while messages are waiting. The check runs on a timer,
-    /// so it adds no cost to dispatch and ignores short bursts.
+    /// Finds consumers whose prefetch window is full while messages are waiting. The check runs on
+    /// a timer, so it adds no cost to dispatch and ignores short bursts.
     pub(super) fn check_slow_consumers(&mut self) {
         let full = self
             .clients

@@ -1,4 +1,5 @@
-//! Delivers advisories to their subscribers, and tells clients about deleted temporary destinations.
+//! Delivers advisories to their subscribers, and tells clients about deleted temporary
+//! destinations.
 
 use std::sync::Arc;
 
@@ -15,13 +16,14 @@ use crate::machine::tasks::Task;
 use crate::machine::warnings::WarningKind;
 use crate::reserved_names::is_internal;
 
-/// The number of pending advisories at which a subscriber counts as stalled. Advisories are exempt from flow
-/// control, so only this limit bounds their memory.
+/// The number of pending advisories at which a subscriber counts as stalled. Advisories are exempt
+/// from flow control, so only this limit bounds their memory.
 const MAX_PENDING_ADVISORIES: u64 = 10_000;
 
 impl Machine {
-    /// Publishes an advisory for a new consumer. If the consumer subscribes to advisory topics, also sends it
-    /// the advisories for existing connections, destinations, consumers and producers.
+    /// Publishes an advisory for a new consumer. If the consumer subscribes to advisory topics,
+    /// also sends it the advisories for existing connections, destinations, consumers and
+    /// producers.
     pub(super) fn advise_consumer(&mut self, connection: ConnectionKey, subscribe: &Subscribe) {
         let key = (connection, subscribe.subscription);
         let Ok(id) = self.clients.connection_id(connection) else {
@@ -79,8 +81,8 @@ impl Machine {
         self.schedule_slow_consumer_check();
     }
 
-    /// Announces events until the budget is spent, because one close can cause thousands for each of many recipients.
-    /// Returns whether there were any.
+    /// Announces events until the budget is spent, because one close can cause thousands for each
+    /// of many recipients. Returns whether there were any.
     pub(super) fn announce(&mut self) -> bool {
         if self.context.budget().is_spent() && self.tasks.contains(Task::Announce) {
             return false;
@@ -96,7 +98,8 @@ impl Machine {
         has_announced
     }
 
-    /// Reports one deleted temporary destination or enqueues one advisory. Returns `false` if none is pending.
+    /// Reports one deleted temporary destination or enqueues one advisory. Returns `false` if none
+    /// is pending.
     fn announce_next(&mut self) -> bool {
         if let Some(deleted) = self.destinations.temporaries().pop_unannounced() {
             for notification in self.destinations.temporaries().notify(&deleted) {
@@ -138,9 +141,9 @@ impl Machine {
         }
     }
 
-    /// Returns whether an advisory subscriber's queue has space for `notice`. If the queue is full and
-    /// `notice` reports a state change, closes the subscriber. The subscriber must then resubscribe, which
-    /// gives it the current state.
+    /// Returns whether an advisory subscriber's queue has space for `notice`. If the queue is full
+    /// and `notice` reports a state change, closes the subscriber. The subscriber must then
+    /// resubscribe, which gives it the current state.
     fn admit_notice(&mut self, key: QueueKey, notice: &Notice) -> bool {
         let Some(queue) = self.destinations.queue(key).expected() else {
             return false;

@@ -8,8 +8,8 @@ use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 
 impl Machine {
-    /// Dispatches messages to a browser. Stops at the end of the queue, when credit runs out, or when a
-    /// message must be paged in.
+    /// Dispatches messages to a browser. Stops at the end of the queue, when credit runs out, or
+    /// when a message must be paged in.
     pub(super) fn poll_browser(&mut self, key: ConsumerKey) {
         let (mut skips, now) = (self.context.limits().skips, self.context.wall());
         while let Some(browser) = self.clients.browser_mut(key).expected()

@@ -13,11 +13,13 @@ use crate::machine::errors::invalid_destination;
 use crate::machine::ids::ConnectionKey;
 use crate::machine::state::Machine;
 
-/// The size of headers and properties up to which no selector can make a send to a single topic fail.
+/// The size of headers and properties up to which no selector can make a send to a single topic
+/// fail.
 const ORDINARY_HEADER_BYTES: usize = 4 * 1024;
 /// The cost up to which a selector is always accepted, whatever other subscribers have asked for.
 const SIMPLE_SELECTOR_COST: u64 = 10_000;
-/// The most that one user's durable selectors may cost for a message with the largest headers. It is about 30 scans.
+/// The most that one user's durable selectors may cost for a message with the largest headers. It
+/// is about 30 scans.
 const MAX_USER_SELECTOR_COST: u64 = MAX_ATOMIC_COST / 2;
 
 /// The most queue names that the wildcards of one composite consumer may be compared with.
@@ -32,8 +34,8 @@ impl Machine {
         self.check_routing_cost(message)
     }
 
-    /// Checks the cost of finding the recipients that store `message`. They share one store operation, so they
-    /// must be found in one step.
+    /// Checks the cost of finding the recipients that store `message`. They share one store
+    /// operation, so they must be found in one step.
     pub(super) fn check_routing_cost(&self, message: &Message) -> Result<(), ProviderError> {
         let Some(to) = &message.headers().destination else {
             return Ok(());
@@ -42,8 +44,8 @@ impl Machine {
             return Ok(());
         }
         let size = message.header_size();
-        // A broker has a guard if it has users. `check_user_selectors` has then limited each of them, and a subscriber
-        // must not be able to make another user's send fail.
+        // A broker has a guard if it has users. `check_user_selectors` has then limited each of
+        // them, and a subscriber must not be able to make another user's send fail.
         let has_users = self.destinations.config().schedule_guard.is_some();
         let needs_check = to.is_composite() || (size > ORDINARY_HEADER_BYTES && !has_users);
         if !needs_check || self.destinations.is_routing_affordable(to, size) {
@@ -61,7 +63,8 @@ impl Machine {
         Err(invalid_destination(to, reason))
     }
 
-    /// Checks the cost of finding a new consumer's queues. A single wildcard visits each queue once, and always passes.
+    /// Checks the cost of finding a new consumer's queues. A single wildcard visits each queue
+    /// once, and always passes.
     pub(super) fn check_search_cost(&self, pattern: &Destination) -> Result<(), ProviderError> {
         if !pattern.is_composite() || pattern.is_topic() {
             return Ok(());
@@ -80,7 +83,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Checks that a new durable subscription keeps its user's selectors affordable for the largest headers.
+    /// Checks that a new durable subscription keeps its user's selectors affordable for the largest
+    /// headers.
     pub(super) fn check_user_selectors(
         &self,
         connection: ConnectionKey,

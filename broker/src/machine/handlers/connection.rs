@@ -33,8 +33,9 @@ impl Machine {
         self.clients.add_producer(key, session, charge)
     }
 
-    /// Closes a consumer or browser. `last_delivered` is the highest delivery number that the application
-    /// received. The session can still acknowledge the received messages after the consumer is closed.
+    /// Closes a consumer or browser. `last_delivered` is the highest delivery number that the
+    /// application received. The session can still acknowledge the received messages after the
+    /// consumer is closed.
     pub(super) fn close_consumer(
         &mut self,
         key: ConsumerKey,
@@ -56,7 +57,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Stops dispatching to a consumer, and releases its prefetched messages and pending redeliveries.
+    /// Stops dispatching to a consumer, and releases its prefetched messages and pending
+    /// redeliveries.
     fn stop_consumer(&mut self, key: ConsumerKey) {
         self.advisories.close(EndpointKey::Consumer(key));
         let Some(consumer) = self.clients.consumer_mut(key).expected() else {
@@ -138,8 +140,8 @@ impl Machine {
         }
     }
 
-    /// Closes a consumer and treats its unacknowledged deliveries as failed. The messages are requeued,
-    /// unless a pending transaction has acknowledged them.
+    /// Closes a consumer and treats its unacknowledged deliveries as failed. The messages are
+    /// requeued, unless a pending transaction has acknowledged them.
     pub(super) fn abort_consumer(&mut self, key: ConsumerKey, cause: &Cause) {
         self.stop_consumer(key);
         self.settle_each(key, 0..=u64::MAX, |machine, at| {
@@ -169,7 +171,8 @@ impl Machine {
             self.context.schedule_queue(queue);
         }
         queue.shrink_if_empty();
-        // The count still includes the consumer, because a subscriber has one queue and never detaches from it early.
+        // The count still includes the consumer, because a subscriber has one queue and never
+        // detaches from it early.
         if matches!(queue.kind(), QueueKind::NonDurable(..)) && queue.usage().consumers() == 1 {
             self.delete_queue(queue_key, DiscardReason::SubscriberClosed);
         } else if was_exclusive {
@@ -192,8 +195,8 @@ impl Machine {
         }
     }
 
-    /// Rolls back the active transactions and deletes the temporary destinations of a client that has gone, while
-    /// its connection stays open for blocked sends.
+    /// Rolls back the active transactions and deletes the temporary destinations of a client that
+    /// has gone, while its connection stays open for blocked sends.
     pub(super) fn release_departed_client(&mut self, connection: ConnectionKey, cause: &Cause) {
         for transaction in self.transactions.disconnect(connection) {
             self.abort_transaction(&transaction, Some(cause));
@@ -203,7 +206,8 @@ impl Machine {
         }
     }
 
-    /// Closes a connection as if it had been lost, and reports `error` to its client. Returns `false` if it is not open.
+    /// Closes a connection as if it had been lost, and reports `error` to its client. Returns
+    /// `false` if it is not open.
     pub(super) fn evict_connection(
         &mut self,
         connection: ConnectionKey,
@@ -229,8 +233,8 @@ impl Machine {
         true
     }
 
-    /// Closes a connection that has too many unsettled deliveries. Withholding messages instead would hang a client that
-    /// acknowledges only after it has received more.
+    /// Closes a connection that has too many unsettled deliveries. Withholding messages instead
+    /// would hang a client that acknowledges only after it has received more.
     pub(super) fn evict_if_over_limit(&mut self, connection: ConnectionKey) {
         if let Some(tally) = self.clients.consumer_tally(connection)
             && let Err(error) = tally.check_consumers()
@@ -239,8 +243,9 @@ impl Machine {
         }
     }
 
-    /// Closes a connection and its sessions, deletes its temporary destinations, and rolls back its active
-    /// transactions. Transactions that are already prepared or committing are not rolled back.
+    /// Closes a connection and its sessions, deletes its temporary destinations, and rolls back its
+    /// active transactions. Transactions that are already prepared or committing are not rolled
+    /// back.
     pub(super) fn close_connection(&mut self, connection: ConnectionKey, cause: &Cause) {
         self.abandon_work(connection, cause);
         while let Some(session) = self.clients.first_session(connection) {

@@ -1,7 +1,8 @@
 //! Dead-lettering of failed and expired messages.
 //!
-//! If the message body is paged out or the store rejects the write, dead-lettering is retried later. In the
-//! meantime, the message stays in its original queue and is reported as pending, but is not delivered.
+//! If the message body is paged out or the store rejects the write, dead-lettering is retried
+//! later. In the meantime, the message stays in its original queue and is reported as pending, but
+//! is not delivered.
 
 use std::sync::Arc;
 
@@ -35,8 +36,9 @@ impl Machine {
         Arc::unwrap_or_clone(Policy::resolve(self.destinations.config(), destination).redelivery)
     }
 
-    /// Moves a failed message to its dead-letter queue. If the message is already in the last dead-letter
-    /// queue of a chain, it is parked instead: it stays there but is no longer delivered.
+    /// Moves a failed message to its dead-letter queue. If the message is already in the last
+    /// dead-letter queue of a chain, it is parked instead: it stays there but is no longer
+    /// delivered.
     pub(super) fn dead_letter(&mut self, at: EntryKey, cause: &Cause) {
         let Some(entry) = self.dlq_entry(at, cause) else {
             return self.move_to_dlq(at, Some(cause));
@@ -45,8 +47,8 @@ impl Machine {
         self.requeue_changed(at, None);
     }
 
-    /// Dead-letters an undeliverable message. If the message is already in a DLQ that has no DLQ of its own,
-    /// requeues the message with a delay instead.
+    /// Dead-letters an undeliverable message. If the message is already in a DLQ that has no DLQ of
+    /// its own, requeues the message with a delay instead.
     pub(super) fn handle_undeliverable(
         &mut self,
         at: EntryKey,
@@ -61,8 +63,8 @@ impl Machine {
         self.requeue_changed(at, None);
     }
 
-    /// Returns the entry at `at` if it is in a dead-letter queue that has no dead-letter queue of its own, and its
-    /// consumer has named none either.
+    /// Returns the entry at `at` if it is in a dead-letter queue that has no dead-letter queue of
+    /// its own, and its consumer has named none either.
     fn dlq_entry(&mut self, at: EntryKey, cause: &Cause) -> Option<&mut Entry> {
         if cause.dead_letter_queue.is_some() {
             return None;
@@ -73,8 +75,8 @@ impl Machine {
         self.destinations.entry_mut(at)
     }
 
-    /// Expires a message when its expiry timer fires. An in-flight message is left alone, so that its
-    /// consumer can still acknowledge it. Such a message expires only if it is later requeued.
+    /// Expires a message when its expiry timer fires. An in-flight message is left alone, so that
+    /// its consumer can still acknowledge it. Such a message expires only if it is later requeued.
     pub(super) fn on_expiry(&mut self, at: EntryKey) {
         self.context.budget().charge(TIMER_COST);
         let Some(entry) = self.destinations.entry(at) else {
@@ -95,8 +97,8 @@ impl Machine {
         }
     }
 
-    /// Moves a message to its dead-letter queue, or discards the message if the policy says so. `failure` is
-    /// `None` for an expired message.
+    /// Moves a message to its dead-letter queue, or discards the message if the policy says so.
+    /// `failure` is `None` for an expired message.
     fn move_to_dlq(&mut self, at: EntryKey, failure: Option<&Cause>) {
         let Some(queue) = self.destinations.queue_mut(at.queue) else {
             return;
@@ -198,9 +200,9 @@ impl Machine {
             .push_transfer(operations, OnStored::DeadLetter { routed, source });
     }
 
-    /// Starts moving a message by removing it from its source queue. Returns the removed entry, which is
-    /// needed to undo a failed move. The entry's body is paged out if possible, so that the message is not
-    /// held in memory twice.
+    /// Starts moving a message by removing it from its source queue. Returns the removed entry,
+    /// which is needed to undo a failed move. The entry's body is paged out if possible, so that
+    /// the message is not held in memory twice.
     pub(super) fn begin_transfer(
         &mut self,
         at: EntryKey,
@@ -218,8 +220,8 @@ impl Machine {
         }))
     }
 
-    /// Enqueues a moved or copied message at its new destination. For a move, also frees the original
-    /// message.
+    /// Enqueues a moved or copied message at its new destination. For a move, also frees the
+    /// original message.
     pub(super) fn complete_transfer(
         &mut self,
         routed: RoutedMessage,
@@ -231,8 +233,8 @@ impl Machine {
         }
     }
 
-    /// Handles a store error while dead-lettering a message. Puts the message back in its original queue and
-    /// schedules another attempt to dead-letter it.
+    /// Handles a store error while dead-lettering a message. Puts the message back in its original
+    /// queue and schedules another attempt to dead-letter it.
     pub(super) fn defer_dead_letter(
         &mut self,
         routed: RoutedMessage,
@@ -296,8 +298,9 @@ impl Machine {
         }
     }
 
-    /// Retries the deferred move of a message to its dead-letter queue. Does nothing and returns `false` if
-    /// no such move is pending, or if the message belongs to a durable subscription that is being replaced.
+    /// Retries the deferred move of a message to its dead-letter queue. Does nothing and returns
+    /// `false` if no such move is pending, or if the message belongs to a durable subscription that
+    /// is being replaced.
     pub(super) fn resume_dead_letter(&mut self, at: EntryKey) -> bool {
         let entry = self.destinations.entry(at).filter(|entry| {
             entry.state() == EntryState::AwaitingDeadLetter
@@ -321,8 +324,8 @@ impl Machine {
         true
     }
 
-    /// Delays the response to a poison ack if its message is paged out. A confirmed ack must survive a crash, and
-    /// the move cannot be stored without the body.
+    /// Delays the response to a poison ack if its message is paged out. A confirmed ack must
+    /// survive a crash, and the move cannot be stored without the body.
     pub(super) fn hold_ack_for_page_in(&mut self, at: EntryKey, request: RequestId) {
         if request != RequestId::ONE_WAY
             && self.awaits_page_in(at)
@@ -336,8 +339,8 @@ impl Machine {
         }
     }
 
-    /// Stops holding the poison acks whose messages have been moved or removed. Fails those whose messages have been
-    /// quarantined, because a restart delivers such a message again.
+    /// Stops holding the poison acks whose messages have been moved or removed. Fails those whose
+    /// messages have been quarantined, because a restart delivers such a message again.
     pub(super) fn release_poison_acks(&mut self) {
         if self.transfers.awaiting_page_in.is_empty() {
             return;
@@ -367,8 +370,9 @@ impl Machine {
             .is_some_and(|entry| entry.state() == EntryState::AwaitingDeadLetter)
     }
 
-    /// Resumes message expiry and dead-lettering for a durable subscription's queue. Both are suspended while
-    /// a client replaces the subscription, so they must resume if the replacement fails.
+    /// Resumes message expiry and dead-lettering for a durable subscription's queue. Both are
+    /// suspended while a client replaces the subscription, so they must resume if the replacement
+    /// fails.
     pub(super) fn resume_queue(&mut self, key: QueueKey) {
         let Some(queue) = self.destinations.queue_mut(key).expected() else {
             return;
@@ -405,8 +409,9 @@ fn subscriber_of(kind: &QueueKind) -> Subscriber {
     Subscriber::new(&kind, client_id, None)
 }
 
-/// Returns whether ActiveMQ's Java client rejected a message only because it had already received it. This
-/// happens if a failover loses the acknowledgement. The client can be wrong, so the message is kept.
+/// Returns whether ActiveMQ's Java client rejected a message only because it had already received
+/// it. This happens if a failover loses the acknowledgement. The client can be wrong, so the
+/// message is kept.
 fn is_suppressed_duplicate(cause: &Cause) -> bool {
     let Some(text) = cause.text.strip_prefix("java.lang.Throwable: ") else {
         return false;

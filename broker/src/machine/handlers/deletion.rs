@@ -1,7 +1,8 @@
 //! Deletion of queues, topics and durable subscriptions, on request or after a timeout.
 //!
-//! A destination is never deleted while a pending operation could still enqueue or requeue a message there.
-//! If a send races with a deletion, either the deletion is refused or the send recreates the destination.
+//! A destination is never deleted while a pending operation could still enqueue or requeue a
+//! message there. If a send races with a deletion, either the deletion is refused or the send
+//! recreates the destination.
 
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ use crate::reserved_names;
 const CHECKS_PER_TIMEOUT: u32 = 4;
 const MIN_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of deletions and updates in one cleanup pass, which keeps cleanup from starving other
-/// work. The limit applies separately to destinations and to subscriptions.
+/// The maximum number of deletions and updates in one cleanup pass, which keeps cleanup from
+/// starving other work. The limit applies separately to destinations and to subscriptions.
 const MAX_CHANGES: usize = 256;
 
 impl Machine {
@@ -67,7 +68,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns the reason why a destination or a subscription's queue cannot be deleted now, if any.
+    /// Returns the reason why a destination or a subscription's queue cannot be deleted now, if
+    /// any.
     pub(super) fn reason_in_use(&self, target: Target) -> Option<&'static str> {
         let queues = || self.destinations.queues_of(target);
         if queues().any(|queue| queue.usage().consumers() > 0) {
@@ -171,8 +173,9 @@ impl Machine {
         }
     }
 
-    /// Starts the offline timeout of durable subscriptions that have lost their consumer, and deletes
-    /// subscriptions whose timeout has expired. Returns the number of subscriptions updated or deleted.
+    /// Starts the offline timeout of durable subscriptions that have lost their consumer, and
+    /// deletes subscriptions whose timeout has expired. Returns the number of subscriptions updated
+    /// or deleted.
     fn clean_up_subscriptions(&mut self) -> usize {
         let Some(timeout) = self.destinations.config().offline_subscription_timeout else {
             return 0;

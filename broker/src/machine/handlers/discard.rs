@@ -38,16 +38,19 @@ impl Machine {
         }
     }
 
-    /// Reports a message that no subscription of its topic has received, unless it has another recipient.
+    /// Reports a message that no subscription of its topic has received, unless it has another
+    /// recipient.
     pub(super) fn report_if_unmatched(&mut self, routed: &RoutedMessage) {
         let Some(topic) = self.destinations.name(routed.target) else {
             return;
         };
-        // The copy for a wildcard subscription is covered by the topic to which the message was published.
+        // The copy for a wildcard subscription is covered by the topic to which the message was
+        // published.
         if !topic.is_physical() || !routed.copies.is_empty() {
             return;
         }
-        // A transaction enqueues the copies separately, so `routed` may not list the other recipients.
+        // A transaction enqueues the copies separately, so `routed` may not list the other
+        // recipients.
         let has_recipients = routed.message.body().and_then(|body| {
             self.destinations
                 .has_recipients(topic, body, self.context.budget())

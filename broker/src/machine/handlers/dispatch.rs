@@ -1,10 +1,11 @@
 //! Dispatches queued messages to consumers.
 //!
-//! Command handlers do not dispatch directly. They add the affected queues and consumers to a work list. The
-//! list is processed after the handlers return, so the dispatcher never sees a partly applied operation.
+//! Command handlers do not dispatch directly. They add the affected queues and consumers to a work
+//! list. The list is processed after the handlers return, so the dispatcher never sees a partly
+//! applied operation.
 //!
-//! Expiry timers fire at the start of each state machine step, but a mass expiry takes several steps. The
-//! dispatcher therefore checks the expiration of each message.
+//! Expiry timers fire at the start of each state machine step, but a mass expiry takes several
+//! steps. The dispatcher therefore checks the expiration of each message.
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
@@ -24,15 +25,17 @@ enum RunEnd {
     /// This consumer can take no more messages.
     Saturated(ConsumerKey),
     Expired(EntryKey),
-    /// This message was already past its redelivery limit, which this consumer has set, when it was recovered.
+    /// This message was already past its redelivery limit, which this consumer has set, when it was
+    /// recovered.
     Exhausted(EntryKey, ConsumerKey),
 }
 
 impl Machine {
-    /// Admits blocked sends, dispatches messages and pages out idle messages, until no work remains.
+    /// Admits blocked sends, dispatches messages and pages out idle messages, until no work
+    /// remains.
     ///
-    /// Blocked sends are admitted before queues are dispatched, because a blocked message may have a higher
-    /// priority than the queued messages.
+    /// Blocked sends are admitted before queues are dispatched, because a blocked message may have
+    /// a higher priority than the queued messages.
     pub(super) fn run_until_idle(&mut self) {
         loop {
             while let Some(key) = self.context.pop_due_consumer() {
@@ -68,8 +71,8 @@ impl Machine {
         }
     }
 
-    /// Schedules the next of the queues that wait for the consumer `key`. The following queue gets its turn only if
-    /// this queue leaves some of the consumer's credit unused.
+    /// Schedules the next of the queues that wait for the consumer `key`. The following queue gets
+    /// its turn only if this queue leaves some of the consumer's credit unused.
     fn give_turn(&mut self, key: ConsumerKey) {
         let Some(consumer) = self.clients.consumer_mut(key) else {
             return;
@@ -88,9 +91,9 @@ impl Machine {
         }
     }
 
-    /// Dispatches a queue's ready messages to its consumers. A consumer stops receiving when it runs out of
-    /// credit or when its next message must first be loaded from the store. Returns `false` if the step's budget
-    /// ran out first.
+    /// Dispatches a queue's ready messages to its consumers. A consumer stops receiving when it
+    /// runs out of credit or when its next message must first be loaded from the store. Returns
+    /// `false` if the step's budget ran out first.
     fn dispatch_ready(&mut self, queue_key: QueueKey) -> bool {
         let Some(queue) = self.destinations.queue_mut(queue_key) else {
             return true;
@@ -138,7 +141,8 @@ impl Machine {
         if unwanted.is_empty() && !needs_read_ahead && !queue.dispatcher().has_stalled() {
             return is_complete;
         }
-        // Paging normally keeps the oldest messages in memory. Unwanted ones must not crowd out newer matches.
+        // Paging normally keeps the oldest messages in memory. Unwanted ones must not crowd out
+        // newer matches.
         if self.pager.is_enabled() && queue.is_persistent() {
             for position in unwanted {
                 if self.cache.used() > self.cache.limit() / 4 {
@@ -151,7 +155,8 @@ impl Machine {
         is_complete
     }
 
-    /// Dispatches a queue's messages until something else has to be done. Returns `None` if the state is inconsistent.
+    /// Dispatches a queue's messages until something else has to be done. Returns `None` if the
+    /// state is inconsistent.
     fn dispatch_run(&mut self, queue_key: QueueKey) -> Option<RunEnd> {
         let queue = self.destinations.queue_mut(queue_key)?;
         let (max_skips, now) = (self.context.limits().skips, self.context.wall());
@@ -195,7 +200,8 @@ impl Machine {
     }
 
     /// Dispatches a consumer's pending redeliveries in order. Stops at the first delayed, paged-out
-    /// or expired message. The timer of an expired message removes it and schedules the consumer again.
+    /// or expired message. The timer of an expired message removes it and schedules the consumer
+    /// again.
     fn dispatch_reserved(&mut self, key: ConsumerKey) {
         let mut has_dispatched = false;
         while let Some(consumer) = self.clients.consumer_mut(key)
@@ -216,7 +222,8 @@ impl Machine {
             self.context.budget().charge(MESSAGE_COST);
             has_dispatched = true;
             if queue.is_paused() {
-                // The reservation would keep the consumer from its other queues for the whole pause.
+                // The reservation would keep the consumer from its other queues for the whole
+                // pause.
                 consumer.unreserve(queue.key().at(position));
                 queue
                     .backlog_mut()
@@ -224,7 +231,8 @@ impl Machine {
                 continue;
             }
             if entry.is_paged_out() {
-                // Each consumer loads one reserved message at a time, so the read-ahead limits do not apply.
+                // Each consumer loads one reserved message at a time, so the read-ahead limits do
+                // not apply.
                 if let Some(id) = queue.backlog_mut().begin_load(position) {
                     self.pager.load_for_queue(id, queue.key().at(position));
                 }
@@ -242,11 +250,11 @@ impl Machine {
         self.sync_dispatcher(key);
     }
 
-    /// Frees the records of dispatched messages (see `dispatch_marks`) that crash recovery no longer needs,
-    /// because those messages have been acknowledged.
+    /// Frees the records of dispatched messages (see `dispatch_marks`) that crash recovery no
+    /// longer needs, because those messages have been acknowledged.
     ///
-    /// Call this after submitting the current step's store batches, so that a record is not overwritten
-    /// before the acks are stored.
+    /// Call this after submitting the current step's store batches, so that a record is not
+    /// overwritten before the acks are stored.
     pub(super) fn sweep_marks(&mut self) {
         if !self.late_states.has_waiting() {
             self.marks
@@ -283,8 +291,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Sends the deferred replies to requests that subscribe, change the prefetch or drain credit. A reply is
-    /// sent only after the available messages have been dispatched to the requesting consumer.
+    /// Sends the deferred replies to requests that subscribe, change the prefetch or drain credit.
+    /// A reply is sent only after the available messages have been dispatched to the requesting
+    /// consumer.
     pub(super) fn confirm_dispatched(&mut self) {
         let queue = |key| self.destinations.queue(key);
         let is_filling = |queue: &Queue| {
@@ -303,9 +312,9 @@ impl Machine {
         }
     }
 
-    /// Drops messages from a queue that exceeds its length limit, if the queue's policy allows dropping. This
-    /// runs after dispatch, so that a burst of messages fills the consumers' prefetch buffers before any
-    /// message is dropped.
+    /// Drops messages from a queue that exceeds its length limit, if the queue's policy allows
+    /// dropping. This runs after dispatch, so that a burst of messages fills the consumers'
+    /// prefetch buffers before any message is dropped.
     fn trim(&mut self, key: QueueKey) {
         while self.destinations.has_policies()
             && let Some(queue) = self.destinations.queue(key)

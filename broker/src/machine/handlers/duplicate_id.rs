@@ -1,8 +1,9 @@
-//! Drops a message if its destination has already received the same application-supplied duplicate id from
-//! the same user.
+//! Drops a message if its destination has already received the same application-supplied duplicate
+//! id from the same user.
 //!
-//! A send *claims* its id until its outcome is known. Once the send is stored or committed, the broker
-//! remembers the id. If the send fails, the broker releases the claim, so that the application can retry.
+//! A send *claims* its id until its outcome is known. Once the send is stored or committed, the
+//! broker remembers the id. If the send fails, the broker releases the claim, so that the
+//! application can retry.
 
 use std::time::Duration;
 

@@ -13,8 +13,8 @@ use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 
 impl Machine {
-    /// Enqueues a message on its queue, or on every matching subscription of its topic. `from` is the
-    /// publisher's connection, used for `no_local` filtering.
+    /// Enqueues a message on its queue, or on every matching subscription of its topic. `from` is
+    /// the publisher's connection, used for `no_local` filtering.
     pub(super) fn enqueue_routed(
         &mut self,
         mut routed: RoutedMessage,
@@ -50,13 +50,14 @@ impl Machine {
         }
     }
 
-    /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the
-    /// message was routed, discards the message.
+    /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted
+    /// since the message was routed, discards the message.
     pub(super) fn enqueue(&mut self, key: QueueKey, message: MessageRef, reason: EnqueueReason) {
         self.enqueue_charged(key, message, reason, None);
     }
 
-    /// Like [`Self::enqueue`], but the queue keeps `store_charge` for as long as it stores the message.
+    /// Like [`Self::enqueue`], but the queue keeps `store_charge` for as long as it stores the
+    /// message.
     pub(super) fn enqueue_charged(
         &mut self,
         key: QueueKey,

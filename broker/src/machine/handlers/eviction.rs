@@ -13,10 +13,11 @@ use crate::machine::warnings::WarningKind;
 use crate::policy::FullPolicy;
 
 impl Machine {
-    /// Drops messages to free memory for a send, if the full policy is `DropOldest`. Returns its ticket if enough
-    /// memory was freed.
+    /// Drops messages to free memory for a send, if the full policy is `DropOldest`. Returns its
+    /// ticket if enough memory was freed.
     ///
-    /// The caller must then accept the send at once, so that other blocked sends do not take that memory.
+    /// The caller must then accept the send at once, so that other blocked sends do not take that
+    /// memory.
     pub(super) fn evict_for(&mut self, demand: &Demand, limit: Limit) -> Option<Ticket> {
         let (deciding, used_before) = (self.deciding_demand(demand), self.cache.used());
         if !self.evict_from_recipient(&deciding, limit) {
@@ -67,11 +68,11 @@ impl Machine {
         true
     }
 
-    /// Chooses the oldest messages to drop to free memory for a new message. Returns `None` if dropping
-    /// messages cannot free enough.
+    /// Chooses the oldest messages to drop to free memory for a new message. Returns `None` if
+    /// dropping messages cannot free enough.
     ///
-    /// It is always enough to free as many bytes as the new message needs, even if memory usage remains over
-    /// the limit.
+    /// It is always enough to free as many bytes as the new message needs, even if memory usage
+    /// remains over the limit.
     fn choose_victims(&self, demand: &Demand) -> Option<Vec<EntryKey>> {
         let target = self.destinations.find(&demand.destination)?;
         let own_limit = self
@@ -111,8 +112,8 @@ impl Machine {
         None
     }
 
-    /// Drops a message that is waiting for dispatch, in order to enforce a limit. `reason` builds the
-    /// explanation for the warning.
+    /// Drops a message that is waiting for dispatch, in order to enforce a limit. `reason` builds
+    /// the explanation for the warning.
     pub(super) fn evict(&mut self, at: EntryKey, reason: impl FnOnce(&Self) -> String) {
         let key = at.queue;
         self.warn_queue(key, WarningKind::Eviction, |it| {

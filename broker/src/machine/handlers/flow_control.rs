@@ -24,18 +24,20 @@ use crate::reserved_names::public_name;
 /// How many of the destinations with the highest memory usage are listed in a memory-limit error.
 const REPORTED_DESTINATIONS: usize = 3;
 
-/// The review of blocked sends stops at `1 / REVIEW_DIVISOR` of the budget, because every client's commands restart it
-/// and need the rest for their dispatch.
+/// The review of blocked sends stops at `1 / REVIEW_DIVISOR` of the budget, because every client's
+/// commands restart it and need the rest for their dispatch.
 const REVIEW_DIVISOR: u64 = 8;
 
-/// The cost from which a blocked send is not checked in every review. Each acknowledgement starts a review, so the work
-/// for a send would otherwise grow with the square of its recipients.
+/// The cost from which a blocked send is not checked in every review. Each acknowledgement starts a
+/// review, so the work for a send would otherwise grow with the square of its recipients.
 const EXPENSIVE_CHECK_COST: u64 = 256 * ADMISSION_COST;
-/// The time until such a send is checked again, as a multiple of the check's cost: 250 ms for 10,000 recipients.
+/// The time until such a send is checked again, as a multiple of the check's cost: 250 ms for
+/// 10,000 recipients.
 const RECHECK_DELAY_FACTOR: u64 = 25;
 
 impl Machine {
-    /// Admits a new send unless it would overtake a blocked one. Otherwise returns the resource that it must wait for.
+    /// Admits a new send unless it would overtake a blocked one. Otherwise returns the resource
+    /// that it must wait for.
     pub(super) fn admit_send(
         &mut self,
         request: &SendRequest,
@@ -91,8 +93,9 @@ impl Machine {
 
     /// Chooses the [`Lane`] in which a blocked send waits.
     ///
-    /// A send from a message handler uses its producer's private lane, so that it is not stuck behind other
-    /// producers. An oversized send also uses the private lane, so that it does not hold up other producers.
+    /// A send from a message handler uses its producer's private lane, so that it is not stuck
+    /// behind other producers. An oversized send also uses the private lane, so that it does not
+    /// hold up other producers.
     fn lane(&self, request: &SendRequest, demand: &Demand) -> Lane {
         if demand.origin == Origin::Handler || demand.size > self.cache.shared_limit() {
             Lane::Producer(request.producer_key())
@@ -173,8 +176,8 @@ impl Machine {
         }
     }
 
-    /// Removes and returns the oldest blocked send that now fits in memory. Only the first send in each [`Lane`] is
-    /// considered. Records in the `Shortage` why the older ones do not fit.
+    /// Removes and returns the oldest blocked send that now fits in memory. Only the first send in
+    /// each [`Lane`] is considered. Records in the `Shortage` why the older ones do not fit.
     fn pop_memory_waiter(&mut self) -> Option<(BlockedSend, Ticket)> {
         if self.admission.memory_waiters().is_empty()
             || self.tasks.contains(Task::Admit)
@@ -223,7 +226,8 @@ impl Machine {
                 Ok(ticket) => return Some((self.admission.remove(number)?, ticket)),
                 Err(limit) => limit,
             };
-            // One expensive send must not take the budget from the dispatch that would make room for it.
+            // One expensive send must not take the budget from the dispatch that would make room
+            // for it.
             self.context.budget().cap_at_part(REVIEW_DIVISOR);
             let shortage = self.admission.shortage();
             if limit == Limit::BrokerMemory {
@@ -238,7 +242,8 @@ impl Machine {
             }
             shortage.next = number + 1;
         }
-        // The next review waits for a later step, so that the findings of this one are acted on first.
+        // The next review waits for a later step, so that the findings of this one are acted on
+        // first.
         if self.admission.shortage().end_review(self.cache.used()) {
             self.tasks.push(Task::Admit);
         }
@@ -258,8 +263,8 @@ impl Machine {
         }
     }
 
-    /// Fails a blocked send, either because the send timed out or because its destination is configured to
-    /// reject sends when full.
+    /// Fails a blocked send, either because the send timed out or because its destination is
+    /// configured to reject sends when full.
     pub(super) fn fail_blocked_send(&mut self, number: u64) {
         let waits_for_memory = self.admission.memory_waiters().get(number).is_some();
         let resource = if waits_for_memory {
@@ -343,15 +348,16 @@ impl Machine {
         self.reject_send(blocked.request, &blocked.send, &error);
     }
 
-    /// Handles the store becoming full. Persistent sends that were waiting for memory now wait for store
-    /// space instead, so that they do not hold up non-persistent sends from other producers.
+    /// Handles the store becoming full. Persistent sends that were waiting for memory now wait for
+    /// store space instead, so that they do not hold up non-persistent sends from other producers.
     pub(super) fn on_store_full(&mut self, reason: &Arc<str>) {
         self.admission.on_store_full(reason);
         self.move_memory_waiters();
     }
 
-    /// Continues [`Self::on_store_full`] until the budget is spent. No send that waits for memory is admitted meanwhile.
-    /// A producer's later sends follow its first one that waits for the store, so that they keep their order.
+    /// Continues [`Self::on_store_full`] until the budget is spent. No send that waits for memory
+    /// is admitted meanwhile. A producer's later sends follow its first one that waits for the
+    /// store, so that they keep their order.
     pub(super) fn move_memory_waiters(&mut self) {
         while self.admission.store_full_reason().is_some()
             && let Some(blocked) = self
@@ -374,8 +380,8 @@ impl Machine {
         }
     }
 
-    /// Blocks a send that the store rejected for lack of space, so that the send is retried later. The send
-    /// keeps its original place in the arrival order and its original deadline.
+    /// Blocks a send that the store rejected for lack of space, so that the send is retried later.
+    /// The send keeps its original place in the arrival order and its original deadline.
     pub(super) fn block_rejected_send(
         &mut self,
         request: SendRequest,
@@ -416,8 +422,8 @@ impl Machine {
         }
     }
 
-    /// Applies the destination's [`FullPolicy`] to each send that is still blocked. Depending on the policy,
-    /// the broker rejects the send, drops a queued message or emits a warning.
+    /// Applies the destination's [`FullPolicy`] to each send that is still blocked. Depending on
+    /// the policy, the broker rejects the send, drops a queued message or emits a warning.
     ///
     /// Returns `true` if the caller should try again to admit the blocked sends.
     pub(super) fn apply_full_policies(&mut self) -> bool {
@@ -426,7 +432,8 @@ impl Machine {
             let Some((blocked, _)) = self.admission.memory_waiters().get(number) else {
                 continue;
             };
-            // Sends that return from the store's wait queue can be older, and must not be overtaken.
+            // Sends that return from the store's wait queue can be older, and must not be
+            // overtaken.
             if self.admission.follows_waiter(&blocked.request) {
                 self.admission.recheck();
                 continue;
@@ -436,8 +443,9 @@ impl Machine {
             let demand = self.deciding_demand(&whole);
             let check_cost = self.context.budget().spent() - spent_before;
             let policy = self.due_policy(&demand, limit);
-            // A postponed review has not seen what was freed since, and nothing may be lost to a limit that is gone.
-            // Nor to the claim of a send that now fits, and that the next review admits.
+            // A postponed review has not seen what was freed since, and nothing may be lost to a
+            // limit that is gone. Nor to the claim of a send that now fits, and that the next
+            // review admits.
             let claim = self.admission.shortage().claim_before(number);
             let is_memory_claimed = claim.is_some_and(|size| !self.cache.fits(size));
             if matches!(policy, Some(FullPolicy::Fail | FullPolicy::DropOldest))
@@ -451,7 +459,8 @@ impl Machine {
                 None => {}
                 Some(FullPolicy::Fail) => {
                     self.warn_full(&demand.destination, limit, "rejecting sends");
-                    // A listener would retry a full destination forever, although this transaction can never fit.
+                    // A listener would retry a full destination forever, although this transaction
+                    // can never fit.
                     match self.oversized_transaction(number, &demand, limit, FullPolicy::Fail) {
                         Some(error) => self.reject_blocked_send(number, &error),
                         None => self.fail_blocked_send(number),
@@ -489,8 +498,9 @@ impl Machine {
         false
     }
 
-    /// Returns the error for a blocked send whose own transaction fills `limit`. Waiting is then pointless,
-    /// because the transaction releases nothing before its commit, which waits for the send.
+    /// Returns the error for a blocked send whose own transaction fills `limit`. Waiting is then
+    /// pointless, because the transaction releases nothing before its commit, which waits for the
+    /// send.
     fn oversized_transaction(
         &self,
         number: u64,

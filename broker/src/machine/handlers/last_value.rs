@@ -1,4 +1,5 @@
-//! Last-value queues and replace keys, with which a message replaces the waiting message that has the same key.
+//! Last-value queues and replace keys, with which a message replaces the waiting message that has
+//! the same key.
 
 use corriere_core::DiscardReason;
 
@@ -9,8 +10,8 @@ use crate::machine::state::Machine;
 use crate::reserved_names;
 
 impl Machine {
-    /// Discards the message whose place `message` takes, and returns that place. The store does not record it, so after a
-    /// restart the message is where it was sent.
+    /// Discards the message whose place `message` takes, and returns that place. The store does not
+    /// record it, so after a restart the message is where it was sent.
     pub(super) fn vacate_place_for(
         &mut self,
         key: QueueKey,
@@ -26,8 +27,8 @@ impl Machine {
         Some(position)
     }
 
-    /// Discards the superseded messages of a last-value queue. Returns `false` if dispatch must wait until
-    /// the last-value keys of some paged-out messages have been read from the store.
+    /// Discards the superseded messages of a last-value queue. Returns `false` if dispatch must
+    /// wait until the last-value keys of some paged-out messages have been read from the store.
     pub(super) fn discard_superseded(&mut self, key: QueueKey) -> bool {
         if self.destinations.is_being_replaced(key) {
             return true;
@@ -76,8 +77,8 @@ impl Machine {
         false
     }
 
-    /// Applies the replace keys that a queue has just learned across it and its queue of scheduled messages. `key` can
-    /// be either of the two.
+    /// Applies the replace keys that a queue has just learned across it and its queue of scheduled
+    /// messages. `key` can be either of the two.
     fn compare_with_scheduled(&mut self, key: QueueKey) {
         let Some(index) = self
             .destinations

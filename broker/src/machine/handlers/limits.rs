@@ -1,11 +1,16 @@
-//! Admission: the one check that every new message passes, and the [`FullPolicy`] for those that do not fit.
+//! Admission: the one check that every new message passes, and the [`FullPolicy`] for those that do
+//! not fit.
 //!
-//! - A message is admitted while it fits the *limits* of the store, of its destinations and of memory.
-//! - A message that a consumer is waiting for may *overdraw*, up to twice a limit. Above all, this is a handler's
-//!   send: the handler acknowledges its input only afterwards, so blocking it could deadlock.
-//! - While memory or the store is short, each user has a guaranteed *share*. See `machine/accounts.rs`.
+//! - A message is admitted while it fits the *limits* of the store, of its destinations and of
+//!   memory.
+//! - A message that a consumer is waiting for may *overdraw*, up to twice a limit. Above all, this
+//!   is a handler's send: the handler acknowledges its input only afterwards, so blocking it could
+//!   deadlock.
+//! - While memory or the store is short, each user has a guaranteed *share*. See
+//!   `machine/accounts.rs`.
 //!
-//! A dead letter or a moved message was admitted before. It keeps what it owes ([`Machine::ticket_of`]), and never waits.
+//! A dead letter or a moved message was admitted before. It keeps what it owes
+//! ([`Machine::ticket_of`]), and never waits.
 
 use std::sync::Arc;
 
@@ -25,11 +30,11 @@ use crate::policy::FullPolicy;
 const DESTINATIONS_PER_SHARE: u64 = 4;
 
 impl Machine {
-    /// Decides whether the broker has room for a message, and pages out others to make some. Returns the ticket for
-    /// [`Self::charge`], or the limit that the message must wait for.
+    /// Decides whether the broker has room for a message, and pages out others to make some.
+    /// Returns the ticket for [`Self::charge`], or the limit that the message must wait for.
     ///
-    /// If `is_memory_claimed` is set, an older blocked send has priority for the free memory, so this message can use
-    /// only the overdraft and its user's share.
+    /// If `is_memory_claimed` is set, an older blocked send has priority for the free memory, so
+    /// this message can use only the overdraft and its user's share.
     pub(super) fn admit(
         &mut self,
         whole: &Demand,
@@ -79,7 +84,8 @@ impl Machine {
         Err(Limit::BrokerMemory)
     }
 
-    /// Returns whether [`Self::admit`] has nothing to check or charge for any message of `size` bytes.
+    /// Returns whether [`Self::admit`] has nothing to check or charge for any message of `size`
+    /// bytes.
     pub(super) fn is_unconstrained(&self, size: u64) -> bool {
         self.admission.memory_waiters().is_empty()
             && !self.destinations.has_send_limits()
@@ -87,7 +93,8 @@ impl Machine {
             && self.cache.fits(size)
     }
 
-    /// Admits a message that has no client to block. If it does not fit, starts to make room for the caller's next attempt.
+    /// Admits a message that has no client to block. If it does not fit, starts to make room for
+    /// the caller's next attempt.
     pub(super) fn admit_internal(&mut self, demand: &Demand) -> Result<Ticket, Limit> {
         if demand.origin != Origin::Due
             && self.admission.store_full_reason().is_some()
@@ -108,7 +115,8 @@ impl Machine {
         Err(limit)
     }
 
-    /// Warns that a message of the broker's own must wait for `limit`, unless a write is about to make room.
+    /// Warns that a message of the broker's own must wait for `limit`, unless a write is about to
+    /// make room.
     pub(super) fn warn_waiting(&mut self, demand: &Demand, limit: Limit, action: &str) {
         if self.due_policy(demand, limit).is_some() {
             self.warn_full(&demand.destination, limit, action);
@@ -129,7 +137,8 @@ impl Machine {
         self.admission.store_full_reason().is_some() && self.needs_store(sender, message)
     }
 
-    /// Charges the cost of [`Self::needs_store`], which evaluates the selectors of durable subscriptions.
+    /// Charges the cost of [`Self::needs_store`], which evaluates the selectors of durable
+    /// subscriptions.
     pub(super) fn charge_store_check(&mut self, message: &Message) {
         let Some(to) = &message.headers().destination else {
             return;
@@ -144,12 +153,12 @@ impl Machine {
         self.context.budget().charge(cost);
     }
 
-    /// Chooses the one destination whose limits decide whether a send is admitted, and returns the part of
-    /// `demand` that applies to it.
+    /// Chooses the one destination whose limits decide whether a send is admitted, and returns the
+    /// part of `demand` that applies to it.
     ///
-    /// A send to several destinations is admitted or blocked as a whole. If any of them are full, the full
-    /// destination with the strictest `FullPolicy` decides. Otherwise, the destination that uses the most
-    /// memory decides, and the strictest policy if they hold the same messages.
+    /// A send to several destinations is admitted or blocked as a whole. If any of them are full,
+    /// the full destination with the strictest `FullPolicy` decides. Otherwise, the destination
+    /// that uses the most memory decides, and the strictest policy if they hold the same messages.
     pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
         let parts = self.split_demand(demand);
         self.context
@@ -176,15 +185,16 @@ impl Machine {
         deciding.unwrap_or_else(|| demand.clone())
     }
 
-    /// Splits the memory demand of a send that fans out into one `Demand` per recipient destination. Returns
-    /// an empty list if the send does not fan out.
+    /// Splits the memory demand of a send that fans out into one `Demand` per recipient
+    /// destination. Returns an empty list if the send does not fan out.
     pub(super) fn split_demand(&mut self, demand: &Demand) -> Vec<Demand> {
         let (to, mut parts) = (&demand.destination, Vec::new());
         if demand.message.is_none() || (to.is_physical() && self.destinations.is_direct(to)) {
             return parts;
         }
         for member in to.members() {
-            // A queue that does not select the message must neither block it nor drop others for it.
+            // A queue that does not select the message must neither block it nor drop others for
+            // it.
             let routes = self.destinations.routes(&member, demand.message.as_deref());
             self.context.budget().charge(routes.cost);
             for (destination, _) in routes.recipients {
@@ -197,7 +207,8 @@ impl Machine {
         parts
     }
 
-    /// Returns the size of a share of the store if a send does not fit its user's share without the overdraft.
+    /// Returns the size of a share of the store if a send does not fit its user's share without the
+    /// overdraft.
     pub(super) fn exceeded_store_share(&self, demand: &Demand) -> Option<u64> {
         let user = self.store_payer(demand)?;
         if demand.size + ENTRY_BYTES > self.store_account.remaining(&user) {
@@ -266,7 +277,8 @@ impl Machine {
         Err(Limit::StoreShare(share))
     }
 
-    /// Copies are charged even while the store has room, or a user who may only read could fill the disk.
+    /// Copies are charged even while the store has room, or a user who may only read could fill the
+    /// disk.
     fn check_store_for_copies(
         &self,
         user: &Arc<str>,
@@ -313,7 +325,8 @@ impl Machine {
         let limit = limits.memory_limit?;
         let mut allowed = usable_part(limit, demand, limits.full_policy);
         if allowed > limit {
-            // The last regular send can exceed the limit by one message, which must not use up the overdraft.
+            // The last regular send can exceed the limit by one message, which must not use up the
+            // overdraft.
             allowed = allowed.saturating_add(demand.size);
         }
         while self.cache.used_by(target) >= allowed {
@@ -341,8 +354,8 @@ impl Machine {
         is_awaited && self.cache.used() + demand.size <= overdraft_ceiling(self.cache.limit(), held)
     }
 
-    /// Returns the bytes that a message would take from its user's share of memory, or `None` if it does not fit. The
-    /// fullest of its recipients holds `held` bytes.
+    /// Returns the bytes that a message would take from its user's share of memory, or `None` if it
+    /// does not fit. The fullest of its recipients holds `held` bytes.
     pub(super) fn memory_share_for(&self, demand: &Demand, held: u64) -> Option<u64> {
         // A replay leaves the share to its user's sends.
         let message = demand.message.as_deref()?;
@@ -374,8 +387,8 @@ impl Machine {
         self.destinations.queues_of(target).any(is_idle)
     }
 
-    /// Returns the policy to apply to a send that is blocked by `limit`. Returns `None` if no action is
-    /// needed yet, because a pending store write is about to free memory.
+    /// Returns the policy to apply to a send that is blocked by `limit`. Returns `None` if no
+    /// action is needed yet, because a pending store write is about to free memory.
     pub(super) fn due_policy(&self, demand: &Demand, limit: Limit) -> Option<FullPolicy> {
         let target = self.destinations.find(&demand.destination);
         let policy = self
@@ -404,7 +417,8 @@ impl Machine {
     }
 }
 
-/// Returns how much of a destination's `limit` a send may use. Only a policy that blocks needs an overdraft.
+/// Returns how much of a destination's `limit` a send may use. Only a policy that blocks needs an
+/// overdraft.
 pub(super) fn usable_part(limit: u64, demand: &Demand, policy: FullPolicy) -> u64 {
     if demand.origin == Origin::Handler && policy == FullPolicy::Block {
         limit.saturating_mul(OVERDRAFT_FACTOR)

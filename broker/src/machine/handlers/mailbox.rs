@@ -1,4 +1,5 @@
-//! Passes commands, timers and completed writes to the mailboxes, and does what they ask of the machine.
+//! Passes commands, timers and completed writes to the mailboxes, and does what they ask of the
+//! machine.
 
 use corriere_broker_store::EnqueueReason;
 use corriere_core::provider::{Confirmation, MailboxCommand, ProviderError};
@@ -81,7 +82,8 @@ impl Machine {
         self.mailboxes().on_stored(&write, is_stored);
         match write {
             MailboxWrite::State { .. } => {}
-            // This succeeds even if the store has rejected the new expiry, because consumers must be able to drain it.
+            // This succeeds even if the store has rejected the new expiry, because consumers must
+            // be able to drain it.
             MailboxWrite::Resumed { mailbox, request } => {
                 let contents = self
                     .mailboxes

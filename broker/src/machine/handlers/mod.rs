@@ -1,10 +1,12 @@
-//! The input handlers of `Machine`, which implement the operations that span several of its components.
-//! `docs/architecture.md` follows a send through them.
+//! The input handlers of `Machine`, which implement the operations that span several of its
+//! components. `docs/architecture.md` follows a send through them.
 //!
-//! The handlers form layers. Each may call only its own and lower layers, which `cargo xtask lint cycles` checks from the
-//! comments below. To cause work in a higher layer, use the work list, a `Task`, a `Timer` or an `OnStored`.
+//! The handlers form layers. Each may call only its own and lower layers, which
+//! `cargo xtask lint cycles` checks from the comments below. To cause work in a higher layer, use
+//! the work list, a `Task`, a `Timer` or an `OnStored`.
 
-// Layer 1: replies, reports, charges, routes and memory. Nothing here adds a message to a queue or removes one.
+// Layer 1: replies, reports, charges, routes and memory. Nothing here adds a message to a queue or
+// removes one.
 mod advisory;
 mod complexity;
 mod discard;

@@ -1,4 +1,5 @@
-//! Loads paged-out bodies for dispatch, browsing and dead-lettering, and quarantines those that cannot be read.
+//! Loads paged-out bodies for dispatch, browsing and dead-lettering, and quarantines those that
+//! cannot be read.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ impl Machine {
         let candidates = queue
             .dispatcher()
             .read_ahead(queue.backlog(), max_loads, credit);
-        // Nothing is loaded for these consumers of several queues, so the queue needs another turn later.
+        // Nothing is loaded for these consumers of several queues, so the queue needs another turn
+        // later.
         for consumer in without_demand {
             if let Some(consumer) = self.clients.consumer_mut(consumer)
                 && let Some(queue) = self.destinations.queue_mut(key)
@@ -50,7 +52,8 @@ impl Machine {
         self.load_bodies(key, candidates);
     }
 
-    /// Starts loading the bodies of `candidates` in order, until the queue reaches its read-ahead limit.
+    /// Starts loading the bodies of `candidates` in order, until the queue reaches its read-ahead
+    /// limit.
     pub(super) fn load_bodies(&mut self, key: QueueKey, candidates: Vec<Position>) {
         let Some(backlog) = self.destinations.backlog_mut(key).expected() else {
             return;

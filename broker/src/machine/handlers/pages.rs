@@ -1,12 +1,13 @@
-//! Bounds the memory used by large backlogs by evicting queue entries and reloading them from the store on
-//! demand.
+//! Bounds the memory used by large backlogs by evicting queue entries and reloading them from the
+//! store on demand.
 //!
 //! A message whose body is paged out still has a queue entry in memory. When there are more than
-//! `index_cache_size` such entries, the oldest are *unloaded*. The queue then keeps only a summary for each
-//! *page*, which is a range of unloaded messages.
+//! `index_cache_size` such entries, the oldest are *unloaded*. The queue then keeps only a summary
+//! for each *page*, which is a range of unloaded messages.
 //!
-//! A *scan* reads a page's entries back from the store. A page is scanned when a consumer or browser reaches
-//! it, or when one of its messages may have expired. Unloading and scanning never write to the store.
+//! A *scan* reads a page's entries back from the store. A page is scanned when a consumer or
+//! browser reaches it, or when one of its messages may have expired. Unloading and scanning never
+//! write to the store.
 
 use corriere_broker_store::{RecoveredMessage, StoreError};
 use corriere_core::provider::Confirmation;
@@ -22,8 +23,8 @@ use crate::machine::timers::Timer;
 const MAX_SCANS: usize = 4;
 
 impl Machine {
-    /// Keeps the number of in-memory queue entries for paged-out messages within `index_cache_size`, by
-    /// evicting the oldest entries.
+    /// Keeps the number of in-memory queue entries for paged-out messages within
+    /// `index_cache_size`, by evicting the oldest entries.
     pub(super) fn unload_excess(&mut self) {
         for _ in 0..self.pager.excess_entries() {
             let Some(at) = self.pager.pop_unloadable() else {
@@ -36,7 +37,8 @@ impl Machine {
             else {
                 continue;
             };
-            // A page gets no timer for an expiration that has passed, so the entry must keep its own.
+            // A page gets no timer for an expiration that has passed, so the entry must keep its
+            // own.
             if backlog
                 .get(at.position)
                 .is_some_and(|entry| entry.awaits_expiry(self.context.wall()))
@@ -57,8 +59,9 @@ impl Machine {
 
     /// Starts store reads for the index pages that contain the `wanted` positions.
     ///
-    /// Also reads the next page that has expired messages, unless many messages are already waiting to be
-    /// dead-lettered. This throttling keeps a mass expiry from loading the whole backlog into memory.
+    /// Also reads the next page that has expired messages, unless many messages are already waiting
+    /// to be dead-lettered. This throttling keeps a mass expiry from loading the whole backlog into
+    /// memory.
     pub(super) fn scan_ahead(&mut self, key: QueueKey, wanted: &[Position]) {
         let Some(backlog) = self
             .destinations
@@ -89,8 +92,8 @@ impl Machine {
         }
     }
 
-    /// Asks the store for the index page that contains the message at `at`, unless that page is already being
-    /// read. `waiter`, if given, is resumed when the read completes.
+    /// Asks the store for the index page that contains the message at `at`, unless that page is
+    /// already being read. `waiter`, if given, is resumed when the read completes.
     pub(super) fn scan_page(&mut self, at: EntryKey, waiter: Option<ScanWaiter>) {
         let Some(queue) = self.destinations.queue_mut(at.queue).expected() else {
             return;
@@ -119,8 +122,8 @@ impl Machine {
         let mut messages = self.end_scan(page.0, result);
         let waiters = self.pager.complete_scan(page, messages.len());
         self.scheduler().index_scanned_jobs(page.0, &messages);
-        // Browsers and admin requests need every entry, and so does an index of keys. The scheduler needs only the
-        // jobs that are due next.
+        // Browsers and admin requests need every entry, and so does an index of keys. The scheduler
+        // needs only the jobs that are due next.
         let needs_all = waiters
             .iter()
             .any(|waiter| !matches!(waiter, ScanWaiter::JobIds(_)))
@@ -151,11 +154,11 @@ impl Machine {
         }
     }
 
-    /// Puts messages that were read from the store back into their index page, without creating queue
-    /// entries.
+    /// Puts messages that were read from the store back into their index page, without creating
+    /// queue entries.
     ///
-    /// Call this only after creating the entries for the page's other messages, because creating an entry
-    /// decrements the page's message count.
+    /// Call this only after creating the entries for the page's other messages, because creating an
+    /// entry decrements the page's message count.
     fn leave_unloaded(&mut self, page: EntryKey, messages: &[(u64, RecoveredMessage)]) {
         let Some(backlog) = self.destinations.backlog_mut(page.queue) else {
             return;
@@ -178,9 +181,9 @@ impl Machine {
         pages.update_timer(page.queue, &mut self.timers, self.context.wall());
     }
 
-    /// Handles the result of reading an index page from the store. Returns the queue sequence number and the
-    /// metadata of each message in the page. If the read failed, quarantines the page and returns an empty
-    /// list.
+    /// Handles the result of reading an index page from the store. Returns the queue sequence
+    /// number and the metadata of each message in the page. If the read failed, quarantines the
+    /// page and returns an empty list.
     fn end_scan(
         &mut self,
         page: EntryKey,
@@ -206,8 +209,8 @@ impl Machine {
         })
     }
 
-    /// Rebuilds an evicted queue entry from the metadata in `message`. Expires the message immediately if its
-    /// expiration time has passed.
+    /// Rebuilds an evicted queue entry from the metadata in `message`. Expires the message
+    /// immediately if its expiration time has passed.
     pub(super) fn restore_unloaded(&mut self, at: EntryKey, message: &RecoveredMessage) {
         let Some(queue) = self.destinations.queue_mut(at.queue).expected() else {
             return;

@@ -1,11 +1,12 @@
 //! Paging of message bodies between memory and the store.
 //!
-//! - Bodies are paged out when memory usage exceeds half of the limit, when too many bodies are in memory, or
-//!   when a send would otherwise block.
-//! - Uncommitted messages are paged out first, so a transaction can be larger than memory. Idle messages are
-//!   paged out next, newest first. Uncommitted topic messages follow only if a send would block.
-//! - Bodies are paged in for dispatch and for dead-lettering. While the first message in a queue is being
-//!   paged in, only higher-priority messages can be dispatched.
+//! - Bodies are paged out when memory usage exceeds half of the limit, when too many bodies are in
+//!   memory, or when a send would otherwise block.
+//! - Uncommitted messages are paged out first, so a transaction can be larger than memory. Idle
+//!   messages are paged out next, newest first. Uncommitted topic messages follow only if a send
+//!   would block.
+//! - Bodies are paged in for dispatch and for dead-lettering. While the first message in a queue is
+//!   being paged in, only higher-priority messages can be dispatched.
 //! - A message that cannot be read from the store is quarantined and skipped.
 
 use corriere_core::internal::MessageInternals;
@@ -20,8 +21,8 @@ use crate::machine::tasks::Task;
 use crate::policy::FullPolicy;
 
 impl Machine {
-    /// Pages out messages until memory usage is at most half of the limit. Returns `true` if memory was freed
-    /// and blocked sends should be retried.
+    /// Pages out messages until memory usage is at most half of the limit. Returns `true` if memory
+    /// was freed and blocked sends should be retried.
     pub(super) fn page_out_excess(&mut self) -> bool {
         if !self.pager.is_enabled() {
             return false;
@@ -44,7 +45,8 @@ impl Machine {
     }
 
     /// Marks a message whose body is in memory but not in use as a candidate for paging out. If the
-    /// destination is using more than half of its own memory limit, pages the message out immediately.
+    /// destination is using more than half of its own memory limit, pages the message out
+    /// immediately.
     fn add_candidate(&mut self, at: EntryKey) {
         let Some(queue) = self.destinations.queue(at.queue) else {
             return;
@@ -67,7 +69,8 @@ impl Machine {
         };
         if !queue.stores(entry.message()) && entry.message().spill_state() != SpillState::Written {
             if let Some(spills) = self.pager.spills_mut() {
-                // The other policies act on the destination's own limit instead of spilling to stay below it.
+                // The other policies act on the destination's own limit instead of spilling to stay
+                // below it.
                 let is_urgent = is_urgent && limits.full_policy == FullPolicy::Block;
                 let candidates = if is_urgent {
                     &mut spills.urgent
@@ -83,8 +86,8 @@ impl Machine {
         }
     }
 
-    /// Records that the consumer's deliveries up to delivery number `number` have been written to the
-    /// network. Their bodies can now be paged out.
+    /// Records that the consumer's deliveries up to delivery number `number` have been written to
+    /// the network. Their bodies can now be paged out.
     pub(super) fn mark_written(&mut self, key: ConsumerKey, number: u64) {
         let Some(consumer) = self.clients.consumer_mut(key) else {
             return;
@@ -94,8 +97,8 @@ impl Machine {
         self.schedule_consumer(key);
     }
 
-    /// Allows the bodies of the consumer's deliveries up to `number` to be paged out, so that a client can
-    /// leave more messages unacknowledged than fit in memory.
+    /// Allows the bodies of the consumer's deliveries up to `number` to be paged out, so that a
+    /// client can leave more messages unacknowledged than fit in memory.
     pub(super) fn release_delivered(&mut self, key: ConsumerKey, number: u64) {
         if !self.pager.is_enabled() {
             return;
@@ -111,16 +114,18 @@ impl Machine {
         });
     }
 
-    /// Allows the bodies of all dispatched messages to be paged out. This is a last resort, because a body
-    /// in a prefetch buffer still uses memory, which then no longer slows the producers.
+    /// Allows the bodies of all dispatched messages to be paged out. This is a last resort, because
+    /// a body in a prefetch buffer still uses memory, which then no longer slows the producers.
     ///
-    /// The bodies leave memory after the next dispatch pass. Paging out earlier would also evict the messages
-    /// that were just loaded for that pass, and they would be loaded again without end.
+    /// The bodies leave memory after the next dispatch pass. Paging out earlier would also evict
+    /// the messages that were just loaded for that pass, and they would be loaded again without
+    /// end.
     pub(super) fn release_prefetched(&mut self) {
         if !self.pager.is_enabled() {
             return;
         }
-        // While memory is full, this runs for each blocked send in each step, so it must not visit every consumer.
+        // While memory is full, this runs for each blocked send in each step, so it must not visit
+        // every consumer.
         for key in self.clients.take_with_new_bodies() {
             self.pager.count_prefetch_release();
             self.release_delivered(key, u64::MAX);
@@ -139,7 +144,8 @@ impl Machine {
         }
     }
 
-    /// Prepares the next send of a transaction to leave memory. Returns `false` if there is none, or if it must wait.
+    /// Prepares the next send of a transaction to leave memory. Returns `false` if there is none,
+    /// or if it must wait.
     pub(super) fn bind_next(&mut self, key: &TransactionKey) -> bool {
         if !self.charge_binding(key) {
             self.transactions.defer_binding(key);
@@ -149,8 +155,8 @@ impl Machine {
             .bind_next(key, &self.destinations, &self.retained, &mut self.cache)
     }
 
-    /// Charges the cost of choosing the subscribers of a transaction's next send. Returns `false` if the send must
-    /// stay in memory instead.
+    /// Charges the cost of choosing the subscribers of a transaction's next send. Returns `false`
+    /// if the send must stay in memory instead.
     fn charge_binding(&mut self, key: &TransactionKey) -> bool {
         let next = self
             .transactions
@@ -164,9 +170,11 @@ impl Machine {
         else {
             return true;
         };
-        // The review of blocked sends runs first and may spend the budget, so each turn of the task binds one send anyway.
+        // The review of blocked sends runs first and may spend the budget, so each turn of the task
+        // binds one send anyway.
         let has_had_turn = self.context.budget().is_spent() && self.tasks.contains(Task::Bind);
-        // A bound message goes straight to its subscribers, so it would overtake the unfinished publications.
+        // A bound message goes straight to its subscribers, so it would overtake the unfinished
+        // publications.
         if has_had_turn || self.publications.is_pending(*topic) {
             self.tasks.push(Task::Bind);
             return false;
@@ -184,8 +192,8 @@ impl Machine {
         true
     }
 
-    /// Returns the transactions that wait for the memory limit of a destination, which their own earlier sends
-    /// may be using.
+    /// Returns the transactions that wait for the memory limit of a destination, which their own
+    /// earlier sends may be using.
     pub(super) fn transactions_at_destination_limit(&mut self) -> Vec<TransactionKey> {
         let shortage = self.admission.shortage();
         if shortage.sends.is_empty() {
@@ -215,7 +223,8 @@ impl Machine {
         false
     }
 
-    /// Pages out a queued message. Returns `false` if it has been dispatched, removed or paged out already.
+    /// Pages out a queued message. Returns `false` if it has been dispatched, removed or paged out
+    /// already.
     pub(super) fn page_out(&mut self, at: EntryKey) -> bool {
         let backlog = self.destinations.backlog_mut(at.queue);
         let is_paged_out =

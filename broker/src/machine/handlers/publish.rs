@@ -1,6 +1,7 @@
 //! Offers topic messages to non-durable subscriptions, in as many steps as their selectors need.
 //!
-//! Each subscription receives a topic's messages in order, and only those published after its creation.
+//! Each subscription receives a topic's messages in order, and only those published after its
+//! creation.
 
 use corriere_broker_store::EnqueueReason;
 
@@ -13,8 +14,9 @@ use crate::machine::state::Machine;
 use crate::machine::tasks::Task;
 
 impl Machine {
-    /// Enqueues `routed`, which has no copies or forwards, on the matching non-durable subscriptions of `topic`.
-    /// `has_recipient` tells whether the message has reached another queue.
+    /// Enqueues `routed`, which has no copies or forwards, on the matching non-durable
+    /// subscriptions of `topic`. `has_recipient` tells whether the message has reached another
+    /// queue.
     pub(super) fn publish(
         &mut self,
         topic: TopicKey,
@@ -35,7 +37,8 @@ impl Machine {
             reserved_entries: 0,
         };
         if self.publications.is_pending(topic) {
-            // Flow control must see the entries now, because nothing can hold back an accepted message later.
+            // Flow control must see the entries now, because nothing can hold back an accepted
+            // message later.
             publication.reserved_entries = self.destinations.non_durable_count(topic);
             self.cache
                 .add_entries(publication.routed.target, publication.reserved_entries);

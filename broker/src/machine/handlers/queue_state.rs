@@ -1,6 +1,7 @@
 //! The persistent settings of a queue, such as that it is paused.
 //!
-//! Each is a fact. To add one, extend [`QueueSetting`] and `apply_queue_setting`, and call `change_queue_setting`.
+//! Each is a fact. To add one, extend [`QueueSetting`] and `apply_queue_setting`, and call
+//! `change_queue_setting`.
 
 use corriere_broker_store::codec::fields::DecodeError;
 use corriere_core::Destination;
@@ -13,7 +14,8 @@ use crate::machine::ids::{QueueKey, Target};
 use crate::machine::state::Machine;
 
 impl Machine {
-    /// Starts changing a setting, or removing it if `value` is `None`. The change takes effect when it is stored.
+    /// Starts changing a setting, or removing it if `value` is `None`. The change takes effect when
+    /// it is stored.
     pub(super) fn change_queue_setting(
         &mut self,
         queue: &Destination,

@@ -1,7 +1,8 @@
 //! Charges what a remote client creates to its quota account. In-process clients have no account.
 //!
-//! Each object owns its [`Charge`], so nothing here releases one. Something large counts several times: see
-//! [`weight`]. Messages owe a [`Ticket`] instead, and only while memory or the store is short.
+//! Each object owns its [`Charge`], so nothing here releases one. Something large counts several
+//! times: see [`weight`]. Messages owe a [`Ticket`] instead, and only while memory or the store is
+//! short.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,8 +26,9 @@ use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::reserved_names;
 
-/// The number of each other user's wildcard consumers for which the creator of a destination pays. Their owner pays
-/// for the rest, because a user could otherwise drain the creator's quota by opening consumers.
+/// The number of each other user's wildcard consumers for which the creator of a destination pays.
+/// Their owner pays for the rest, because a user could otherwise drain the creator's quota by
+/// opening consumers.
 const MAX_SPONSORED_CONSUMERS: usize = 32;
 
 impl Machine {
@@ -52,8 +54,9 @@ impl Machine {
         )
     }
 
-    /// Creates and charges the queues to which forwarding rules mirror `message`, because their names come from the
-    /// sender. Fails if such a name is invalid, so that a sender cannot evade a mirror.
+    /// Creates and charges the queues to which forwarding rules mirror `message`, because their
+    /// names come from the sender. Fails if such a name is invalid, so that a sender cannot evade a
+    /// mirror.
     pub(super) fn create_mirrors(
         &mut self,
         connection: ConnectionKey,
@@ -91,7 +94,8 @@ impl Machine {
         self.create_charged(connection, queues.into_iter())
     }
 
-    /// Returns the queues that other users' consumer groups need for the virtual topics among the `new` destinations.
+    /// Returns the queues that other users' consumer groups need for the virtual topics among the
+    /// `new` destinations.
     fn sponsored_group_queues(
         &self,
         creator: &Account,
@@ -103,7 +107,8 @@ impl Machine {
             let mut sponsored =
                 self.sponsored(creator, groups.iter().map(|(key, _)| *key).collect());
             for (key, queue) in groups {
-                // The creator pays for one queue per consumer, because a composite consumer can name many groups.
+                // The creator pays for one queue per consumer, because a composite consumer can
+                // name many groups.
                 if sponsored.remove(&key) {
                     queues.insert(queue);
                 }
@@ -180,8 +185,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Fails if `message` is a scheduled message for which its sender has no quota left. The message is charged
-    /// only once flow control has admitted it.
+    /// Fails if `message` is a scheduled message for which its sender has no quota left. The
+    /// message is charged only once flow control has admitted it.
     pub(super) fn check_job(
         &self,
         connection: ConnectionKey,
@@ -212,7 +217,8 @@ impl Machine {
         self.clients.account(connection)
     }
 
-    /// Charges a browsed scheduled message to the user who sent it, unless it has gone or is charged already.
+    /// Charges a browsed scheduled message to the user who sent it, unless it has gone or is
+    /// charged already.
     pub(crate) fn charge_recovered_job(
         &mut self,
         ledger: &Ledger,
@@ -235,8 +241,9 @@ impl Machine {
         }
     }
 
-    /// Returns the charge for a new consumer. Also creates and charges the destinations that the consumer names.
-    /// `matches` is the number of existing destinations that it is known to receive from.
+    /// Returns the charge for a new consumer. Also creates and charges the destinations that the
+    /// consumer names. `matches` is the number of existing destinations that it is known to receive
+    /// from.
     pub(super) fn charge_consumer(
         &mut self,
         connection: ConnectionKey,
@@ -273,7 +280,8 @@ impl Machine {
         if consumer.receives_from(queue.key()) {
             return Ok(());
         }
-        // The broker creates the queues of a consumer group on behalf of the group's wildcard consumer.
+        // The broker creates the queues of a consumer group on behalf of the group's wildcard
+        // consumer.
         let has_caused_queue = queue.usage().charge().is_none()
             && self
                 .destinations
@@ -294,8 +302,8 @@ impl Machine {
         charge.grow(weight(*bytes) - charge.amount())
     }
 
-    /// Returns the charge for a durable subscription that is about to be created. The subscription that it
-    /// replaces, if any, does not count against it.
+    /// Returns the charge for a durable subscription that is about to be created. The subscription
+    /// that it replaces, if any, does not count against it.
     pub(super) fn charge_durable(
         &self,
         connection: ConnectionKey,
@@ -326,8 +334,9 @@ impl Machine {
         ))
     }
 
-    /// Charges a user for the durable subscriptions that were recovered from the store. Acceptors prefix a client
-    /// id and the name of a shared subscription with the user's name, which identifies the owner.
+    /// Charges a user for the durable subscriptions that were recovered from the store. Acceptors
+    /// prefix a client id and the name of a shared subscription with the user's name, which
+    /// identifies the owner.
     pub(super) fn charge_recovered_durables(&self, account: &Account) {
         let Some(user) = account.user() else { return };
         if account.used(Resource::DurableSubscriptions) > 0 {
@@ -353,7 +362,8 @@ impl Machine {
         }
     }
 
-    /// Moves the charge of a subscription that has been renamed to `public` to the user whom that name identifies.
+    /// Moves the charge of a subscription that has been renamed to `public` to the user whom that
+    /// name identifies.
     pub(super) fn charge_new_owner(&mut self, public: &SubscriptionName) {
         // Without a ledger, no user has connected yet, so none has been charged.
         let Some(ledger) = self.clients.ledger() else {
@@ -440,7 +450,8 @@ impl Machine {
     }
 }
 
-/// Returns whether a consumer of `destination` makes the broker create the consumer queues of virtual topics.
+/// Returns whether a consumer of `destination` makes the broker create the consumer queues of
+/// virtual topics.
 fn has_consumer_group(config: &BrokerConfig, destination: &Destination) -> bool {
     let names_group =
         |name: &str| name.starts_with("Consumer.") && !name.starts_with("Consumer.*.");

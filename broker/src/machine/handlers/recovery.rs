@@ -1,8 +1,8 @@
 //! Rebuilds the state machine from the store after a restart.
 //!
-//! Recovery restores message order, delivery counts, delays, expirations, lifetime statistics, prepared
-//! transactions and producer sequence numbers. Unprepared transactions are rolled back. Messages that were
-//! awaiting redelivery to a specific consumer become available to any consumer.
+//! Recovery restores message order, delivery counts, delays, expirations, lifetime statistics,
+//! prepared transactions and producer sequence numbers. Unprepared transactions are rolled back.
+//! Messages that were awaiting redelivery to a specific consumer become available to any consumer.
 
 use std::sync::Arc;
 
@@ -29,16 +29,16 @@ use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transactions::{TransactedAck, Work};
 
-/// The queue entries of messages acknowledged in prepared XA transactions, keyed by stored id. A value is
-/// `None` until recovery has rebuilt the message's queue.
+/// The queue entries of messages acknowledged in prepared XA transactions, keyed by stored id. A
+/// value is `None` until recovery has rebuilt the message's queue.
 type PreparedAcks = LookupMap<StoredId, Option<EntryKey>>;
 
 impl Machine {
     /// Creates a state machine from a store's recovered state.
     ///
-    /// All message bodies start out paged out. Messages that expired while the broker was down are expired
-    /// during the state machine's first step. Set `can_load` if the store can read messages back, which
-    /// allows the broker to page out bodies.
+    /// All message bodies start out paged out. Messages that expired while the broker was down are
+    /// expired during the state machine's first step. Set `can_load` if the store can read messages
+    /// back, which allows the broker to page out bodies.
     #[must_use]
     pub fn recovered(
         config: BrokerConfig,
@@ -80,7 +80,8 @@ impl Machine {
             }
         }
         for durable in recovered.subscriptions {
-            // Only valid selectors are stored. If one no longer parses, keeping every message is the safe choice.
+            // Only valid selectors are stored. If one no longer parses, keeping every message is
+            // the safe choice.
             let selector = durable
                 .selector
                 .as_deref()
@@ -125,7 +126,8 @@ impl Machine {
         machine
     }
 
-    /// Passes each fact to its owner. The queues, subscriptions and transactions must have been recovered.
+    /// Passes each fact to its owner. The queues, subscriptions and transactions must have been
+    /// recovered.
     fn recover_facts(&mut self, facts: Vec<Fact>) {
         let (mut swaps, mut duplicate_ids) = (Vec::new(), Vec::new());
         for Fact {
@@ -217,7 +219,8 @@ impl Machine {
     }
 
     fn recover_prepared(&mut self, prepared: PreparedTransaction, acks: &PreparedAcks) {
-        // The store does not record who prepared a branch, but the ids of its sends name their sender.
+        // The store does not record who prepared a branch, but the ids of its sends name their
+        // sender.
         let mut senders = prepared
             .ids
             .iter()

@@ -37,8 +37,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Fails while a rename from or to `public` is being stored. A client that used either name in that time would
-    /// reach a subscription that is about to belong to somebody else.
+    /// Fails while a rename from or to `public` is being stored. A client that used either name in
+    /// that time would reach a subscription that is about to belong to somebody else.
     pub(super) fn check_not_being_renamed(
         &self,
         public: &SubscriptionName,

@@ -1,8 +1,10 @@
-//! Replays retained messages to retroactive consumers and to the new filters of mailboxes, in batches.
+//! Replays retained messages to retroactive consumers and to the new filters of mailboxes, in
+//! batches.
 //!
-//! A durable mailbox stores a fact of the replay together with the filter. Each batch then stores its persistent
-//! copies together with the new position, so a crash neither loses nor repeats one. Every filter has its own write in
-//! flight, so that a short replay precedes the persistent messages that are sent after the filter was bound.
+//! A durable mailbox stores a fact of the replay together with the filter. Each batch then stores
+//! its persistent copies together with the new position, so a crash neither loses nor repeats one.
+//! Every filter has its own write in flight, so that a short replay precedes the persistent
+//! messages that are sent after the filter was bound.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,10 +38,11 @@ pub(super) struct InitialMessages {
 }
 
 impl Machine {
-    /// Admits the retained messages for a subscription that is about to be created, if its consumer is retroactive.
+    /// Admits the retained messages for a subscription that is about to be created, if its consumer
+    /// is retroactive.
     ///
-    /// Flagged messages that do not fit are left to a [`Replay`]. Recent messages cannot wait, because newer ones would
-    /// overtake them, so this fails if they do not fit.
+    /// Flagged messages that do not fit are left to a [`Replay`]. Recent messages cannot wait,
+    /// because newer ones would overtake them, so this fails if they do not fit.
     pub(super) fn admit_retained(
         &mut self,
         subscribe: &Subscribe,
@@ -69,7 +72,8 @@ impl Machine {
         }
     }
 
-    /// Returns those of `messages` that the subscription selects, if there is room for their copies.
+    /// Returns those of `messages` that the subscription selects, if there is room for their
+    /// copies.
     fn admit_selected(
         &mut self,
         subscribe: &Subscribe,
@@ -95,7 +99,8 @@ impl Machine {
         Ok(messages)
     }
 
-    /// Enqueues what [`Self::admit_retained`] has admitted for the new subscription `queue`, and starts to replay the rest.
+    /// Enqueues what [`Self::admit_retained`] has admitted for the new subscription `queue`, and
+    /// starts to replay the rest.
     pub(super) fn replay_retained(
         &mut self,
         queue: QueueKey,
@@ -118,8 +123,8 @@ impl Machine {
         }
     }
 
-    /// Adds retained messages to a subscription until the step's budget is spent or it must wait. An offline mailbox
-    /// continues when it is resumed.
+    /// Adds retained messages to a subscription until the step's budget is spent or it must wait.
+    /// An offline mailbox continues when it is resumed.
     pub(super) fn continue_replays(&mut self, queue: QueueKey) {
         let Some(subscription) = self.destinations.queue(queue).filter(|it| !it.is_closed()) else {
             while self.replays.pop(queue).is_some() {}
@@ -332,7 +337,8 @@ impl Machine {
                 self.discard_outdated_copy(queue, routed);
             }
         }
-        // During the write, the mailbox may have been deleted, or the filter removed or bound again.
+        // During the write, the mailbox may have been deleted, or the filter removed or bound
+        // again.
         if !self.replays.end_write(key, &start) {
             return;
         }
@@ -345,8 +351,8 @@ impl Machine {
         }
     }
 
-    /// Drops a copy that a newer message has overtaken during its write. It passes through the queue, because the queue
-    /// and the store must number their messages alike.
+    /// Drops a copy that a newer message has overtaken during its write. It passes through the
+    /// queue, because the queue and the store must number their messages alike.
     fn discard_outdated_copy(&mut self, key: QueueKey, routed: RoutedMessage) {
         let Some(queue) = self.destinations.queue_mut(key) else {
             return self.cache.release_routed(routed);

@@ -32,8 +32,8 @@ impl Machine {
         }
     }
 
-    /// Replies to `request` once every store write issued after `since` has completed. Replies immediately if
-    /// there are no such writes.
+    /// Replies to `request` once every store write issued after `since` has completed. Replies
+    /// immediately if there are no such writes.
     pub(super) fn confirm_when_stored(&mut self, request: RequestId, since: WriteMark) {
         if self
             .late_states

@@ -50,16 +50,16 @@ impl Machine {
         )
     }
 
-    /// Requeues a message without incrementing its delivery count. If `reserve_for` is set, the message is
-    /// reserved for redelivery to that consumer.
+    /// Requeues a message without incrementing its delivery count. If `reserve_for` is set, the
+    /// message is reserved for redelivery to that consumer.
     pub(super) fn requeue(&mut self, at: EntryKey, reserve_for: Option<ConsumerKey>) {
         if !self.remove_if_obsolete(at) {
             self.await_redelivery(at, reserve_for);
         }
     }
 
-    /// Requeues a message whose delivery state has changed, and persists the new state. If `reserve_for` is
-    /// set, the message is reserved for redelivery to that consumer.
+    /// Requeues a message whose delivery state has changed, and persists the new state. If
+    /// `reserve_for` is set, the message is reserved for redelivery to that consumer.
     pub(super) fn requeue_changed(&mut self, at: EntryKey, reserve_for: Option<ConsumerKey>) {
         if !self.remove_if_obsolete(at) {
             self.store_delivery_state(at);
@@ -67,8 +67,9 @@ impl Machine {
         }
     }
 
-    /// Requeues a message after a failed delivery, or dead-letters it if it has exceeded its redelivery
-    /// limit. If `reserve_for` is set, the requeued message is reserved for that consumer.
+    /// Requeues a message after a failed delivery, or dead-letters it if it has exceeded its
+    /// redelivery limit. If `reserve_for` is set, the requeued message is reserved for that
+    /// consumer.
     pub(super) fn requeue_failed(
         &mut self,
         at: EntryKey,
@@ -81,8 +82,8 @@ impl Machine {
         let is_exhausted = entry.record_failure(failure, reserve_for.is_some(), self.context.now());
         let is_paged_out = entry.is_paged_out();
         if is_paged_out {
-            // Store the failure count now. Dead-lettering has to wait for the body to be paged in, and the
-            // count must survive a crash during that wait.
+            // Store the failure count now. Dead-lettering has to wait for the body to be paged in,
+            // and the count must survive a crash during that wait.
             self.store_delivery_state(at);
         }
         if is_exhausted {
@@ -94,8 +95,8 @@ impl Machine {
         }
     }
 
-    /// Requeues the messages that a consumer prefetched but never passed to the application. A message that
-    /// was being redelivered to this consumer stays reserved for the consumer.
+    /// Requeues the messages that a consumer prefetched but never passed to the application. A
+    /// message that was being redelivered to this consumer stays reserved for the consumer.
     pub(super) fn recall_prefetched(&mut self, key: ConsumerKey) {
         let mut previous = 0;
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
@@ -108,8 +109,9 @@ impl Machine {
         }
     }
 
-    /// Returns to their queues the reserved messages that come after one of `leaders` in its group, such as the rest of a
-    /// failed batch. The leaders wait there, and a reserved message is dispatched without regard to its queue.
+    /// Returns to their queues the reserved messages that come after one of `leaders` in its group,
+    /// such as the rest of a failed batch. The leaders wait there, and a reserved message is
+    /// dispatched without regard to its queue.
     pub(super) fn unreserve_followers(&mut self, key: ConsumerKey, leaders: &[EntryKey]) {
         let Some(consumer) = self.clients.consumer(key).expected() else {
             return;
@@ -142,8 +144,8 @@ impl Machine {
         }
     }
 
-    /// Removes a message if it has expired, a newer value has replaced it, or its subscription is closed.
-    /// Returns `true` if the message was removed.
+    /// Removes a message if it has expired, a newer value has replaced it, or its subscription is
+    /// closed. Returns `true` if the message was removed.
     fn remove_if_obsolete(&mut self, at: EntryKey) -> bool {
         let Some(queue) = self.destinations.queue(at.queue) else {
             return true;
@@ -185,8 +187,8 @@ impl Machine {
         }
     }
 
-    /// Makes a listener that has a queue to itself wait for the retries that its predecessor has left, so that a restart,
-    /// a pause or a failover keeps the order.
+    /// Makes a listener that has a queue to itself wait for the retries that its predecessor has
+    /// left, so that a restart, a pause or a failover keeps the order.
     pub(super) fn hand_over_retries(&mut self, queue_key: QueueKey) {
         let Some(queue) = self.destinations.queue_mut(queue_key) else {
             return;
@@ -219,8 +221,9 @@ impl Machine {
         self.schedule_consumer(key);
     }
 
-    /// Makes the only consumer of a queue wait for the messages that its predecessor was waiting for. A client that
-    /// opens a consumer for each transaction would otherwise receive the later messages first.
+    /// Makes the only consumer of a queue wait for the messages that its predecessor was waiting
+    /// for. A client that opens a consumer for each transaction would otherwise receive the later
+    /// messages first.
     pub(super) fn inherit_delays(&mut self, key: ConsumerKey, destination: &Destination) {
         let Some(Target::Queue(queue_key)) = self.destinations.find(destination) else {
             return;
@@ -291,11 +294,13 @@ impl Machine {
         }
     }
 
-    /// Writes one batch of late delivery states, or answers the requests that have waited for the last one.
+    /// Writes one batch of late delivery states, or answers the requests that have waited for the
+    /// last one.
     pub(super) fn write_late_states(&mut self) {
         let mark = self.writes.mark();
         while let Some(at) = self.late_states.pop() {
-            // The message may have been consumed in the meantime. An entry with a delivery state is never unloaded.
+            // The message may have been consumed in the meantime. An entry with a delivery state is
+            // never unloaded.
             if self.destinations.entry(at).is_none() {
                 continue;
             }
@@ -330,8 +335,8 @@ impl Machine {
         Some((entry.message().id(), state))
     }
 
-    /// Cancels the pending redelivery of a message to the consumer `reserved_for`. This can unblock the
-    /// consumer, which receives no new messages while a redelivery is pending.
+    /// Cancels the pending redelivery of a message to the consumer `reserved_for`. This can unblock
+    /// the consumer, which receives no new messages while a redelivery is pending.
     pub(super) fn cancel_reservation(&mut self, at: EntryKey, reserved_for: Option<ConsumerKey>) {
         let Some(key) = reserved_for else { return };
         let Some(consumer) = self.clients.consumer_mut(key).expected() else {
@@ -352,8 +357,8 @@ impl Machine {
         removed.entry.release(&mut self.cache);
     }
 
-    /// Removes a message from its queue, but not from the store or the cache. The caller must either release
-    /// the returned entry's memory or put the entry back in the queue.
+    /// Removes a message from its queue, but not from the store or the cache. The caller must
+    /// either release the returned entry's memory or put the entry back in the queue.
     #[inline]
     pub(super) fn remove_entry(
         &mut self,
@@ -404,11 +409,11 @@ impl Machine {
         self.delete(at, removal);
     }
 
-    /// Clears the stored "dispatched" bit of a message that never reached the application, so that crash
-    /// recovery does not flag the message as redelivered.
+    /// Clears the stored "dispatched" bit of a message that never reached the application, so that
+    /// crash recovery does not flag the message as redelivered.
     ///
-    /// Does nothing if the message is already flagged as redelivered. That flag may not be on disk yet, so
-    /// recovery may need the bit to restore it.
+    /// Does nothing if the message is already flagged as redelivered. That flag may not be on disk
+    /// yet, so recovery may need the bit to restore it.
     pub(super) fn unmark(&mut self, consumer: ConsumerKey, at: EntryKey) {
         if let Some(queue) = self.destinations.queue(at.queue)
             && let Some(entry) = queue.stored_entry(at.position)

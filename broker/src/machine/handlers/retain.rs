@@ -1,7 +1,8 @@
 //! Retains topic messages. See `destinations/retained.rs`.
 //!
-//! If a flagged message waits for the store anyway, its retained copy is written *early*, in the same batch. Otherwise
-//! the copy is written when the message is published, and only the sender's confirmation waits for it.
+//! If a flagged message waits for the store anyway, its retained copy is written *early*, in the
+//! same batch. Otherwise the copy is written when the message is published, and only the sender's
+//! confirmation waits for it.
 
 use std::sync::Arc;
 
@@ -31,7 +32,8 @@ impl Machine {
         self.retained.find_flagged(topic)
     }
 
-    /// Fails if the message asks to be retained and its user or its transaction has no room for that.
+    /// Fails if the message asks to be retained and its user or its transaction has no room for
+    /// that.
     #[inline]
     pub(super) fn check_room_to_retain(
         &mut self,
@@ -43,7 +45,8 @@ impl Machine {
             return Ok(());
         };
         let may_retain = to.is_topic() || to.is_composite();
-        // Another broker has confirmed a bridged message, and a rejection would hold up those behind it.
+        // Another broker has confirmed a bridged message, and a rejection would hold up those
+        // behind it.
         if !may_retain || !RetainedMessages::is_flagged(message) || message.is_bridged() {
             return Ok(());
         }
@@ -63,8 +66,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns whether retaining `message` needs room in the store. Clearing a retained message never does, and a user
-    /// whose retained messages fill its share can still replace them.
+    /// Returns whether retaining `message` needs room in the store. Clearing a retained message
+    /// never does, and a user whose retained messages fill its share can still replace them.
     pub(super) fn needs_store_to_retain(&self, message: &Message) -> bool {
         let Some(to) = &message.headers().destination else {
             return false;
@@ -87,7 +90,8 @@ impl Machine {
             .filter(|it| it.is_physical() && !it.is_temporary())
     }
 
-    /// Adds the writes that retain `routed` to `side`. They must follow the continuation that publishes it.
+    /// Adds the writes that retain `routed` to `side`. They must follow the continuation that
+    /// publishes it.
     pub(super) fn retain_early(&mut self, routed: &RoutedMessage, side: &mut SideWrites<OnStored>) {
         for part in std::iter::once(routed).chain(&routed.forwards) {
             if let (Target::Topic(_), Some(message)) = (part.target, part.message.body())
@@ -106,8 +110,8 @@ impl Machine {
         }
     }
 
-    /// Keeps a published message for future retroactive consumers, if the publisher or the topic's policy
-    /// asks for it to be retained. `routed` is the id with which it was routed.
+    /// Keeps a published message for future retroactive consumers, if the publisher or the topic's
+    /// policy asks for it to be retained. `routed` is the id with which it was routed.
     pub(super) fn retain(&mut self, target: Target, message: &Arc<Message>, routed: StoredId) {
         let Some(topic) = self.retaining_topic(target) else {
             return;
@@ -137,7 +141,8 @@ impl Machine {
         }
     }
 
-    /// Returns `false` if `message` does not fit. The topic then has no retained message, rather than an outdated one.
+    /// Returns `false` if `message` does not fit. The topic then has no retained message, rather
+    /// than an outdated one.
     pub(super) fn retain_flagged(
         &mut self,
         topic: &Destination,
@@ -203,8 +208,8 @@ impl Machine {
         }
     }
 
-    /// Confirms a send or commit that has enqueued its messages, once the retained messages among them are stored.
-    /// `write_count` is from before it enqueued them.
+    /// Confirms a send or commit that has enqueued its messages, once the retained messages among
+    /// them are stored. `write_count` is from before it enqueued them.
     pub(super) fn confirm_enqueued(&mut self, request: RequestId, write_count: u64) {
         if self.retained.write_count() == write_count {
             self.confirm(request, Ok(Confirmation::Done));

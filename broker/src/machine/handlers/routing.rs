@@ -1,6 +1,7 @@
 //! Fans out sends to their recipients.
 //!
-//! All recipients of a send share one store operation, so a crash keeps the message for all of them or none.
+//! All recipients of a send share one store operation, so a crash keeps the message for all of them
+//! or none.
 
 use std::sync::Arc;
 
@@ -16,9 +17,9 @@ use crate::machine::ids::{ConnectionKey, Target};
 use crate::machine::state::Machine;
 
 impl Machine {
-    /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
-    /// it is routed to. This is the case for a persistent message to a non-temporary queue, or to a topic
-    /// that has a matching durable subscription.
+    /// Returns whether `message` must be written to the store for `recipient`, one of the
+    /// destinations that it is routed to. This is the case for a persistent message to a
+    /// non-temporary queue, or to a topic that has a matching durable subscription.
     fn stores_copy(
         &self,
         sender: ConnectionKey,
@@ -37,8 +38,8 @@ impl Machine {
             .is_some()
     }
 
-    /// Routes a message to every recipient of its destination header. Returns `None` if the destination is a
-    /// wildcard or a temporary destination that does not exist.
+    /// Routes a message to every recipient of its destination header. Returns `None` if the
+    /// destination is a wildcard or a temporary destination that does not exist.
     pub(super) fn route_send(
         &mut self,
         message: Arc<Message>,
@@ -69,8 +70,8 @@ impl Machine {
         } else {
             message
         };
-        // The store needs consecutive ids. A topic's own reference is not stored, so those get their ids first,
-        // followed by the durable subscriptions and then the stored queues.
+        // The store needs consecutive ids. A topic's own reference is not stored, so those get
+        // their ids first, followed by the durable subscriptions and then the stored queues.
         let (stored_queues, others): (Vec<_>, Vec<_>) =
             targets.into_iter().partition(|(target, header)| {
                 matches!(target, Target::Queue(_)) && !header.is_temporary()
@@ -93,8 +94,8 @@ impl Machine {
         })
     }
 
-    /// Returns each queue and topic that a message sent to `destination` reaches, with the `JMSDestination` that
-    /// its consumers see.
+    /// Returns each queue and topic that a message sent to `destination` reaches, with the
+    /// `JMSDestination` that its consumers see.
     fn resolve_targets(
         &mut self,
         destination: &Destination,
@@ -140,8 +141,8 @@ impl Machine {
             .any(|to| self.stores_copy(sender, &to, message))
     }
 
-    /// Determines the recipients of a message and adds the message to the cache. Each matching durable
-    /// subscription gets its own `MessageRef`.
+    /// Determines the recipients of a message and adds the message to the cache. Each matching
+    /// durable subscription gets its own `MessageRef`.
     #[inline]
     pub(super) fn route(
         &mut self,
@@ -196,8 +197,8 @@ pub(super) fn check_sendable(destination: &Destination) -> Result<(), ProviderEr
     Ok(())
 }
 
-/// Fails if `destination` is a wildcard or composite destination. `action` completes the error message "…
-/// cannot be {action}".
+/// Fails if `destination` is a wildcard or composite destination. `action` completes the error
+/// message "… cannot be {action}".
 pub(super) fn check_physical(destination: &Destination, action: &str) -> Result<(), ProviderError> {
     if destination.is_physical() {
         return Ok(());

@@ -18,7 +18,8 @@ use crate::machine::warnings::WarningKind;
 use crate::reserved_names;
 
 impl Machine {
-    /// Delivers a job queue's due messages. Runs again whenever a store read or write for the queue completes.
+    /// Delivers a job queue's due messages. Runs again whenever a store read or write for the queue
+    /// completes.
     pub(super) fn fire_due_jobs(&mut self, key: QueueKey, target: &Destination) {
         while let Some(request) = self.scheduler().poll(key, target) {
             match request {
@@ -37,7 +38,8 @@ impl Machine {
     fn deliver_job(&mut self, job: &DueJob, target: &Destination) -> bool {
         if let Err(error) = self.check_routing_cost(&job.message) {
             self.context.budget().charge(MAX_ATOMIC_COST);
-            // The message was confirmed, so it waits until the subscriptions change or an operator cancels it.
+            // The message was confirmed, so it waits until the subscriptions change or an operator
+            // cancels it.
             if self
                 .warnings
                 .is_due(target, WarningKind::Full, self.context.now())
@@ -90,7 +92,8 @@ impl Machine {
         self.publications.set_subscription_limit(None);
     }
 
-    /// Returns each destination that has scheduled messages and its message count, sorted by kind and name.
+    /// Returns each destination that has scheduled messages and its message count, sorted by kind
+    /// and name.
     #[must_use]
     pub fn schedules(&self) -> Vec<(Destination, u64)> {
         let count =
@@ -124,8 +127,9 @@ impl Machine {
         self.cache.last_id()
     }
 
-    /// Returns the jobs in `source` whose ids have the hash `key`. Returns `None` if the ids have not been indexed
-    /// since the restart. The caller must then submit `AdminRequest::IndexJobs`, and try again.
+    /// Returns the jobs in `source` whose ids have the hash `key`. Returns `None` if the ids have
+    /// not been indexed since the restart. The caller must then submit `AdminRequest::IndexJobs`,
+    /// and try again.
     pub(crate) fn find_jobs(&self, source: &Recipient, key: u32) -> Option<Vec<JobCandidate>> {
         let Some(queue) = self.queue_of(source) else {
             return Some(Vec::new());
@@ -133,8 +137,8 @@ impl Machine {
         scheduler::find_jobs(queue, source, key)
     }
 
-    /// Returns whether a scheduled delivery to `target` is waiting for a store read or write, or may be waiting for
-    /// a later step's budget.
+    /// Returns whether a scheduled delivery to `target` is waiting for a store read or write, or
+    /// may be waiting for a later step's budget.
     pub(crate) fn is_firing(&self, target: &Destination) -> bool {
         let queue = reserved_names::job_queue(target)
             .ok()

@@ -1,13 +1,13 @@
 //! Validates, deduplicates and stores sent messages.
 //!
-//! Non-persistent messages are enqueued immediately. Persistent messages are enqueued once they are stored.
-//! Transacted messages are enqueued on commit.
+//! Non-persistent messages are enqueued immediately. Persistent messages are enqueued once they are
+//! stored. Transacted messages are enqueued on commit.
 //!
-//! A non-transacted send normally passes through `send`, `admit_send`, `accept_original`, `accept_send`,
-//! `on_send_stored` if the message is stored, `enqueue_routed` and `enqueue`.
+//! A non-transacted send normally passes through `send`, `admit_send`, `accept_original`,
+//! `accept_send`, `on_send_stored` if the message is stored, `enqueue_routed` and `enqueue`.
 //!
-//! A topic message is matched against durable subscriptions when it is sent, and against non-durable
-//! subscriptions when it is enqueued.
+//! A topic message is matched against durable subscriptions when it is sent, and against
+//! non-durable subscriptions when it is enqueued.
 
 use std::sync::Arc;
 
@@ -127,8 +127,8 @@ impl Machine {
         self.scheduler.check(message, now)
     }
 
-    /// If `message` has the same id as an earlier send, returns the state of that original send. Only
-    /// messages that need to be stored are checked for duplicates.
+    /// If `message` has the same id as an earlier send, returns the state of that original send.
+    /// Only messages that need to be stored are checked for duplicates.
     #[inline]
     pub(super) fn find_original(
         &self,
@@ -141,10 +141,12 @@ impl Machine {
         self.dedup.find(&send_id(message)?)
     }
 
-    /// Checks whether `send` duplicates an earlier send. If so, handles the duplicate and returns `true`.
+    /// Checks whether `send` duplicates an earlier send. If so, handles the duplicate and returns
+    /// `true`.
     ///
-    /// A duplicate is normally dropped, and the producer gets the result of the original send. If the
-    /// original is part of an in-doubt transaction, the duplicate fails with `ProviderError::InDoubt`.
+    /// A duplicate is normally dropped, and the producer gets the result of the original send. If
+    /// the original is part of an in-doubt transaction, the duplicate fails with
+    /// `ProviderError::InDoubt`.
     pub(super) fn handle_duplicate(
         &mut self,
         request: SendRequest,
@@ -184,8 +186,8 @@ impl Machine {
         true
     }
 
-    /// Returns the counter for duplicates of `message`. A duplicate of a composite send is counted once, for the
-    /// first member.
+    /// Returns the counter for duplicates of `message`. A duplicate of a composite send is counted
+    /// once, for the first member.
     fn duplicate_count(&mut self, message: &Message) -> Option<&mut u64> {
         let first = message.headers().destination.as_ref()?.members().next()?;
         let target = self.destinations.find_or_create(&first)?;
@@ -205,8 +207,8 @@ impl Machine {
         }
     }
 
-    /// Routes a message that has passed flow control. A transacted message is added to its transaction. A
-    /// non-transacted message is persisted if necessary and then enqueued.
+    /// Routes a message that has passed flow control. A transacted message is added to its
+    /// transaction. A non-transacted message is persisted if necessary and then enqueued.
     fn accept_send(&mut self, request: SendRequest, send: SendMessage, ticket: Ticket) {
         let (message, used_before) = (send.message, self.cache.used());
         let routed = self.route_admitted(request.connection, &message).expected();
@@ -242,8 +244,8 @@ impl Machine {
         self.confirm_enqueued(request.id, write_count);
     }
 
-    /// Adds a routed message to the transaction `key`. `used_before` is the cache's memory usage before the
-    /// message was routed.
+    /// Adds a routed message to the transaction `key`. `used_before` is the cache's memory usage
+    /// before the message was routed.
     fn accept_transacted_send(
         &mut self,
         request: SendRequest,
@@ -282,8 +284,9 @@ impl Machine {
         self.confirm(request.id, Ok(Confirmation::Done));
     }
 
-    /// Returns how many times a transacted send counts: the destinations that it names, or the sender's own queues
-    /// and durable subscriptions that it reaches. Other users' subscriptions must not be able to make a send fail.
+    /// Returns how many times a transacted send counts: the destinations that it names, or the
+    /// sender's own queues and durable subscriptions that it reaches. Other users' subscriptions
+    /// must not be able to make a send fail.
     fn counted_messages(
         &self,
         sender: ConnectionKey,
@@ -326,8 +329,9 @@ impl Machine {
         named.max(own) as u64
     }
 
-    /// Handles the result of storing a non-transacted message. On success, enqueues the message and replies
-    /// to the producer. Any resends of the message that arrived during the write get the same result.
+    /// Handles the result of storing a non-transacted message. On success, enqueues the message and
+    /// replies to the producer. Any resends of the message that arrived during the write get the
+    /// same result.
     pub(super) fn on_send_stored(
         &mut self,
         routed: RoutedMessage,
@@ -369,8 +373,9 @@ impl Machine {
         }
     }
 
-    /// Returns `true` if an earlier send used the same duplicate id. In that case, `send` is not enqueued: it
-    /// is confirmed, rejected as in doubt, or answered when the earlier send's store write completes.
+    /// Returns `true` if an earlier send used the same duplicate id. In that case, `send` is not
+    /// enqueued: it is confirmed, rejected as in doubt, or answered when the earlier send's store
+    /// write completes.
     fn handle_duplicate_id(
         &mut self,
         request: SendRequest,
@@ -386,7 +391,8 @@ impl Machine {
             Some(Claim::Write(original)) if own.is_none() => {
                 self.dedup.await_original(original, request)
             }
-            // Dropping the message would lose it if the first send fails, and accepting it could duplicate it.
+            // Dropping the message would lose it if the first send fails, and accepting it could
+            // duplicate it.
             Some(claim) if Some(claim) != own.as_ref() => {
                 let message_id = send
                     .message
@@ -404,8 +410,8 @@ impl Machine {
         true
     }
 
-    /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
-    /// that later sends with the same id are detected.
+    /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records
+    /// the id so that later sends with the same id are detected.
     #[inline]
     pub(super) fn accept_original(
         &mut self,

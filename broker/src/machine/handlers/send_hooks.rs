@@ -1,5 +1,5 @@
-//! What the scheduler, mailboxes, replace keys and retained messages add to a send. The path of a send knows them only through these
-//! hooks, each of which does nothing for an ordinary message.
+//! What the scheduler, mailboxes, replace keys and retained messages add to a send. The path of a
+//! send knows them only through these hooks, each of which does nothing for an ordinary message.
 
 use std::sync::Arc;
 
@@ -20,7 +20,8 @@ use crate::reserved_names;
 use crate::schedule_guard::ScheduleGuard;
 
 impl Machine {
-    /// Decides where a validated message goes, and creates the destinations that its sender pays for.
+    /// Decides where a validated message goes, and creates the destinations that its sender pays
+    /// for.
     pub(super) fn prepare_send(
         &mut self,
         sender: ConnectionKey,
@@ -55,7 +56,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Makes a queue keep track of replace keys from now on. The store gets that fact before the first such message.
+    /// Makes a queue keep track of replace keys from now on. The store gets that fact before the
+    /// first such message.
     fn index_replace_keys(&mut self, queue: &Destination) {
         let Some(queue) = self.destinations.find_queue(queue) else {
             return;
@@ -67,7 +69,8 @@ impl Machine {
         }
     }
 
-    /// Fails if the sender has no quota for what a new message makes the broker hold, besides the message.
+    /// Fails if the sender has no quota for what a new message makes the broker hold, besides the
+    /// message.
     pub(super) fn check_send_quotas(
         &self,
         sender: ConnectionKey,
@@ -92,8 +95,8 @@ impl Machine {
         Some(routed)
     }
 
-    /// Returns what must be stored atomically with a non-transacted message. `has_append` tells whether a recipient
-    /// stores the message.
+    /// Returns what must be stored atomically with a non-transacted message. `has_append` tells
+    /// whether a recipient stores the message.
     pub(super) fn side_writes(
         &mut self,
         sender: ConnectionKey,
@@ -120,7 +123,8 @@ impl Machine {
         )
     }
 
-    /// Returns whether a send writes a fact, and so needs room in the store even if no recipient stores it.
+    /// Returns whether a send writes a fact, and so needs room in the store even if no recipient
+    /// stores it.
     pub(super) fn has_fact(&self, sender: ConnectionKey, message: &Message) -> bool {
         self.needs_store_to_retain(message) || self.mailboxes.adds_state(sender, message)
     }

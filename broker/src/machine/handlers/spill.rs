@@ -1,8 +1,9 @@
-//! Frees memory by writing messages to a temporary file (*spilling*). Only messages that have no copy in the
-//! store are spilled.
+//! Frees memory by writing messages to a temporary file (*spilling*). Only messages that have no
+//! copy in the store are spilled.
 //!
-//! A message stays in memory during the write, so a failed write loses no data. After the write succeeds, the
-//! message can be paged out (dropped from memory and reloaded on demand) like a persistent message.
+//! A message stays in memory during the write, so a failed write loses no data. After the write
+//! succeeds, the message can be paged out (dropped from memory and reloaded on demand) like a
+//! persistent message.
 //!
 //! Spilling starts at 75% of the memory limit, so that memory is freed before producers block.
 
@@ -25,8 +26,8 @@ const MAX_BATCH_BYTES: u64 = 4 * 1024 * 1024;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Machine {
-    /// Starts spilling messages to temporary storage if memory is low, unless a spill is already in progress.
-    /// `needed` is the number of bytes that a blocked send is waiting for, if any.
+    /// Starts spilling messages to temporary storage if memory is low, unless a spill is already in
+    /// progress. `needed` is the number of bytes that a blocked send is waiting for, if any.
     pub(super) fn spill_excess(&mut self, needed: Option<u64>) {
         if !self
             .pager
@@ -59,7 +60,8 @@ impl Machine {
         }
     }
 
-    /// Starts spilling a queued message, unless it has been dispatched or spilled. Returns the bytes to write.
+    /// Starts spilling a queued message, unless it has been dispatched or spilled. Returns the
+    /// bytes to write.
     fn spill_queued(&mut self, at: EntryKey) -> u64 {
         let entry = self
             .destinations
@@ -89,7 +91,8 @@ impl Machine {
         size
     }
 
-    /// Starts spilling the sends of a transaction, until they exceed `max_bytes`. Returns the bytes to write.
+    /// Starts spilling the sends of a transaction, until they exceed `max_bytes`. Returns the bytes
+    /// to write.
     fn spill_uncommitted(&mut self, key: &TransactionKey, max_bytes: u64) -> u64 {
         let (mut bytes, mut first_target) = (0, None);
         while bytes <= max_bytes {

@@ -61,7 +61,8 @@ impl Machine {
         }
     }
 
-    /// Returns the store reads that would bring the age of a destination's oldest message up to date.
+    /// Returns the store reads that would bring the age of a destination's oldest message up to
+    /// date.
     pub(crate) fn age_probes(&self, destination: &Destination) -> Vec<AgeProbe> {
         let queues = self
             .monitored(destination)
@@ -70,7 +71,8 @@ impl Machine {
         queues.filter_map(Queue::age_probe).collect()
     }
 
-    /// Returns what monitoring shows under the name `destination`. A topic for each mailbox would swamp it.
+    /// Returns what monitoring shows under the name `destination`. A topic for each mailbox would
+    /// swamp it.
     fn monitored(&self, destination: &Destination) -> Vec<Target> {
         if !is_internal(destination) {
             return self.destinations.find(destination).into_iter().collect();
@@ -86,7 +88,8 @@ impl Machine {
             .collect()
     }
 
-    /// Returns whether a send to `destination` reaches a subscription, a dead-letter queue, or a queue that has had a consumer.
+    /// Returns whether a send to `destination` reaches a subscription, a dead-letter queue, or a
+    /// queue that has had a consumer.
     pub(crate) fn has_receiver(&self, destination: &Destination) -> bool {
         let targets = self
             .destinations
@@ -240,7 +243,8 @@ impl Machine {
     }
 }
 
-/// Returns the reasons why the messages of `queue`, whose open consumers are `consumers`, have not been consumed.
+/// Returns the reasons why the messages of `queue`, whose open consumers are `consumers`, have not
+/// been consumed.
 fn wait_reasons(
     queue: &Queue,
     consumers: &[&Consumer],

@@ -23,8 +23,9 @@ impl Machine {
     /// Processes one input and returns the effects that the caller must perform.
     ///
     /// Any timers that are due fire before the input is handled, whether or not the input is an
-    /// [`Input::Tick`]. If too many messages have a timer that is due, the rest fire on later ticks. If the steady time
-    /// of `now` is earlier than in a previous call, the state machine keeps using the later time.
+    /// [`Input::Tick`]. If too many messages have a timer that is due, the rest fire on later
+    /// ticks. If the steady time of `now` is earlier than in a previous call, the state machine
+    /// keeps using the later time.
     pub fn step(&mut self, now: impl Into<Moment>, input: Input) -> Effects {
         self.step_all(now, [input])
     }
@@ -43,8 +44,9 @@ impl Machine {
         *self.end_step(Box::default())
     }
 
-    /// Processes a command, but defers its effects until the next state machine step. If the command succeeds
-    /// immediately, this method returns its confirmation and omits it from the deferred effects.
+    /// Processes a command, but defers its effects until the next state machine step. If the
+    /// command succeeds immediately, this method returns its confirmation and omits it from the
+    /// deferred effects.
     pub(crate) fn step_deferred(
         &mut self,
         now: Moment,
@@ -65,7 +67,8 @@ impl Machine {
             .ok()
     }
 
-    /// Advances the time and does the work that is due. Continue with [`Self::apply`] and [`Self::end_step`].
+    /// Advances the time and does the work that is due. Continue with [`Self::apply`] and
+    /// [`Self::end_step`].
     #[inline]
     pub(crate) fn begin_step(&mut self, now: Moment, is_tick: bool) {
         let is_set_back = now.skew_millis < self.context.moment().skew_millis;
@@ -86,7 +89,8 @@ impl Machine {
         if is_tick {
             self.run_tasks(waiting_tasks);
         }
-        // The inputs have a budget of their own, so that other clients' unfinished work does not hold them back.
+        // The inputs have a budget of their own, so that other clients' unfinished work does not
+        // hold them back.
         self.context.renew_budget();
         self.context.follows_completion = false;
     }
@@ -133,7 +137,8 @@ impl Machine {
         }
     }
 
-    /// Returns the effects since the last call. `empty` collects the next ones, so a caller can reuse its allocations.
+    /// Returns the effects since the last call. `empty` collects the next ones, so a caller can
+    /// reuse its allocations.
     pub(crate) fn end_step(&mut self, empty: Box<Effects>) -> Box<Effects> {
         self.follow_up();
         self.refresh_attempts();
@@ -159,8 +164,8 @@ impl Machine {
         effects
     }
 
-    /// Fires the timers that are due, but those of single messages only until the budget is spent. Returns `false`
-    /// if no timer has fired.
+    /// Fires the timers that are due, but those of single messages only until the budget is spent.
+    /// Returns `false` if no timer has fired.
     fn fire_timers(&mut self) -> bool {
         let (now, mut has_fired) = (self.context.moment(), false);
         while let Some(timer) = self
@@ -176,8 +181,8 @@ impl Machine {
         has_fired
     }
 
-    /// Gives up to `count` tasks a turn, until they have spent one budget together. Each turn starts with a whole budget,
-    /// so that no task depends on what the others leave.
+    /// Gives up to `count` tasks a turn, until they have spent one budget together. Each turn
+    /// starts with a whole budget, so that no task depends on what the others leave.
     fn run_tasks(&mut self, count: usize) {
         let mut total = self.context.budget().renewed();
         for _ in 0..count {
@@ -233,7 +238,8 @@ impl Machine {
     }
 
     fn handle_input(&mut self, input: Input) {
-        // A new send frees nothing. Nor does a tick, which would otherwise repeat a long review without end.
+        // A new send frees nothing. Nor does a tick, which would otherwise repeat a long review
+        // without end.
         if !matches!(
             input,
             Input::Tick
@@ -543,15 +549,15 @@ impl Machine {
         Ok(Reply::WhenStored)
     }
 
-    /// Handles a completed store batch by running the follow-up actions (`OnStored`) that were waiting for
-    /// it.
+    /// Handles a completed store batch by running the follow-up actions (`OnStored`) that were
+    /// waiting for it.
     fn on_stored(&mut self, batch: BatchId, outcome: &Result<(), StoreError>) {
         let Some(waiters) = self.writes.complete(batch) else {
             return;
         };
         let error = outcome.as_ref().err().map(store_failure);
-        // If a full store rejects a move or copy, the request does not fail. A dead letter is retried later,
-        // and an admin request counts the message as rejected.
+        // If a full store rejects a move or copy, the request does not fail. A dead letter is
+        // retried later, and an admin request counts the message as rejected.
         let is_tolerated = matches!(outcome, Err(StoreError::Full { .. }))
             && matches!(
                 waiters.continuations[..],

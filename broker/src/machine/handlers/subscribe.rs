@@ -1,8 +1,8 @@
 //! Handlers that open consumers and manage topic subscriptions.
 //!
-//! An unshared subscription has at most one active consumer. A durable subscription cannot be deleted or
-//! replaced while it has a consumer or in-flight messages. The broker persists each creation or deletion
-//! before replying to the client.
+//! An unshared subscription has at most one active consumer. A durable subscription cannot be
+//! deleted or replaced while it has a consumer or in-flight messages. The broker persists each
+//! creation or deletion before replying to the client.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use crate::machine::state::Machine;
 const CONFLICTING_CONSUMER: &str = "a consumer with a different topic or selector";
 
 impl Machine {
-    /// Opens a consumer. The reply to `request` is deferred until the messages that are already available
-    /// have been dispatched to the new consumer.
+    /// Opens a consumer. The reply to `request` is deferred until the messages that are already
+    /// available have been dispatched to the new consumer.
     pub(super) fn open_consumer(
         &mut self,
         connection: ConnectionKey,
@@ -107,8 +107,8 @@ impl Machine {
         }
     }
 
-    /// Returns the queue of a non-durable subscription. Creates the subscription unless it is shared and
-    /// already exists.
+    /// Returns the queue of a non-durable subscription. Creates the subscription unless it is
+    /// shared and already exists.
     fn join_non_durable(
         &mut self,
         connection: ConnectionKey,
@@ -151,7 +151,8 @@ impl Machine {
         }
     }
 
-    /// Applies the queue's default prefetch to a consumer, notifies its client and schedules dispatch.
+    /// Applies the queue's default prefetch to a consumer, notifies its client and schedules
+    /// dispatch.
     fn apply_default_prefetch(&mut self, key: ConsumerKey) {
         if let Some(consumer) = self.clients.consumer_mut(key).expected()
             && let Some(prefetch) = match self.destinations.find_queue(consumer.destination()) {
@@ -167,7 +168,8 @@ impl Machine {
         self.schedule_consumer(key);
     }
 
-    /// Attaches a consumer to a durable subscription, creating or replacing the subscription if necessary.
+    /// Attaches a consumer to a durable subscription, creating or replacing the subscription if
+    /// necessary.
     fn activate_durable(
         &mut self,
         consumer: ConsumerKey,
@@ -199,7 +201,8 @@ impl Machine {
                 durable.queue
             }
             Some(durable) => {
-                // An earlier consumer created the subscription, and the write has not completed yet.
+                // An earlier consumer created the subscription, and the write has not completed
+                // yet.
                 self.writes.join(
                     |other| matches!(other, OnStored::Subscribe { queue, .. } if *queue == durable.queue),
                     OnStored::Subscribe { consumer, queue: durable.queue, request },
@@ -254,8 +257,9 @@ impl Machine {
         Ok(queue)
     }
 
-    /// Lets the first subscriber of a rescued subscription supply its settings, unless it wants another topic. It does
-    /// not wait for the write, because it must be able to drain a full store.
+    /// Lets the first subscriber of a rescued subscription supply its settings, unless it wants
+    /// another topic. It does not wait for the write, because it must be able to drain a full
+    /// store.
     fn adopt_rescued(
         &mut self,
         connection: ConnectionKey,
@@ -282,8 +286,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Completes the creation of a durable subscription. If the store write failed, deletes the subscription
-    /// and closes its consumer.
+    /// Completes the creation of a durable subscription. If the store write failed, deletes the
+    /// subscription and closes its consumer.
     pub(super) fn on_subscription_stored(
         &mut self,
         consumer: ConsumerKey,
@@ -337,8 +341,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Lists the durable subscriptions and the consumer queues of virtual topics. A subscription that is being
-    /// replaced is still listed, because it returns if its replacement cannot be stored.
+    /// Lists the durable subscriptions and the consumer queues of virtual topics. A subscription
+    /// that is being replaced is still listed, because it returns if its replacement cannot be
+    /// stored.
     pub(super) fn list_subscriptions(&self, requester: ConnectionKey) -> Vec<ListedSubscription> {
         let own = self.clients.client_id(requester);
         let mut listed = Vec::new();
@@ -391,8 +396,9 @@ impl Machine {
         ))
     }
 
-    /// Fails if the durable subscription has unacknowledged messages. The subscription must not be deleted in
-    /// that state, because a session or transaction could still return those messages to it.
+    /// Fails if the durable subscription has unacknowledged messages. The subscription must not be
+    /// deleted in that state, because a session or transaction could still return those messages to
+    /// it.
     fn check_settled(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
         let Some(durable) = self.durables.get(name) else {
             return Ok(());
@@ -416,7 +422,8 @@ impl Machine {
         ))
     }
 
-    /// Attaches the wildcard consumers that match a new queue, and charges those for which its creator has not paid.
+    /// Attaches the wildcard consumers that match a new queue, and charges those for which its
+    /// creator has not paid.
     fn attach_wildcard_consumers(&mut self, queue: QueueKey, name: &Destination) {
         let consumers = self.destinations.bound_consumers(name);
         let sponsored = match self
@@ -445,11 +452,12 @@ impl Machine {
         }
     }
 
-    /// Attaches wildcard consumers to the queues that were created since the last call, and persists the new
-    /// consumer queues of virtual topics. Returns `true` if it recorded a store operation.
+    /// Attaches wildcard consumers to the queues that were created since the last call, and
+    /// persists the new consumer queues of virtual topics. Returns `true` if it recorded a store
+    /// operation.
     ///
-    /// The store normally records a queue only when the queue gets its first message. An empty consumer queue
-    /// must also survive a restart, so it has a setting.
+    /// The store normally records a queue only when the queue gets its first message. An empty
+    /// consumer queue must also survive a restart, so it has a setting.
     pub(super) fn bind_new_queues(&mut self) -> bool {
         let mut is_storing = false;
         while let Some(key) = self.destinations.pop_new_queue() {

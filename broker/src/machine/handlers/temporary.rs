@@ -1,11 +1,11 @@
 //! Creation and deletion of temporary destinations.
 //!
-//! - Any connection can send to a temporary destination. Only the connection that created the destination can
-//!   consume from it, browse it or delete it.
-//! - Messages in a temporary destination are never persisted or dead-lettered. They are discarded when the
-//!   destination is deleted, and so are the messages that are scheduled for it.
-//! - A transacted send to a deleted temporary destination does not cause a rollback. As in ActiveMQ, the
-//!   transaction commits without that message.
+//! - Any connection can send to a temporary destination. Only the connection that created the
+//!   destination can consume from it, browse it or delete it.
+//! - Messages in a temporary destination are never persisted or dead-lettered. They are discarded
+//!   when the destination is deleted, and so are the messages that are scheduled for it.
+//! - A transacted send to a deleted temporary destination does not cause a rollback. As in
+//!   ActiveMQ, the transaction commits without that message.
 
 use corriere_broker_store::StoreOperation;
 use corriere_core::provider::ProviderError;
@@ -18,10 +18,11 @@ use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::reserved_names;
 
-/// How often the broker tries to delete scheduled messages that a transaction or a store write refers to.
+/// How often the broker tries to delete scheduled messages that a transaction or a store write
+/// refers to.
 const DELETION_RETRY_MILLIS: u64 = 1_000;
-/// The most subscriptions of a temporary topic, and the most browsers of a temporary queue. One step ends them all when
-/// the destination is deleted. Only its owner's connection can open them.
+/// The most subscriptions of a temporary topic, and the most browsers of a temporary queue. One
+/// step ends them all when the destination is deleted. Only its owner's connection can open them.
 const MAX_READERS: usize = 1_024;
 
 impl Machine {
@@ -88,8 +89,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Removes a temporary destination. Its open browsers receive an end-of-browse notification, and any
-    /// blocked sends to the destination fail.
+    /// Removes a temporary destination. Its open browsers receive an end-of-browse notification,
+    /// and any blocked sends to the destination fail.
     pub(super) fn remove_temporary(&mut self, destination: &Destination) {
         for queue in self.destinations.remove_temporary(destination) {
             self.delete_queue(queue, DiscardReason::TemporaryDeleted);
@@ -143,7 +144,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Deletes the job queue `key`, whose temporary destination has been deleted or has not survived a restart.
+    /// Deletes the job queue `key`, whose temporary destination has been deleted or has not
+    /// survived a restart.
     pub(super) fn delete_orphaned_jobs(&mut self, key: QueueKey) {
         if self.reason_in_use(Target::Queue(key)).is_some() {
             // Rounding lets repeated attempts share one timer.

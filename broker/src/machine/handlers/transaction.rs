@@ -1,7 +1,7 @@
 //! Handles requests to commit, prepare or roll back a transaction.
 //!
-//! Transacted sends and acknowledgements are written to the store as they arrive, so a commit needs to write
-//! only one small record.
+//! Transacted sends and acknowledgements are written to the store as they arrive, so a commit needs
+//! to write only one small record.
 
 use std::sync::Arc;
 
@@ -25,8 +25,8 @@ use crate::machine::uncommitted::UncommittedSend;
 use crate::status::{BranchState, Resolution};
 
 impl Machine {
-    /// Starts committing or preparing a transaction, if the client has asked to do so. Does nothing yet if
-    /// any of the transaction's sends is still blocked by flow control.
+    /// Starts committing or preparing a transaction, if the client has asked to do so. Does nothing
+    /// yet if any of the transaction's sends is still blocked by flow control.
     pub(super) fn advance_transaction(&mut self, key: &TransactionKey) {
         let Some(transaction) = self.transactions.get_mut(key) else {
             return;
@@ -82,13 +82,14 @@ impl Machine {
         }
     }
 
-    /// Marks a transaction rollback-only and fails its blocked sends. If the client has already requested a
-    /// commit or prepare, rolls back immediately.
+    /// Marks a transaction rollback-only and fails its blocked sends. If the client has already
+    /// requested a commit or prepare, rolls back immediately.
     pub(super) fn fail_transaction(&mut self, key: &TransactionKey, error: &ProviderError) {
         self.set_rollback_only(key, &error.into());
     }
 
-    /// Like [`Self::fail_transaction`], for a send or an acknowledgement that the store has rejected.
+    /// Like [`Self::fail_transaction`], for a send or an acknowledgement that the store has
+    /// rejected.
     pub(super) fn fail_unstored_transaction(&mut self, key: &TransactionKey, error: &StoreError) {
         self.set_rollback_only(key, &rollback_reason(error));
     }
@@ -104,8 +105,8 @@ impl Machine {
         self.advance_transaction(key);
     }
 
-    /// Marks a transaction rollback-only because one of its commands was rejected. Has no effect unless
-    /// `connection` can still add work to the transaction.
+    /// Marks a transaction rollback-only because one of its commands was rejected. Has no effect
+    /// unless `connection` can still add work to the transaction.
     pub(super) fn fail_active_transaction(
         &mut self,
         connection: ConnectionKey,
@@ -293,10 +294,11 @@ impl Machine {
         Ok(())
     }
 
-    /// Cancels the blocked sends of a closing connection, and rolls back its unfinished transactions.
+    /// Cancels the blocked sends of a closing connection, and rolls back its unfinished
+    /// transactions.
     ///
-    /// An XA branch that another connection has joined is not rolled back. It is marked rollback-only if the
-    /// closing connection was still working on it or had a blocked send in it.
+    /// An XA branch that another connection has joined is not rolled back. It is marked
+    /// rollback-only if the closing connection was still working on it or had a blocked send in it.
     pub(super) fn abandon_work(&mut self, connection: ConnectionKey, cause: &Cause) {
         let blocked = self.admission.blocked_from(connection).into_iter();
         let incomplete: Vec<_> = blocked
@@ -305,7 +307,8 @@ impl Machine {
         for transaction in self.transactions.disconnect(connection) {
             self.abort_transaction(&transaction, Some(cause));
         }
-        // An XA branch that other connections have joined still exists, but must not commit without these sends.
+        // An XA branch that other connections have joined still exists, but must not commit without
+        // these sends.
         for transaction in incomplete {
             self.fail_transaction(&transaction, &ProviderError::ConnectionLost);
         }
@@ -349,8 +352,9 @@ impl Machine {
         self.roll_back(key, cause, reason);
     }
 
-    /// Rolls back a transaction. Any of its sends that are still blocked fail with an error that includes `reason`. If
-    /// the rollback dead-letters a message, `cause` is recorded as that message's failure cause.
+    /// Rolls back a transaction. Any of its sends that are still blocked fail with an error that
+    /// includes `reason`. If the rollback dead-letters a message, `cause` is recorded as that
+    /// message's failure cause.
     fn roll_back(&mut self, key: &TransactionKey, cause: Option<&Cause>, reason: &RollbackReason) {
         let Some(mut transaction) = self.transactions.remove(key).expected() else {
             return;
@@ -365,7 +369,8 @@ impl Machine {
         for id in self.duplicate_ids.take_keys_of(key) {
             self.resolve_duplicate_id(id, false);
         }
-        // Clear a message's in-doubt flag only if this transaction set it. Another may have sent the same message.
+        // Clear a message's in-doubt flag only if this transaction set it. Another may have sent
+        // the same message.
         if transaction.is_in_doubt() {
             for id in transaction.sends().stored_ids() {
                 self.dedup.clear_in_doubt(id);
@@ -386,8 +391,9 @@ impl Machine {
         }
     }
 
-    /// Undoes a transacted acknowledgement during rollback. If the consumer is still open, the message
-    /// becomes an unacknowledged delivery of that consumer again. Otherwise the message is requeued.
+    /// Undoes a transacted acknowledgement during rollback. If the consumer is still open, the
+    /// message becomes an unacknowledged delivery of that consumer again. Otherwise the message is
+    /// requeued.
     fn undo_ack(&mut self, TransactedAck { at, delivery }: TransactedAck, cause: &Cause) {
         let Some((key, number)) = delivery else {
             let Some(queue) = self.destinations.queue(at.queue) else {
@@ -401,7 +407,8 @@ impl Machine {
         };
         consumer.leave_transaction(number);
         if !consumer.is_closed() {
-            // Record the delivery attempt again, because preparing the transaction cleared it from the store.
+            // Record the delivery attempt again, because preparing the transaction cleared it from
+            // the store.
             return self.attempts.mark_dirty(key);
         }
         if consumer.settle(number) {
@@ -425,8 +432,9 @@ impl Machine {
         self.unblock(&blocked)
     }
 
-    /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its transaction, if
-    /// any, to stop waiting for the send. Returns that transaction, unless it has given up the send.
+    /// Cleans up after a send stops being blocked. Cancels the send's timeout and tells its
+    /// transaction, if any, to stop waiting for the send. Returns that transaction, unless it has
+    /// given up the send.
     pub(super) fn unblock(&mut self, blocked: &BlockedSend) -> Option<TransactionKey> {
         self.timers.remove(
             blocked.request.deadline,

@@ -12,8 +12,8 @@ use crate::machine::warnings::WarningKind;
 use crate::reserved_names::public_name;
 
 impl Machine {
-    /// Formats `limit` for use in errors and warnings. The text names the configuration setting that controls
-    /// the limit.
+    /// Formats `limit` for use in errors and warnings. The text names the configuration setting
+    /// that controls the limit.
     pub(super) fn describe_limit(&self, limit: Limit) -> String {
         let text = match limit {
             Limit::BrokerMemory => format!(
@@ -77,7 +77,8 @@ impl Machine {
         }
     }
 
-    /// Emits a warning about a queue's backlog. Warnings are rate-limited per destination and warning kind.
+    /// Emits a warning about a queue's backlog. Warnings are rate-limited per destination and
+    /// warning kind.
     pub(super) fn warn_queue(
         &mut self,
         key: QueueKey,
@@ -99,8 +100,8 @@ impl Machine {
         }
     }
 
-    /// Emits a flow control warning about `destination`. The warning also names the slowest consumer of
-    /// `cause`, the destination whose backlog caused the problem.
+    /// Emits a flow control warning about `destination`. The warning also names the slowest
+    /// consumer of `cause`, the destination whose backlog caused the problem.
     pub(super) fn warn(&mut self, destination: Destination, cause: Option<Target>, text: String) {
         let consumer = if let Some(target) = cause
             && self.destinations.name(target).is_some()

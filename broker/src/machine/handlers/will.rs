@@ -22,14 +22,17 @@ use crate::reserved_names;
 
 /// About how many times its size a fact reserves in the journal's checkpoint.
 const FACT_SPACE_FACTOR: u64 = 6;
-/// The size of a will that even a full store accepts, like a session, so that devices can connect and drain the store.
+/// The size of a will that even a full store accepts, like a session, so that devices can connect
+/// and drain the store.
 const SMALL_WILL_BYTES: usize = 768;
-/// The room for small wills that a mailbox with messages has beyond its user's share. Its device may reconnect several
-/// times before it has drained them, and each connection leaves a will that waits.
+/// The room for small wills that a mailbox with messages has beyond its user's share. Its device
+/// may reconnect several times before it has drained them, and each connection leaves a will that
+/// waits.
 const DRAINING_WILL_BYTES: u64 = 8 * SMALL_WILL_BYTES as u64 * FACT_SPACE_FACTOR;
 
 impl Machine {
-    /// Validates and charges the will of `connection`, which is opening the mailbox with the private topic `mailbox`.
+    /// Validates and charges the will of `connection`, which is opening the mailbox with the
+    /// private topic `mailbox`.
     pub(super) fn prepare_will(
         &mut self,
         connection: ConnectionKey,
@@ -79,7 +82,8 @@ impl Machine {
             .map_or(0, |it| it.name().len());
         let size = will.message.size() + topic_bytes;
         let (bytes, is_small) = (size as u64 * FACT_SPACE_FACTOR, size <= SMALL_WILL_BYTES);
-        // Wills have a share of their own, or those of connected devices would block their user's sends.
+        // Wills have a share of their own, or those of connected devices would block their user's
+        // sends.
         let mut payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
         let mut room = self.store_account.remaining(&payer);
         if bytes > room && is_small && self.mailboxes.can_drain(mailbox, &self.destinations) {

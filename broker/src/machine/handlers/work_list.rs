@@ -1,4 +1,5 @@
-//! Puts queues and consumers on the work list, which `dispatch` processes after the handlers have returned.
+//! Puts queues and consumers on the work list, which `dispatch` processes after the handlers have
+//! returned.
 
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, QueueKey};
@@ -18,8 +19,9 @@ impl Machine {
         }
     }
 
-    /// Tells the queue's dispatcher whether the consumer `key` can accept messages and whether it is stalled.
-    /// Returns whether the consumer has a pending redelivery, or `None` if it no longer exists.
+    /// Tells the queue's dispatcher whether the consumer `key` can accept messages and whether it
+    /// is stalled. Returns whether the consumer has a pending redelivery, or `None` if it no longer
+    /// exists.
     pub(super) fn sync_dispatcher(&mut self, key: ConsumerKey) -> Option<bool> {
         let consumer = self.clients.consumer_mut(key)?;
         consumer.sync_dispatchers(&mut self.destinations, |queue| {

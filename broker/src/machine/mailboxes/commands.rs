@@ -1,4 +1,5 @@
-//! Clients' commands. [`MailboxStep::plan`] checks a command, and [`MailboxStep::apply`] lets it take effect.
+//! Clients' commands. [`MailboxStep::plan`] checks a command, and [`MailboxStep::apply`] lets it
+//! take effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,7 +106,8 @@ impl MailboxStep<'_> {
         }
     }
 
-    /// `will` is the admitted will of an `Open`. `mark` is from before the prerequisite was carried out.
+    /// `will` is the admitted will of an `Open`. `mark` is from before the prerequisite was carried
+    /// out.
     pub(crate) fn apply(
         &mut self,
         connection: ConnectionKey,
@@ -241,7 +243,8 @@ impl MailboxStep<'_> {
         if is_new {
             return Ok(Applied::Done);
         }
-        // The previous connection's writes complete before the lifetime fact, so the state is then up to date.
+        // The previous connection's writes complete before the lifetime fact, so the state is then
+        // up to date.
         self.writes
             .on_complete(OnStored::Mailbox(Box::new(MailboxWrite::Resumed {
                 mailbox: number,
@@ -317,7 +320,8 @@ impl MailboxStep<'_> {
         Ok(Applied::Bound(queue))
     }
 
-    /// Starts or restarts the replay to `filter`. Returns the fact that the caller must store, if it needs one.
+    /// Starts or restarts the replay to `filter`. Returns the fact that the caller must store, if
+    /// it needs one.
     fn begin_replay(&mut self, number: u64, filter: &Filter) -> Option<StoreOperation> {
         let mailbox = self.mailboxes.get(number).expected()?;
         let key = (mailbox.queue, filter.id);
@@ -342,8 +346,8 @@ impl MailboxStep<'_> {
         fact
     }
 
-    /// Returns the name of the shared subscription for the group of `filter`. As for any shared subscription, it
-    /// starts with the user's name.
+    /// Returns the name of the shared subscription for the group of `filter`. As for any shared
+    /// subscription, it starts with the user's name.
     fn shared_name(
         &self,
         connection: ConnectionKey,
@@ -423,7 +427,8 @@ impl MailboxStep<'_> {
         Ok(())
     }
 
-    /// Stores an entry of the state, atomically with the acknowledgement that was written since `mark`, if any.
+    /// Stores an entry of the state, atomically with the acknowledgement that was written since
+    /// `mark`, if any.
     fn put_state(&mut self, mailbox: u64, key: u32, value: Option<Bytes>, mark: WriteMark) {
         let fact = FactKey::Mailbox(mailbox, MailboxPart::State(key));
         let operation = match &value {

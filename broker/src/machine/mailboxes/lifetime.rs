@@ -1,4 +1,5 @@
-//! What happens to a mailbox between commands: it goes offline, expires, is deleted or is recovered.
+//! What happens to a mailbox between commands: it goes offline, expires, is deleted or is
+//! recovered.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,14 +23,17 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey};
 use crate::machine::queue::{Queue, Shedding};
 use crate::machine::timers::{MailboxTimer, Timer};
 
-/// The time after which the broker tries again to delete a subscription that still had unsettled messages.
+/// The time after which the broker tries again to delete a subscription that still had unsettled
+/// messages.
 const DELETION_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The time after which a will tries again if it is waiting for memory, or if the store has rejected it.
+/// The time after which a will tries again if it is waiting for memory, or if the store has
+/// rejected it.
 const WILL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// What a timer needs from the machine.
 pub(crate) enum MailboxRequest {
-    /// Admit and route the will with this number, and pass it to [`MailboxStep::store_will`] or cancel it.
+    /// Admit and route the will with this number, and pass it to [`MailboxStep::store_will`] or
+    /// cancel it.
     PublishWill(u64, Box<Message>),
     /// Delete the subscription of an expired mailbox, or of a group without members.
     Unsubscribe(SubscriptionName),
@@ -100,8 +104,8 @@ impl MailboxStep<'_> {
         }
     }
 
-    /// Lets the durable subscription of a mailbox or group collect non-persistent messages only while it has a
-    /// consumer. Call this after the consumer `key` has opened or closed.
+    /// Lets the durable subscription of a mailbox or group collect non-persistent messages only
+    /// while it has a consumer. Call this after the consumer `key` has opened or closed.
     pub(crate) fn on_consumer_changed(&mut self, key: ConsumerKey) {
         if self.mailboxes.attachment(key.0).is_some()
             && let Some(queue) = self.queue_of_consumer(key)
@@ -115,7 +119,8 @@ impl MailboxStep<'_> {
         }
     }
 
-    /// Starts the expiry of the mailbox and the delay of the will of a connection whose consumers have been closed.
+    /// Starts the expiry of the mailbox and the delay of the will of a connection whose consumers
+    /// have been closed.
     pub(crate) fn on_connection_closed(&mut self, connection: ConnectionKey) {
         let Some(Attachment {
             mailbox: number,
@@ -148,8 +153,8 @@ impl MailboxStep<'_> {
         }
     }
 
-    /// Deletes the filters and the facts of the mailbox that has the queue `key`, which is about to be deleted.
-    /// Returns `false` if the queue is not that of a mailbox.
+    /// Deletes the filters and the facts of the mailbox that has the queue `key`, which is about to
+    /// be deleted. Returns `false` if the queue is not that of a mailbox.
     pub(crate) fn on_queue_deleted(&mut self, key: QueueKey) -> bool {
         let topic = self.destinations.queue(key).map(Queue::destination);
         let Some(number) = topic.and_then(number_of) else {
@@ -175,7 +180,8 @@ impl MailboxStep<'_> {
             self.set_will_due(will, self.context.now());
         }
         if mailbox.is_durable {
-            // The subscription must go first, or a crash could leave a mailbox that has lost its filters.
+            // The subscription must go first, or a crash could leave a mailbox that has lost its
+            // filters.
             for part in mailbox.parts() {
                 self.writes
                     .push_last(FactKey::Mailbox(number, part).delete());
@@ -184,8 +190,9 @@ impl MailboxStep<'_> {
         true
     }
 
-    /// Registers a recovered durable subscription if it is a mailbox or a group. A mailbox without facts has
-    /// expired, unless it holds messages, which must not go with the facts that a repair has lost.
+    /// Registers a recovered durable subscription if it is a mailbox or a group. A mailbox without
+    /// facts has expired, unless it holds messages, which must not go with the facts that a repair
+    /// has lost.
     pub(crate) fn recover_subscription(
         &mut self,
         name: &SubscriptionName,
@@ -288,7 +295,8 @@ impl MailboxStep<'_> {
         }
     }
 
-    /// Undoes the effects of a filter that has been removed from the mailbox with the given `topic` and `queue`.
+    /// Undoes the effects of a filter that has been removed from the mailbox with the given `topic`
+    /// and `queue`.
     pub(super) fn release_filter(
         &mut self,
         filter: &Filter,

@@ -20,7 +20,8 @@ const STATE_ENTRY_BYTES: usize = 192;
 
 /// The most filters of one mailbox. Closing its connection visits all of them in one step.
 const MAX_FILTERS: usize = 10_000;
-/// The limit on the sum of [`branching_levels`], which bounds what a mailbox adds to the routing of a message.
+/// The limit on the sum of [`branching_levels`], which bounds what a mailbox adds to the routing of
+/// a message.
 const MAX_BRANCHING_LEVELS: usize = 4_096;
 
 /// The topic and the group of a filter.
@@ -32,7 +33,8 @@ pub(crate) struct Filter {
     pub(crate) settings: MailboxFilter,
     /// The name of the group's shared subscription.
     pub(super) shared: Option<Arc<str>>,
-    /// The user whose shapes include this filter. `None` if it was recovered, because its fact names no user.
+    /// The user whose shapes include this filter. `None` if it was recovered, because its fact
+    /// names no user.
     pub(super) user: Option<Arc<str>>,
 }
 
@@ -62,12 +64,14 @@ impl Filter {
         })
     }
 
-    /// Returns the id under which advisories report the filter as a consumer. It is above the ids of real consumers.
+    /// Returns the id under which advisories report the filter as a consumer. It is above the ids
+    /// of real consumers.
     pub(super) fn consumer_id(&self) -> SubscriptionId {
         SubscriptionId((1 << 32) + self.id)
     }
 
-    /// Returns the name under which bridges know the filter as a durable subscription, if it is one.
+    /// Returns the name under which bridges know the filter as a durable subscription, if it is
+    /// one.
     pub(crate) fn durable_name(&self) -> Option<Arc<str>> {
         if !self.settings.collects_offline || self.shared.is_some() {
             return None;
@@ -224,7 +228,8 @@ impl Mailbox {
         }
     }
 
-    /// Fails if `account` cannot pay for `bytes` more. The subscription itself pays for a small mailbox.
+    /// Fails if `account` cannot pay for `bytes` more. The subscription itself pays for a small
+    /// mailbox.
     fn check_growth(&self, account: Option<&Account>, bytes: usize) -> Result<(), ProviderError> {
         let weight = footprint::weight(self.bytes + bytes) - footprint::weight(self.bytes);
         match account {
@@ -273,7 +278,8 @@ impl Mailbox {
     }
 }
 
-/// Returns the number of levels of a filter with a single-level wildcard. Any number of such filters can match one topic.
+/// Returns the number of levels of a filter with a single-level wildcard. Any number of such
+/// filters can match one topic.
 fn branching_levels(filter: &MailboxFilter) -> usize {
     let levels = || filter.topic.name().split('.');
     if levels().any(|level| level == "*") {

@@ -1,9 +1,10 @@
-//! Mailboxes, their groups and their wills. [`MailboxCommand`](corriere_core::provider::MailboxCommand) describes
-//! what clients see.
+//! Mailboxes, their groups and their wills.
+//! [`MailboxCommand`](corriere_core::provider::MailboxCommand) describes what clients see.
 //!
-//! A mailbox is the only subscription of a private topic, and each filter is a binding that forwards to that topic.
-//! The topic's name is a wildcard, so the broker treats it like the topic of any wildcard subscription: messages keep
-//! their `JMSDestination`, and the topic ends with its subscription. Everything else is stored in facts.
+//! A mailbox is the only subscription of a private topic, and each filter is a binding that
+//! forwards to that topic. The topic's name is a wildcard, so the broker treats it like the topic
+//! of any wildcard subscription: messages keep their `JMSDestination`, and the topic ends with its
+//! subscription. Everything else is stored in facts.
 
 mod commands;
 mod lifetime;
@@ -41,18 +42,23 @@ use crate::status::traffic::FilterStatus;
 /// The part of a shared subscription's name that marks it as a group of mailboxes.
 const GROUP_MARKER: &str = "$corriere.group.";
 
-/// The backlog at which the replay to a mailbox waits, so that it does not make the mailbox drop live messages.
+/// The backlog at which the replay to a mailbox waits, so that it does not make the mailbox drop
+/// live messages.
 const MAX_REPLAY_BACKLOG: u64 = 4_096;
 
 /// The mailboxes, with the parts of the machine that they borrow for one call.
 ///
 /// # Calling protocol
 ///
-/// Mailboxes never open a consumer, settle a delivery or route a message. They ask their caller to do so.
+/// Mailboxes never open a consumer, settle a delivery or route a message. They ask their caller to
+/// do so.
 ///
-/// - For a command, call [`Self::plan`], carry out the [`Prerequisite`], and then call [`Self::apply`].
-/// - For a timer, call [`Self::on_timer`], and carry out the [`MailboxRequest`] or call [`Self::retry`].
-/// - The other `on_` methods report what has happened to a write, a consumer, a connection or a queue.
+/// - For a command, call [`Self::plan`], carry out the [`Prerequisite`], and then call
+///   [`Self::apply`].
+/// - For a timer, call [`Self::on_timer`], and carry out the [`MailboxRequest`] or call
+///   [`Self::retry`].
+/// - The other `on_` methods report what has happened to a write, a consumer, a connection or a
+///   queue.
 pub(crate) struct MailboxStep<'a> {
     pub(crate) mailboxes: &'a mut Mailboxes,
     pub(crate) context: &'a mut StepContext,
@@ -84,14 +90,16 @@ pub(crate) struct Mailboxes {
     /// The number of filters that refer to each group's shared subscription.
     members: LookupMap<Arc<str>, usize>,
     shapes: FilterShapes,
-    /// The topics that exist only because a connection with a mailbox has published to them, oldest first.
+    /// The topics that exist only because a connection with a mailbox has published to them, oldest
+    /// first.
     transient_topics: VecDeque<Target>,
     /// The last number of a mailbox, filter or will.
     last_number: u64,
 }
 
 impl Mailboxes {
-    /// Returns the filters that forward to `topic`, or `None` unless it is the private topic of a mailbox.
+    /// Returns the filters that forward to `topic`, or `None` unless it is the private topic of a
+    /// mailbox.
     pub(crate) fn filters(&self, topic: &Destination) -> Option<impl Iterator<Item = &Filter>> {
         Some(self.find(topic)?.filters())
     }
@@ -100,7 +108,8 @@ impl Mailboxes {
         self.get(number).map(Mailbox::contents)
     }
 
-    /// Returns whether resuming the mailbox with the private `topic` can free space: it has messages, or is in a group.
+    /// Returns whether resuming the mailbox with the private `topic` can free space: it has
+    /// messages, or is in a group.
     pub(crate) fn can_drain(&self, topic: &Destination, destinations: &Destinations) -> bool {
         let Some(mailbox) = self.find(topic) else {
             return false;
@@ -111,8 +120,8 @@ impl Mailboxes {
             || mailbox.filters().any(|filter| filter.shared.is_some())
     }
 
-    /// Returns who pays for the replays to a subscription of `topic`, and the backlog at which they wait. Returns `None`
-    /// for a mailbox that is offline.
+    /// Returns who pays for the replays to a subscription of `topic`, and the backlog at which they
+    /// wait. Returns `None` for a mailbox that is offline.
     pub(crate) fn replay_terms(
         &self,
         topic: &Destination,

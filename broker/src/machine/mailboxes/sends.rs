@@ -1,4 +1,5 @@
-//! What a mailbox adds to the sends of its connection: entries of its state, and topics that cost no quota.
+//! What a mailbox adds to the sends of its connection: entries of its state, and topics that cost
+//! no quota.
 
 use bytes::Bytes;
 use corriere_core::provider::{MAILBOX_STATE_KEY, ProviderError};
@@ -62,7 +63,8 @@ impl Mailboxes {
         side
     }
 
-    /// Returns the mailbox of `sender` and the entry that `message` adds to its state. See [`MAILBOX_STATE_KEY`].
+    /// Returns the mailbox of `sender` and the entry that `message` adds to its state. See
+    /// [`MAILBOX_STATE_KEY`].
     #[inline]
     fn state_entry_of(&self, sender: ConnectionKey, message: &Message) -> Option<(u64, u32)> {
         let number = self.attachment(sender)?.mailbox;
@@ -77,8 +79,9 @@ impl Mailboxes {
 }
 
 impl MailboxStep<'_> {
-    /// Creates `destination` if it is a missing topic, and makes room by removing the oldest transient topics. Devices
-    /// can use millions of topic names, and a topic without subscriptions holds only statistics.
+    /// Creates `destination` if it is a missing topic, and makes room by removing the oldest
+    /// transient topics. Devices can use millions of topic names, and a topic without subscriptions
+    /// holds only statistics.
     pub(crate) fn create_transient_topic(&mut self, destination: &Destination) {
         if !is_transient(destination, self.destinations) {
             return;
@@ -101,8 +104,8 @@ impl MailboxStep<'_> {
     }
 }
 
-/// Returns whether `destination` is a missing topic that a connection with a mailbox need not pay for. A new virtual
-/// topic is not free if it creates queues, and neither is a mirrored topic.
+/// Returns whether `destination` is a missing topic that a connection with a mailbox need not pay
+/// for. A new virtual topic is not free if it creates queues, and neither is a mirrored topic.
 pub(crate) fn is_transient(destination: &Destination, destinations: &Destinations) -> bool {
     destination.kind() == DestinationKind::Topic
         && destination.is_physical()

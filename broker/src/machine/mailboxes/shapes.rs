@@ -1,7 +1,8 @@
 //! Limits what the filters of one user add to a lookup in the binding table.
 //!
-//! The *shape* of a filter tells which of its levels are single-level wildcards. A lookup follows at most one branch for
-//! each shape, however many filters have it. A fleet needs few shapes, because its devices subscribe alike.
+//! The *shape* of a filter tells which of its levels are single-level wildcards. A lookup follows
+//! at most one branch for each shape, however many filters have it. A fleet needs few shapes,
+//! because its devices subscribe alike.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! Wills: the messages that the broker publishes for a mailbox whose connection has ended.
 //!
-//! A will is stored while its connection is open, so a restart publishes the wills of the connections that a crash
-//! has ended. One store batch publishes a will, retains it and deletes its fact, so a crash cannot repeat it.
+//! A will is stored while its connection is open, so a restart publishes the wills of the
+//! connections that a crash has ended. One store batch publishes a will, retains it and deletes its
+//! fact, so a crash cannot repeat it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,7 +94,8 @@ impl MailboxStep<'_> {
         Ok(())
     }
 
-    /// Starts the delay of a will whose connection has ended. The delay ends no later than the will's mailbox.
+    /// Starts the delay of a will whose connection has ended. The delay ends no later than the
+    /// will's mailbox.
     pub(super) fn start_will_delay(&mut self, number: u64) {
         let now = self.context.now();
         let Some(will) = self.mailboxes.will(number).expected() else {

@@ -1,10 +1,10 @@
 //! Tracks when a queue's messages arrived, without a timestamp per message.
 //!
-//! Sequence numbers increase in arrival order, so one time for each range of numbers is enough. Ranges are merged as
-//! they age, which keeps their number logarithmic in the age of the backlog.
+//! Sequence numbers increase in arrival order, so one time for each range of numbers is enough.
+//! Ranges are merged as they age, which keeps their number logarithmic in the age of the backlog.
 //!
-//! The store does not record arrival times. For the messages that were recovered from it, the runtime reads the
-//! `JMSTimestamp` of the oldest ones.
+//! The store does not record arrival times. For the messages that were recovered from it, the
+//! runtime reads the `JMSTimestamp` of the oldest ones.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The messages of one queue, ordered by position and indexed by state.
 //!
-//! A message gets its position when it is enqueued and keeps that position across redeliveries. To save
-//! memory, the entry of a ready message can be evicted (*unloaded*). [`Pages`] then tracks the message's
-//! position until the entry is read back from the store.
+//! A message gets its position when it is enqueued and keeps that position across redeliveries. To
+//! save memory, the entry of a ready message can be evicted (*unloaded*). [`Pages`] then tracks the
+//! message's position until the entry is read back from the store.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem::{replace, take};
@@ -26,22 +26,26 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Location, Position};
 use crate::machine::sequence_map::SequenceMap;
 
-/// The maximum number of delayed messages that a consumer inherits, which bounds the work of opening it.
+/// The maximum number of delayed messages that a consumer inherits, which bounds the work of
+/// opening it.
 const MAX_ABANDONED: usize = 1_024;
 
-/// The place of a postponed message among those that wait for their turn: its due time and its position.
+/// The place of a postponed message among those that wait for their turn: its due time and its
+/// position.
 pub(super) type Turn = (Timestamp, Position);
 
-/// The postponed messages that are due. They stay delayed, and hold back their groups, until the dispatcher gives them a turn.
+/// The postponed messages that are due. They stay delayed, and hold back their groups, until the
+/// dispatcher gives them a turn.
 #[derive(Debug, Default)]
 struct Turns {
     waiting: BTreeSet<Turn>,
-    /// The first of those that have been added since the last dispatch. A lane may already have moved past it.
+    /// The first of those that have been added since the last dispatch. A lane may already have
+    /// moved past it.
     first_new: Option<Turn>,
 }
 
-/// A cursor for browsing a queue. It returns only the messages that were in the queue when the cursor was
-/// created and have not been removed since.
+/// A cursor for browsing a queue. It returns only the messages that were in the queue when the
+/// cursor was created and have not been removed since.
 #[derive(Clone, Copy, Debug)]
 pub struct BrowseCursor {
     after: Option<Position>,
@@ -50,8 +54,8 @@ pub struct BrowseCursor {
 }
 
 impl BrowseCursor {
-    /// Returns a pagination token for resuming the browse after `location`. [`Self::from_token`] decodes the
-    /// token into a cursor.
+    /// Returns a pagination token for resuming the browse after `location`. [`Self::from_token`]
+    /// decodes the token into a cursor.
     pub(crate) fn token_after(self, location: Location) -> String {
         let position = location.at.position;
         format!(
@@ -62,7 +66,8 @@ impl BrowseCursor {
         )
     }
 
-    /// Decodes a client-supplied pagination token into a cursor. Returns `None` if the token is invalid.
+    /// Decodes a client-supplied pagination token into a cursor. Returns `None` if the token is
+    /// invalid.
     pub(crate) fn from_token(token: &str) -> Option<Self> {
         let mut parts = token.splitn(3, '-');
         let priority = Priority::new(parts.next()?.parse().ok()?).ok()?;
@@ -85,27 +90,31 @@ pub(crate) struct Backlog {
     entries: SequenceMap<Position, Entry>,
     pages: Pages,
     ready: SequenceMap<Position, ()>,
-    /// The ready messages whose bodies are in memory. `None` unless the queue's policy is to drop its oldest
-    /// messages when it is full.
+    /// The ready messages whose bodies are in memory. `None` unless the queue's policy is to drop
+    /// its oldest messages when it is full.
     evictable: Option<BTreeSet<Position>>,
-    /// Messages requeued since the last dispatch. The dispatcher's cursors may already have moved past them.
+    /// Messages requeued since the last dispatch. The dispatcher's cursors may already have moved
+    /// past them.
     requeued: Vec<Position>,
     reserved: LookupMap<Position, ConsumerKey>,
-    /// Messages whose consumer closed during their redelivery delay. Some may have been delivered since.
+    /// Messages whose consumer closed during their redelivery delay. Some may have been delivered
+    /// since.
     abandoned: Vec<Position>,
-    /// Messages awaiting redelivery, either after a delay or to a specific consumer. Ordered by the time at
-    /// which redelivery is due.
+    /// Messages awaiting redelivery, either after a delay or to a specific consumer. Ordered by the
+    /// time at which redelivery is due.
     scheduled: BTreeSet<(Timestamp, Position)>,
     /// `None` until a postponed message comes due, which keeps an empty queue small.
     turns: Option<Box<Turns>>,
     /// The scheduled jobs that are due, ordered by delivery time.
     due_jobs: BTreeSet<(Timestamp, Position)>,
-    /// The key index of a last-value queue, or of a queue that has received a replace key. Such a queue never unloads its entries.
+    /// The key index of a last-value queue, or of a queue that has received a replace key. Such a
+    /// queue never unloads its entries.
     last_values: Option<Box<LastValues>>,
-    /// Messages whose bodies must be loaded from the store before they can be dead-lettered. Some of these
-    /// messages may already have left the queue.
+    /// Messages whose bodies must be loaded from the store before they can be dead-lettered. Some
+    /// of these messages may already have left the queue.
     dead_letter_loads: VecDeque<Position>,
-    /// The failure cause of each message that is waiting to be dead-lettered. Expired messages have no entry.
+    /// The failure cause of each message that is waiting to be dead-lettered. Expired messages have
+    /// no entry.
     dead_letter_causes: LookupMap<Position, Cause>,
     in_flight: u64,
     awaiting_dead_letter: u64,
@@ -148,7 +157,8 @@ impl Backlog {
             .is_some_and(|index| index.has_replace_keys)
     }
 
-    /// Starts to index the messages by their replace keys. A last-value queue has indexed them already.
+    /// Starts to index the messages by their replace keys. A last-value queue has indexed them
+    /// already.
     pub(crate) fn index_replace_keys(&mut self) {
         let index = self.last_values.get_or_insert_with(|| {
             let mut index = LastValues::new(None);
@@ -166,8 +176,8 @@ impl Backlog {
         self.last_values.as_deref_mut()
     }
 
-    /// Returns whether this is a last-value queue that has received a newer message with the same key as the
-    /// message at `position`.
+    /// Returns whether this is a last-value queue that has received a newer message with the same
+    /// key as the message at `position`.
     pub(crate) fn is_superseded(&self, position: Position) -> bool {
         self.last_values
             .as_ref()
@@ -183,8 +193,8 @@ impl Backlog {
         &self.due_jobs
     }
 
-    /// Updates the scheduled message at `position`. `time` is its next delivery time, and `firings` is the
-    /// number of times that it has been delivered.
+    /// Updates the scheduled message at `position`. `time` is its next delivery time, and `firings`
+    /// is the number of times that it has been delivered.
     pub(crate) fn update_job(
         &mut self,
         position: Position,
@@ -204,8 +214,8 @@ impl Backlog {
         self.entries.len() as u64 + self.pages.count()
     }
 
-    /// Returns the number of messages, excluding those that were quarantined because they could not be read.
-    /// Quarantined messages do not count towards limits.
+    /// Returns the number of messages, excluding those that were quarantined because they could not
+    /// be read. Quarantined messages do not count towards limits.
     pub(crate) fn deliverable(&self) -> u64 {
         self.len() - self.quarantined - self.pages.quarantined()
     }
@@ -243,8 +253,8 @@ impl Backlog {
         self.scheduled.range((after, Position::MIN)..).count() as u64
     }
 
-    /// Returns the time of the next scheduled redelivery after `now`. Ignores parked messages, which wait for
-    /// an operator instead of a timer.
+    /// Returns the time of the next scheduled redelivery after `now`. Ignores parked messages,
+    /// which wait for an operator instead of a timer.
     pub(crate) fn next_redelivery(&self, now: Timestamp) -> Option<Timestamp> {
         let after = now.saturating_add(Duration::from_millis(1));
         let (time, _) = self.scheduled.range((after, Position::MIN)..).next()?;
@@ -300,7 +310,8 @@ impl Backlog {
         } else {
             None
         };
-        // A recovered message has the same number in the queue and in the store, but its page may have gaps.
+        // A recovered message has the same number in the queue and in the store, but its page may
+        // have gaps.
         ScanRange {
             recipient,
             priority,
@@ -308,7 +319,8 @@ impl Backlog {
         }
     }
 
-    /// Returns whether the message at `position` belongs to a group that is assigned or awaits a redelivery.
+    /// Returns whether the message at `position` belongs to a group that is assigned or awaits a
+    /// redelivery.
     pub(crate) fn is_held_by_group(&self, position: Position) -> bool {
         let group = self.get(position).and_then(|entry| entry.group);
         group.is_some_and(|group| self.groups.access(group, position) != Access::Any)
@@ -333,8 +345,8 @@ impl Backlog {
         self.ready.contains_key(position) || self.pages.contains(position)
     }
 
-    /// Returns `true` if the dispatcher must re-examine messages that it has already scanned, because a
-    /// message was requeued or a message group changed.
+    /// Returns `true` if the dispatcher must re-examine messages that it has already scanned,
+    /// because a message was requeued or a message group changed.
     pub(crate) fn needs_rescan(&self) -> bool {
         !self.groups.rewinds.is_empty()
             || !self.requeued.is_empty()
@@ -366,9 +378,9 @@ impl Backlog {
         self.turns.as_mut()?.first_new.take()
     }
 
-    /// Returns and clears the positions that the dispatcher must examine again. The first list holds ranges
-    /// that were skipped because of a message group and may now be deliverable. The second list holds
-    /// requeued messages.
+    /// Returns and clears the positions that the dispatcher must examine again. The first list
+    /// holds ranges that were skipped because of a message group and may now be deliverable. The
+    /// second list holds requeued messages.
     pub(super) fn take_rescan(&mut self) -> (Vec<Skipped>, Vec<Position>) {
         (take(&mut self.groups.rewinds), take(&mut self.requeued))
     }
@@ -384,9 +396,9 @@ impl Backlog {
         }
     }
 
-    /// Returns the position and entry of the next message, and advances `cursor`. If the entry is not in
-    /// memory, returns only the position and does not advance, so that the caller can load the entry and
-    /// retry.
+    /// Returns the position and entry of the next message, and advances `cursor`. If the entry is
+    /// not in memory, returns only the position and does not advance, so that the caller can load
+    /// the entry and retry.
     pub(crate) fn advance(&self, cursor: &mut BrowseCursor) -> Option<(Position, Option<&Entry>)> {
         loop {
             let from = cursor.after.map_or(Position::MIN, Position::successor);
@@ -397,14 +409,15 @@ impl Backlog {
                     .inspect(|_| cursor.after = Some(position));
                 return Some((position, entry));
             }
-            // All remaining messages of this priority also arrived after the cursor was created, so skip
-            // them.
+            // All remaining messages of this priority also arrived after the cursor was created, so
+            // skip them.
             cursor.after = Some(position.end_of_band());
         }
     }
 
-    /// Returns the position of the waiting message that `message` replaces, if `message` should take it over. At the back,
-    /// a key that is sent often would never get its turn. A grouped message goes there anyway, to stay behind its group.
+    /// Returns the position of the waiting message that `message` replaces, if `message` should
+    /// take it over. At the back, a key that is sent often would never get its turn. A grouped
+    /// message goes there anyway, to stay behind its group.
     pub(crate) fn place_to_inherit(&self, message: &MessageRef) -> Option<Position> {
         let (index, body) = (self.last_values.as_ref()?, message.body()?);
         let position = index.replaced_by(body)?;
@@ -414,7 +427,8 @@ impl Backlog {
         }
         let is_alike = self.position(message.priority(), position.sequence()) == position
             && replaced.message.is_persistent() == message.is_persistent();
-        // An index page and a spill in progress would take the position for that of the replaced message.
+        // An index page and a spill in progress would take the position for that of the replaced
+        // message.
         let is_referenced =
             self.pages.count() > 0 || replaced.message.spill_state() == SpillState::Writing;
         (is_alike && !is_referenced && self.len() > 1).then_some(position)
@@ -449,8 +463,8 @@ impl Backlog {
         )
     }
 
-    /// Populates an empty backlog with the index pages and queue entries recovered from the store. Returns
-    /// the queue positions assigned to the entries.
+    /// Populates an empty backlog with the index pages and queue entries recovered from the store.
+    /// Returns the queue positions assigned to the entries.
     pub(super) fn recover(
         &mut self,
         pages: &[PageSummary],
@@ -478,9 +492,9 @@ impl Backlog {
         self.last_values.is_none() && self.get(position).is_some_and(Entry::can_unload)
     }
 
-    /// Evicts a message's entry from memory and records the message in the summary of its index page. Returns
-    /// the evicted entry. Does nothing and returns `None` if that page is currently being read from the
-    /// store.
+    /// Evicts a message's entry from memory and records the message in the summary of its index
+    /// page. Returns the evicted entry. Does nothing and returns `None` if that page is currently
+    /// being read from the store.
     pub(crate) fn unload(&mut self, position: Position, page_span: u64) -> Option<Entry> {
         let Entry {
             message,
@@ -530,8 +544,8 @@ impl Backlog {
         Some(entry)
     }
 
-    /// Frees the collections of a backlog that has no messages. If the queue has consumers, room for a few
-    /// entries remains, because such a queue is typically empty after every message.
+    /// Frees the collections of a backlog that has no messages. If the queue has consumers, room
+    /// for a few entries remains, because such a queue is typically empty after every message.
     pub(super) fn shrink(&mut self, has_consumers: bool) {
         self.dead_letter_loads = VecDeque::new();
         self.requeued = Vec::new();
@@ -569,8 +583,9 @@ impl Backlog {
         self.update_evictable(position);
     }
 
-    /// Splits off and returns all messages except those in `in_flight`, which stay in this backlog. The cost
-    /// is proportional to the number of in-flight messages, not to the size of the backlog.
+    /// Splits off and returns all messages except those in `in_flight`, which stay in this backlog.
+    /// The cost is proportional to the number of in-flight messages, not to the size of the
+    /// backlog.
     pub(super) fn split_off_waiting(&mut self, in_flight: impl Iterator<Item = Position>) -> Self {
         let empty = Self {
             next_sequence: self.next_sequence,
@@ -579,7 +594,8 @@ impl Backlog {
         let mut waiting = replace(self, empty);
         for position in in_flight {
             if let Some(mut entry) = waiting.remove(position).expected() {
-                // Its hold on its group has stayed behind, and no later message can follow it any more.
+                // Its hold on its group has stayed behind, and no later message can follow it any
+                // more.
                 entry.group = None;
                 self.entries.insert(position, entry);
             }
@@ -593,14 +609,15 @@ impl Backlog {
         waiting
     }
 
-    /// Removes the first entry and returns it with its position. Used to empty the backlog of a deleted
-    /// queue.
+    /// Removes the first entry and returns it with its position. Used to empty the backlog of a
+    /// deleted queue.
     pub(crate) fn pop(&mut self) -> Option<(Position, Entry)> {
         let position = self.entries.next_key(Position::MIN)?;
         Some((position, self.remove(position)?))
     }
 
-    /// Marks a message as in flight to `consumer`. Returns `None` if it does not exist or is paged out.
+    /// Marks a message as in flight to `consumer`. Returns `None` if it does not exist or is paged
+    /// out.
     #[inline]
     pub(super) fn begin_delivery(
         &mut self,
@@ -706,7 +723,8 @@ impl Backlog {
         }
     }
 
-    /// Returns the abandoned messages that are still delayed, except those of a group, which keeps its own order.
+    /// Returns the abandoned messages that are still delayed, except those of a group, which keeps
+    /// its own order.
     pub(crate) fn take_abandoned(&mut self) -> Vec<Position> {
         let mut positions = take(&mut self.abandoned);
         positions.sort_unstable();
@@ -735,8 +753,8 @@ impl Backlog {
             && !self.awaits_turn(position, entry)
     }
 
-    /// Makes a message available to any consumer. If the message has a redelivery delay, it becomes ready
-    /// only when the delay ends. Returns `true` if the message is due.
+    /// Makes a message available to any consumer. If the message has a redelivery delay, it becomes
+    /// ready only when the delay ends. Returns `true` if the message is due.
     pub(crate) fn make_available(&mut self, position: Position, now: Timestamp) -> bool {
         let Some(entry) = self.get(position).expected() else {
             return false;
@@ -767,16 +785,16 @@ impl Backlog {
         is_due
     }
 
-    /// Marks a message as awaiting dead-lettering, which excludes it from dispatch. `cause` is `None` for an
-    /// expired message.
+    /// Marks a message as awaiting dead-lettering, which excludes it from dispatch. `cause` is
+    /// `None` for an expired message.
     pub(crate) fn await_dead_letter(&mut self, position: Position, cause: Option<Cause>) {
         self.set_state(position, EntryState::AwaitingDeadLetter);
         self.dead_letter_causes
             .extend(cause.map(|cause| (position, cause)));
     }
 
-    /// Requests that a paged-out message be loaded from the store, so that it can be dead-lettered. Does
-    /// nothing if the message is already loading.
+    /// Requests that a paged-out message be loaded from the store, so that it can be dead-lettered.
+    /// Does nothing if the message is already loading.
     pub(crate) fn request_dead_letter_load(&mut self, position: Position) {
         if self
             .get(position)
@@ -791,7 +809,8 @@ impl Backlog {
         self.dead_letter_causes.remove(&position)
     }
 
-    /// Pages out a message. Returns `false` if it has been dispatched, removed or paged out already.
+    /// Pages out a message. Returns `false` if it has been dispatched, removed or paged out
+    /// already.
     pub(crate) fn page_out(&mut self, position: Position, cache: &mut MessageCache) -> bool {
         let entry = self
             .entries
@@ -803,21 +822,23 @@ impl Backlog {
         is_paged_out
     }
 
-    /// Returns `true` if the queue has paged-out messages and at most `max_loads / 2` loads are in progress.
-    /// Waiting for half of the loads to finish avoids rescanning the queue after every completed load.
+    /// Returns `true` if the queue has paged-out messages and at most `max_loads / 2` loads are in
+    /// progress. Waiting for half of the loads to finish avoids rescanning the queue after every
+    /// completed load.
     pub(crate) fn needs_read_ahead(&self, max_loads: usize) -> bool {
         self.paged_out + self.pages.count() > 0 && self.loading <= max_loads / 2
     }
 
-    /// Returns `true` if the ready message at `position` needs a store read. This is the case if its entry is
-    /// not in memory, or if its body is paged out and no load has started.
+    /// Returns `true` if the ready message at `position` needs a store read. This is the case if
+    /// its entry is not in memory, or if its body is paged out and no load has started.
     pub(crate) fn needs_load(&self, position: Position) -> bool {
         self.get(position)
             .is_none_or(|entry| entry.is_paged_out() && !entry.is_loading)
     }
 
-    /// Starts paging in `candidates`, then any messages awaiting dead-lettering. `max_bytes` limits the total
-    /// size of the loads in progress. Returns the messages that the caller must load from the store.
+    /// Starts paging in `candidates`, then any messages awaiting dead-lettering. `max_bytes` limits
+    /// the total size of the loads in progress. Returns the messages that the caller must load from
+    /// the store.
     pub(crate) fn read_ahead(
         &mut self,
         mut candidates: Vec<Position>,
@@ -847,15 +868,17 @@ impl Backlog {
         started
     }
 
-    /// Returns whether the body of the message at `position` can be paged in without exceeding `max_loads`
-    /// concurrent loads or `max_bytes` in total. If no load is in progress, a message of any size is allowed.
+    /// Returns whether the body of the message at `position` can be paged in without exceeding
+    /// `max_loads` concurrent loads or `max_bytes` in total. If no load is in progress, a message
+    /// of any size is allowed.
     fn can_load(&self, position: Position, max_loads: usize, max_bytes: u64) -> bool {
         let size = self.get(position).map_or(0, |entry| entry.message.size());
         self.loading == 0
             || (self.loading < max_loads && self.loading_bytes.saturating_add(size) <= max_bytes)
     }
 
-    /// Marks a message as loading and returns its store id. Returns `None` if it is already loading.
+    /// Marks a message as loading and returns its store id. Returns `None` if it is already
+    /// loading.
     pub(crate) fn begin_load(&mut self, position: Position) -> Option<StoredId> {
         let entry = self
             .entries
@@ -868,8 +891,8 @@ impl Backlog {
         Some(entry.message.id())
     }
 
-    /// Finishes paging in the message at `position`. `body` is the loaded message, or `None` if the store
-    /// read failed.
+    /// Finishes paging in the message at `position`. `body` is the loaded message, or `None` if the
+    /// store read failed.
     pub(crate) fn end_load(
         &mut self,
         position: Position,
@@ -891,7 +914,8 @@ impl Backlog {
             index.on_loaded(position, body.as_ref());
         }
         if let Some(body) = body {
-            // A transacted send can be paged out before it is enqueued, so its group may be unknown.
+            // A transacted send can be paged out before it is enqueued, so its group may be
+            // unknown.
             if self.has_groups && entry.state == EntryState::Ready {
                 entry.group = group_key(&body);
             }

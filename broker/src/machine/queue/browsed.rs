@@ -20,6 +20,7 @@ pub struct BrowsedMessage {
     pub state: MessageState,
     /// The number of failed delivery attempts.
     pub failed_deliveries: u32,
-    /// For a scheduled message, its destination and next delivery time. `None` for any other message.
+    /// For a scheduled message, its destination and next delivery time. `None` for any other
+    /// message.
     pub job: Option<(Destination, Timestamp)>,
 }

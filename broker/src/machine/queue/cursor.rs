@@ -5,23 +5,24 @@ use std::collections::BTreeSet;
 use super::backlog::Backlog;
 use crate::machine::ids::Position;
 
-/// The maximum number of requeued messages that a cursor remembers to revisit. If there are more, the cursor
-/// instead rewinds to the oldest of them and rescans from there.
+/// The maximum number of requeued messages that a cursor remembers to revisit. If there are more,
+/// the cursor instead rewinds to the oldest of them and rescans from there.
 const MAX_REVISITS: usize = 4_096;
 
-/// The dispatcher's scan position in a queue. It remembers which messages were skipped, for example by a
-/// selector, so that later dispatches do not examine them again.
+/// The dispatcher's scan position in a queue. It remembers which messages were skipped, for example
+/// by a selector, so that later dispatches do not examine them again.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cursor {
     /// For each priority, the sequence number at which the scan resumes.
     next: [u64; Position::BANDS],
-    /// The positions of requeued messages that the cursor has already passed and must examine again. The set
-    /// may contain stale positions, whose messages have since been dispatched.
+    /// The positions of requeued messages that the cursor has already passed and must examine
+    /// again. The set may contain stale positions, whose messages have since been dispatched.
     revisits: BTreeSet<Position>,
 }
 
 impl Cursor {
-    /// Returns the positions of the ready messages that this cursor has yet to examine, in queue order.
+    /// Returns the positions of the ready messages that this cursor has yet to examine, in queue
+    /// order.
     pub(super) fn remaining(&self, backlog: &Backlog) -> impl Iterator<Item = Position> {
         let mut from = Position::MIN;
         std::iter::from_fn(move || {
@@ -39,7 +40,8 @@ impl Cursor {
         })
     }
 
-    /// Returns the first ready message that the cursor has not passed, starting with the ready message `first`.
+    /// Returns the first ready message that the cursor has not passed, starting with the ready
+    /// message `first`.
     #[inline]
     fn first_ahead(&self, backlog: &Backlog, first: Option<Position>) -> Option<Position> {
         let mut position = first?;
@@ -52,7 +54,8 @@ impl Cursor {
         }
     }
 
-    /// Returns the position of the next message to examine for dispatch, given [`Backlog::first_ready`].
+    /// Returns the position of the next message to examine for dispatch, given
+    /// [`Backlog::first_ready`].
     pub(super) fn head(
         &mut self,
         backlog: &Backlog,
@@ -79,8 +82,8 @@ impl Cursor {
         position.sequence() < self.next[position.band()] && !self.revisits.contains(&position)
     }
 
-    /// Makes the cursor visit the requeued message at `position` again, even if the cursor has already passed
-    /// it.
+    /// Makes the cursor visit the requeued message at `position` again, even if the cursor has
+    /// already passed it.
     pub(super) fn revisit(&mut self, position: Position, backlog: &Backlog) {
         if position.sequence() < self.next[position.band()] {
             self.revisits.insert(position);
@@ -95,8 +98,8 @@ impl Cursor {
         }
     }
 
-    /// Moves the cursor back, so that the next scan re-examines every message with a sequence number of at
-    /// least `sequence`.
+    /// Moves the cursor back, so that the next scan re-examines every message with a sequence
+    /// number of at least `sequence`.
     pub(super) fn rewind(&mut self, sequence: u64) {
         self.next = self.next.map(|next| next.min(sequence));
     }

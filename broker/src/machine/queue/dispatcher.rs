@@ -1,17 +1,19 @@
 //! Matches a queue's ready messages with its consumers.
 //!
-//! Consumers with the same selector form a *lane* and share one cursor into the queue. The cursor skips
-//! messages that no consumer in the lane may receive, so each message is examined once per selector. Lanes
-//! advance independently, so a lane that is waiting for a message to be paged in does not delay other lanes.
+//! Consumers with the same selector form a *lane* and share one cursor into the queue. The cursor
+//! skips messages that no consumer in the lane may receive, so each message is examined once per
+//! selector. Lanes advance independently, so a lane that is waiting for a message to be paged in
+//! does not delay other lanes.
 //!
-//! A message in a message group can go only to the consumer that owns the group. If that consumer has no
-//! credit, the message would block the whole lane. The dispatcher therefore moves the consumer to a private
-//! lane with a copy of the cursor, and the shared lane skips the message. The private cursor marks where the
-//! consumer must resume, so no list of skipped messages is needed. The consumer rejoins the shared lane after
-//! catching up.
+//! A message in a message group can go only to the consumer that owns the group. If that consumer
+//! has no credit, the message would block the whole lane. The dispatcher therefore moves the
+//! consumer to a private lane with a copy of the cursor, and the shared lane skips the message. The
+//! private cursor marks where the consumer must resume, so no list of skipped messages is needed.
+//! The consumer rejoins the shared lane after catching up.
 //!
-//! A postponed message keeps its position, so many of them would starve all later messages. Those that are due therefore
-//! become ready one at a time, the longest due first: after each other message of a lane, and when the lane has no other.
+//! A postponed message keeps its position, so many of them would starve all later messages. Those
+//! that are due therefore become ready one at a time, the longest due first: after each other
+//! message of a lane, and when the lane has no other.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,9 +30,9 @@ use crate::machine::budget::{VISIT_COST, WorkBudget};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Position};
 
-/// The maximum number of `Lane`s to keep after their last consumer has closed. Some clients open a new
-/// consumer for every receive call. If the new consumer has the same selector, it reuses the lane's cursor
-/// instead of rescanning the queue.
+/// The maximum number of `Lane`s to keep after their last consumer has closed. Some clients open a
+/// new consumer for every receive call. If the new consumer has the same selector, it reuses the
+/// lane's cursor instead of rescanning the queue.
 const MAX_UNUSED_LANES: usize = 16;
 
 type LaneId = u64;
@@ -47,8 +49,8 @@ struct Rank {
 struct Member {
     rank: Rank,
     shared_lane: LaneId,
-    /// The consumer's current dispatch lane (its cursor into the queue). This is `shared_lane`, unless the
-    /// consumer has temporarily moved to a private lane.
+    /// The consumer's current dispatch lane (its cursor into the queue). This is `shared_lane`,
+    /// unless the consumer has temporarily moved to a private lane.
     lane: LaneId,
     /// Whether the consumer has credit to receive another message from the queue.
     has_demand: bool,
@@ -59,13 +61,14 @@ struct Lane {
     id: LaneId,
     selector: Option<Selector>,
     cursor: Cursor,
-    /// This lane's bit in a `LaneMask`. A message group sets the bit to record that this lane skipped some of
-    /// the group's messages. A private lane uses the same bit as the lane that it was forked from.
+    /// This lane's bit in a `LaneMask`. A message group sets the bit to record that this lane
+    /// skipped some of the group's messages. A private lane uses the same bit as the lane that it
+    /// was forked from.
     mask: LaneMask,
     /// The consumer that has exclusive use of this dispatch lane, or `None` if the lane is shared.
     private_to: Option<ConsumerKey>,
-    /// The number of consumers that share this lane, including any that have temporarily moved to a private
-    /// lane.
+    /// The number of consumers that share this lane, including any that have temporarily moved to a
+    /// private lane.
     members: usize,
     /// The consumers that have credit and are not locked out by an exclusive consumer.
     eligible: BTreeSet<Rank>,
@@ -82,8 +85,8 @@ struct Lane {
 }
 
 impl Lane {
-    /// Makes the postponed message ready that has been due the longest and matches the selector. Returns `false` if
-    /// there is none, or if the budget is spent.
+    /// Makes the postponed message ready that has been due the longest and matches the selector.
+    /// Returns `false` if there is none, or if the budget is spent.
     fn give_turn(&mut self, backlog: &mut Backlog, work: &mut WorkBudget) -> bool {
         while let Some((due, position)) = backlog.next_turn(self.next_turn) {
             if work.is_spent() {
@@ -112,42 +115,44 @@ impl Lane {
 /// The action that the dispatcher takes for the next message at a `Lane`'s cursor.
 enum Action {
     Dispatch(Rank),
-    /// Skip the message, because the selector does not match, its message group is blocked, or a consumer in
-    /// another lane owns the group. Holds the group's key if the lane must revisit the message when the group
-    /// is released.
+    /// Skip the message, because the selector does not match, its message group is blocked, or a
+    /// consumer in another lane owns the group. Holds the group's key if the lane must revisit the
+    /// message when the group is released.
     Skip(Option<GroupKey>),
-    /// Move the consumer that owns the message group to a private lane, because that consumer has no credit
-    /// and would stall the shared lane.
+    /// Move the consumer that owns the message group to a private lane, because that consumer has
+    /// no credit and would stall the shared lane.
     Fork(ConsumerKey),
-    /// Unassign the message group from its consumer, because that consumer's selector does not match the
-    /// message.
+    /// Unassign the message group from its consumer, because that consumer's selector does not
+    /// match the message.
     Revoke(GroupKey),
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
-    // The values are boxed because a map allocates room for several of them, and most queues have one consumer.
+    // The values are boxed because a map allocates room for several of them, and most queues have
+    // one consumer.
     members: BTreeMap<ConsumerKey, Box<Member>>,
     /// Sorted by id.
     #[allow(clippy::vec_box, reason = "removing a lane moves all later ones")]
     lanes: Vec<Box<Lane>>,
     last_lane: LaneId,
-    /// The lanes (per-selector cursors) that have no consumers and are kept for reuse, least recently used
-    /// first.
+    /// The lanes (per-selector cursors) that have no consumers and are kept for reuse, least
+    /// recently used first.
     unused_lanes: VecDeque<LaneId>,
-    /// The exclusive consumers in failover order. The first consumer is active and the rest are on standby.
+    /// The exclusive consumers in failover order. The first consumer is active and the rest are on
+    /// standby.
     exclusive: Vec<Rank>,
     dispatch_count: u64,
-    /// Whether any lane stopped early in the current dispatch pass because it reached `StepLimits::skips` or spent the
-    /// work budget.
+    /// Whether any lane stopped early in the current dispatch pass because it reached
+    /// `StepLimits::skips` or spent the work budget.
     has_yielded: bool,
-    /// The lane with which a search starts. It moves past a lane that has spent the work budget, so that an
-    /// expensive selector cannot starve the others.
+    /// The lane with which a search starts. It moves past a lane that has spent the work budget, so
+    /// that an expensive selector cannot starve the others.
     first_lane: LaneId,
     /// The messages that failed to match at least one selector in the current dispatch pass.
     unmatched: Vec<Position>,
-    /// Consumers that must acknowledge a message before they can receive another, and that have not been
-    /// reported as slow yet.
+    /// Consumers that must acknowledge a message before they can receive another, and that have not
+    /// been reported as slow yet.
     stalled: BTreeSet<ConsumerKey>,
     /// Whether the queue is scheduled for dispatch.
     is_scheduled: bool,
@@ -156,7 +161,8 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Returns whether a consumer has been added since the broker started. The first one creates the first lane.
+    /// Returns whether a consumer has been added since the broker started. The first one creates
+    /// the first lane.
     pub(crate) fn has_had_consumer(&self) -> bool {
         self.last_lane > 0
     }
@@ -229,8 +235,8 @@ impl Dispatcher {
         }
     }
 
-    /// Removes a closed consumer that has settled its messages. Returns `true` if it was the active exclusive
-    /// consumer.
+    /// Removes a closed consumer that has settled its messages. Returns `true` if it was the active
+    /// exclusive consumer.
     pub(crate) fn remove(&mut self, key: ConsumerKey) -> bool {
         self.set_demand(key, false);
         self.stalled.remove(&key);
@@ -261,8 +267,8 @@ impl Dispatcher {
         was_active
     }
 
-    /// Frees the unused lanes if there is no consumer. Call this only if the queue is empty, because the lanes'
-    /// cursors are lost.
+    /// Frees the unused lanes if there is no consumer. Call this only if the queue is empty,
+    /// because the lanes' cursors are lost.
     pub(super) fn shrink(&mut self) {
         if self.members.is_empty() {
             *self = Self {
@@ -286,7 +292,8 @@ impl Dispatcher {
         self.exclusive.first().map(|rank| rank.key)
     }
 
-    /// Returns the consumer that gets all of the queue's messages: the exclusive one, or the only one.
+    /// Returns the consumer that gets all of the queue's messages: the exclusive one, or the only
+    /// one.
     pub(crate) fn sole_consumer(&self) -> Option<ConsumerKey> {
         if self.members.len() == 1 {
             self.consumers().next()
@@ -369,8 +376,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the first in-memory message that can be dispatched now, and the highest-ranked consumer that
-    /// can receive it.
+    /// Returns the first in-memory message that can be dispatched now, and the highest-ranked
+    /// consumer that can receive it.
     pub(super) fn select(
         &mut self,
         backlog: &mut Backlog,
@@ -443,9 +450,9 @@ impl Dispatcher {
         });
     }
 
-    /// Advances a lane's cursor to the first deliverable message, and returns the message's position and
-    /// recipient. Sets `is_stale` if the search changed state that other lanes depend on, in which case the
-    /// caller must search those lanes again.
+    /// Advances a lane's cursor to the first deliverable message, and returns the message's
+    /// position and recipient. Sets `is_stale` if the search changed state that other lanes depend
+    /// on, in which case the caller must search those lanes again.
     fn seek(
         &mut self,
         index: usize,
@@ -538,7 +545,8 @@ impl Dispatcher {
             }
             Some(entry.matches(lane.selector.as_ref(), body))
         };
-        // A lane does not have to return to a message that its selector rejects when the group is released.
+        // A lane does not have to return to a message that its selector rejects when the group is
+        // released.
         let skip_group = |is_match: Option<bool>| {
             Action::Skip(if is_match == Some(false) {
                 None
@@ -573,8 +581,8 @@ impl Dispatcher {
         })
     }
 
-    /// Ends a dispatch pass. Returns `true` if another pass is needed, because a `Lane` reached the limit on
-    /// the number of messages that it may skip in one pass.
+    /// Ends a dispatch pass. Returns `true` if another pass is needed, because a `Lane` reached the
+    /// limit on the number of messages that it may skip in one pass.
     pub(crate) fn end_pass(&mut self) -> bool {
         for lane in &mut self.lanes {
             lane.skipped_in_pass = 0;
@@ -582,8 +590,8 @@ impl Dispatcher {
         take(&mut self.has_yielded)
     }
 
-    /// Clears the `unmatched` list and returns those of its messages that no consumer wants, because every
-    /// lane in use has skipped them.
+    /// Clears the `unmatched` list and returns those of its messages that no consumer wants,
+    /// because every lane in use has skipped them.
     #[inline]
     pub(crate) fn take_unwanted(&mut self) -> Vec<Position> {
         if self.unmatched.is_empty() {
@@ -601,10 +609,12 @@ impl Dispatcher {
         take(&mut self.unmatched)
     }
 
-    /// Returns the positions of the messages to page in, starting with those that consumers need soonest.
+    /// Returns the positions of the messages to page in, starting with those that consumers need
+    /// soonest.
     ///
-    /// Each `Lane` (the consumers that share a selector) reads ahead one message per unit of consumer credit.
-    /// A lane that keeps skipping messages reads further ahead, so that it finds a matching message sooner.
+    /// Each `Lane` (the consumers that share a selector) reads ahead one message per unit of
+    /// consumer credit. A lane that keeps skipping messages reads further ahead, so that it finds a
+    /// matching message sooner.
     pub(crate) fn read_ahead(
         &self,
         backlog: &Backlog,
@@ -623,7 +633,8 @@ impl Dispatcher {
                 .cursor
                 .remaining(backlog)
                 .take(lane.skipped_in_row.clamp(credit, max_loads));
-            // Stop at the first unloaded entry. Loads beyond it could use up the read-ahead limits and starve it.
+            // Stop at the first unloaded entry. Loads beyond it could use up the read-ahead limits
+            // and starve it.
             let mut is_resident = true;
             let next = next.take_while(|it| replace(&mut is_resident, backlog.get(*it).is_some()));
             // No selector is evaluated, because these messages have no body.
@@ -640,22 +651,24 @@ impl Dispatcher {
         wanted.into_iter().map(|(.., position)| position).collect()
     }
 
-    /// Returns the consumer's `Lane` (its selector and backlog cursor) if the cursor still has ready messages
-    /// to examine. Returns `None` otherwise, or if another consumer has exclusive access to the queue.
+    /// Returns the consumer's `Lane` (its selector and backlog cursor) if the cursor still has
+    /// ready messages to examine. Returns `None` otherwise, or if another consumer has exclusive
+    /// access to the queue.
     fn unfinished_lane(&self, key: ConsumerKey, backlog: &Backlog) -> Option<&Lane> {
         let lane = find_lane(&self.lanes, self.members.get(&key)?.lane)?;
         (!self.is_locked_out(key) && lane.cursor.remaining(backlog).next().is_some())
             .then_some(lane)
     }
 
-    /// Returns how many messages have been skipped so far in the search for a message for this consumer.
-    /// Returns `None` if no search is in progress.
+    /// Returns how many messages have been skipped so far in the search for a message for this
+    /// consumer. Returns `None` if no search is in progress.
     pub(crate) fn scan_progress(&self, key: ConsumerKey, backlog: &Backlog) -> Option<usize> {
         self.unfinished_lane(key, backlog)
             .map(|lane| lane.skipped_in_scan)
     }
 
-    /// Returns whether the selector of every eligible consumer has rejected the message at `position`.
+    /// Returns whether the selector of every eligible consumer has rejected the message at
+    /// `position`.
     pub(crate) fn is_unmatched(&self, position: Position) -> bool {
         let members = self
             .members
@@ -665,8 +678,8 @@ impl Dispatcher {
         lanes.all(|lane| lane.selector.is_some() && lane.cursor.has_skipped(position))
     }
 
-    /// Returns whether messages are waiting to be examined for consumer `key`, but neither it nor any
-    /// consumer that shares its cursor (its `Lane`) has credit.
+    /// Returns whether messages are waiting to be examined for consumer `key`, but neither it nor
+    /// any consumer that shares its cursor (its `Lane`) has credit.
     pub(crate) fn lacks_credit(&self, key: ConsumerKey, backlog: &Backlog) -> bool {
         self.unfinished_lane(key, backlog)
             .is_some_and(|lane| lane.eligible.is_empty())

@@ -16,8 +16,8 @@ use crate::machine::ids::{EntryKey, Target};
 use crate::machine::timers::{Timer, Timers};
 use crate::status::MessageState;
 
-/// The minimum delay before a message is dispatched again after an `AckKind::Undeliverable` ack, for example
-/// because it could not be encoded for the consumer.
+/// The minimum delay before a message is dispatched again after an `AckKind::Undeliverable` ack,
+/// for example because it could not be encoded for the consumer.
 ///
 /// The redelivery limit does not apply to such messages, so a zero delay would cause a busy loop.
 const MIN_UNDELIVERABLE_DELAY: Duration = Duration::from_secs(60);
@@ -26,7 +26,8 @@ const MIN_UNDELIVERABLE_DELAY: Duration = Duration::from_secs(60);
 pub(crate) enum EntryState {
     /// Available to any consumer.
     Ready,
-    /// Available to any consumer after its redelivery delay. A postponed message then still waits for its turn.
+    /// Available to any consumer after its redelivery delay. A postponed message then still waits
+    /// for its turn.
     Delayed,
     /// Held for redelivery to the same consumer, possibly after a delay.
     Reserved,
@@ -36,8 +37,8 @@ pub(crate) enum EntryState {
     Due,
     /// To be dead-lettered once its body is paged in and the store has space.
     AwaitingDeadLetter,
-    /// The message could not be read from the store. It stays in the store but is not delivered until the
-    /// broker restarts.
+    /// The message could not be read from the store. It stays in the store but is not delivered
+    /// until the broker restarts.
     Quarantined,
 }
 
@@ -77,7 +78,8 @@ enum DelayKind {
     /// Other messages pass this one, and take turns with it once it is due.
     Postponement,
     BlockingPostponement,
-    /// The delay slows down the consumer of a healthy message. It ends with that consumer, and is not stored.
+    /// The delay slows down the consumer of a healthy message. It ends with that consumer, and is
+    /// not stored.
     Backoff,
 }
 
@@ -98,12 +100,15 @@ pub(crate) struct Outgoing {
 pub(crate) struct Entry {
     pub(super) message: MessageRef,
     pub(super) state: EntryState,
-    /// The message's sequence number in the store, or 0 if it is not stored or the number is unknown.
+    /// The message's sequence number in the store, or 0 if it is not stored or the number is
+    /// unknown.
     pub(super) store_sequence: u64,
-    /// The message's group, or `None` if the message has no group or the queue has message groups disabled.
+    /// The message's group, or `None` if the message has no group or the queue has message groups
+    /// disabled.
     pub(super) group: Option<GroupKey>,
-    /// The earliest delivery time. It must not change in the `Delayed` and `Reserved` states, because the
-    /// backlog then uses it as an index key. It is a wall-clock time for a scheduled job, and otherwise a steady time.
+    /// The earliest delivery time. It must not change in the `Delayed` and `Reserved` states,
+    /// because the backlog then uses it as an index key. It is a wall-clock time for a scheduled
+    /// job, and otherwise a steady time.
     pub(super) not_before: Timestamp,
     /// The reason for `not_before`. The store does not keep it.
     delay_kind: DelayKind,
@@ -113,13 +118,14 @@ pub(crate) struct Entry {
     pub(super) is_recovered: bool,
     /// Whether the current delivery no longer needs the body, because the client has it.
     pub(super) is_body_released: bool,
-    /// The number of deliveries that reached the application and were not acknowledged. For a scheduled job,
-    /// this is the number of times that the job has been delivered.
+    /// The number of deliveries that reached the application and were not acknowledged. For a
+    /// scheduled job, this is the number of times that the job has been delivered.
     pub(super) failed_deliveries: u32,
-    /// Whether a listener has already failed to convert the message. The first conversion failure does not
-    /// increment `failed_deliveries`.
+    /// Whether a listener has already failed to convert the message. The first conversion failure
+    /// does not increment `failed_deliveries`.
     conversion_failed: bool,
-    /// Whether an application may already have seen the message, even if `failed_deliveries` is zero.
+    /// Whether an application may already have seen the message, even if `failed_deliveries` is
+    /// zero.
     possibly_delivered: bool,
     /// Whether the store has already rejected an attempt to dead-letter this message.
     was_deferred: bool,
@@ -184,14 +190,14 @@ impl Entry {
         }
     }
 
-    /// Returns whether `body` matches the selector. `JMSXDeliveryCount` is evaluated with the value that the
-    /// next delivery would have.
+    /// Returns whether `body` matches the selector. `JMSXDeliveryCount` is evaluated with the value
+    /// that the next delivery would have.
     pub(crate) fn matches(&self, selector: Option<&Selector>, body: &Message) -> bool {
         selector.is_none_or(|selector| selector.matches_delivery(body, self.delivery_count()))
     }
 
-    /// If this message prevents its message group from being reassigned to another consumer, returns the
-    /// group and the reason. Otherwise returns `None`.
+    /// If this message prevents its message group from being reassigned to another consumer,
+    /// returns the group and the reason. Otherwise returns `None`.
     pub(super) fn group_hold(&self) -> Option<(GroupKey, GroupHold)> {
         let group = self.group?;
         match self.state {
@@ -209,7 +215,8 @@ impl Entry {
         )
     }
 
-    /// Returns whether the message has expired, but is still waiting because its expiry timer is being held back.
+    /// Returns whether the message has expired, but is still waiting because its expiry timer is
+    /// being held back.
     pub(crate) fn awaits_expiry(&self, now: Timestamp) -> bool {
         self.is_waiting() && self.message.is_expired(now)
     }
@@ -227,7 +234,8 @@ impl Entry {
         self.has_idle_body() && self.message.can_page_out()
     }
 
-    /// Returns `true` if the message body is in memory and is not referenced by an in-flight delivery.
+    /// Returns `true` if the message body is in memory and is not referenced by an in-flight
+    /// delivery.
     pub(crate) fn has_idle_body(&self) -> bool {
         (self.state != EntryState::InFlight || self.is_body_released) && !self.is_paged_out()
     }
@@ -244,8 +252,8 @@ impl Entry {
         self.store_sequence
     }
 
-    /// Returns `true` if the entry can be evicted from memory. This requires that reading the entry back from
-    /// the store gives the same state, whether or not pending writes have completed.
+    /// Returns `true` if the entry can be evicted from memory. This requires that reading the entry
+    /// back from the store gives the same state, whether or not pending writes have completed.
     pub(super) fn can_unload(&self) -> bool {
         let has_delivery_state =
             self.delivery_count() > 1 || self.conversion_failed || self.not_before != Timestamp(0);
@@ -274,7 +282,8 @@ impl Entry {
         }
     }
 
-    /// Returns `JMSXDeliveryCount` for the next delivery. JMS requires at least 2 when `JMSRedelivered` is set.
+    /// Returns `JMSXDeliveryCount` for the next delivery. JMS requires at least 2 when
+    /// `JMSRedelivered` is set.
     pub(crate) fn delivery_count(&self) -> u32 {
         self.failed_deliveries
             .max(self.possibly_delivered.into())
@@ -320,8 +329,8 @@ impl Entry {
         self.delay_kind == DelayKind::Postponement
     }
 
-    /// Returns whether a consumer with `policy` would be waiting for this delayed message if it had released it. After a
-    /// restart, only a message that has never failed is known to be postponed.
+    /// Returns whether a consumer with `policy` would be waiting for this delayed message if it had
+    /// released it. After a restart, only a message that has never failed is known to be postponed.
     pub(crate) fn would_block(&self, policy: &RedeliveryPolicy) -> bool {
         let is_postponed = matches!(
             self.delay_kind,
@@ -342,8 +351,8 @@ impl Entry {
     /// Records a failed delivery and sets the redelivery time. Returns `true` if the message has no
     /// redeliveries left.
     ///
-    /// [`Attempts`] decides which failures count towards the redelivery limit. `is_reserved` says that the message
-    /// will wait for the same consumer.
+    /// [`Attempts`] decides which failures count towards the redelivery limit. `is_reserved` says
+    /// that the message will wait for the same consumer.
     pub(crate) fn record_failure(
         &mut self,
         failure: &Failure<'_>,
@@ -377,8 +386,8 @@ impl Entry {
         outcome == FailureOutcome::Exhausted
     }
 
-    /// Delays the next delivery of a message that could not be passed to its consumer. Does not increment
-    /// `failed_deliveries`.
+    /// Delays the next delivery of a message that could not be passed to its consumer. Does not
+    /// increment `failed_deliveries`.
     pub(crate) fn delay_undeliverable(&mut self, policy: &RedeliveryPolicy, now: Timestamp) {
         let earliest = now.saturating_add(MIN_UNDELIVERABLE_DELAY);
         self.not_before = policy
@@ -397,8 +406,8 @@ impl Entry {
         self.not_before == DeliveryState::PARKED
     }
 
-    /// Records that the store rejected an attempt to dead-letter this message. Returns `true` for the first
-    /// rejection.
+    /// Records that the store rejected an attempt to dead-letter this message. Returns `true` for
+    /// the first rejection.
     pub(crate) fn mark_deferred(&mut self) -> bool {
         !std::mem::replace(&mut self.was_deferred, true)
     }
@@ -434,9 +443,10 @@ impl Entry {
         }
     }
 
-    /// Returns whether the message waits for a delay that ends when its consumer closes. A backoff always does, and the
-    /// delay after the first failure does if `ends_first_delay`. Later delays remain, or a client that closes its
-    /// consumer after each rollback would use up all attempts at once.
+    /// Returns whether the message waits for a delay that ends when its consumer closes. A backoff
+    /// always does, and the delay after the first failure does if `ends_first_delay`. Later delays
+    /// remain, or a client that closes its consumer after each rollback would use up all attempts
+    /// at once.
     pub(crate) fn delay_ends_on_close(&self, ends_first_delay: bool, now: Timestamp) -> bool {
         !self.is_due(now)
             && (self.is_backoff() || (ends_first_delay && self.failed_deliveries <= 1))
@@ -465,8 +475,8 @@ impl Entry {
         }
     }
 
-    /// Pages out this entry's message body and returns the entry. The entry must already have been removed
-    /// from its backlog.
+    /// Pages out this entry's message body and returns the entry. The entry must already have been
+    /// removed from its backlog.
     pub(crate) fn into_paged_out(mut self, cache: &mut MessageCache) -> Self {
         cache.page_out(&mut self.message);
         self

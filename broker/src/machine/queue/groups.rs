@@ -1,11 +1,12 @@
 //! Tracks which consumer owns each of a queue's message groups (`JMSXGroupID`).
 //!
-//! A group can be reassigned only when all of its dispatched messages are settled. A group is blocked while
-//! any of its messages is awaiting redelivery. Together, these rules ensure that a group's messages are
-//! processed by one consumer at a time, in queue order.
+//! A group can be reassigned only when all of its dispatched messages are settled. A group is
+//! blocked while any of its messages is awaiting redelivery. Together, these rules ensure that a
+//! group's messages are processed by one consumer at a time, in queue order.
 //!
-//! The messages behind a postponed one stay blocked until it is settled. It is likely to be postponed again, and the
-//! dispatcher would otherwise scan the queue for them after each of its turns.
+//! The messages behind a postponed one stay blocked until it is settled. It is likely to be
+//! postponed again, and the dispatcher would otherwise scan the queue for them after each of its
+//! turns.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use corriere_core::{Message, Value};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Position};
 
-/// The maximum number of idle groups whose owner is remembered. A group is idle if it has no unsettled
-/// messages. The least recently used groups are evicted first.
+/// The maximum number of idle groups whose owner is remembered. A group is idle if it has no
+/// unsettled messages. The least recently used groups are evicted first.
 const MAX_IDLE_GROUPS: usize = 4_096;
 
 /// The hash of a group id. Groups whose hashes collide are treated as one group.
@@ -33,8 +34,8 @@ pub(super) enum Access {
     Blocked,
 }
 
-/// The reason why a message group must stay with its current consumer: one of its messages is unsettled or
-/// delayed.
+/// The reason why a message group must stay with its current consumer: one of its messages is
+/// unsettled or delayed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum GroupHold {
     /// The message is in flight or reserved for redelivery.
@@ -42,8 +43,8 @@ pub(super) enum GroupHold {
     Delayed,
 }
 
-/// A bit set of the dispatcher's lanes. A lane is a set of consumers that share a selector and a cursor.
-/// Several lanes can map to one bit, which at worst causes an unnecessary rescan.
+/// A bit set of the dispatcher's lanes. A lane is a set of consumers that share a selector and a
+/// cursor. Several lanes can map to one bit, which at worst causes an unnecessary rescan.
 pub(super) type LaneMask = u64;
 
 /// The range of a group's messages that the dispatcher has skipped.
@@ -59,8 +60,8 @@ pub(super) struct Skipped {
 
 #[derive(Debug, Default)]
 struct Group {
-    /// The consumer that owns the group, or `None` if ownership was revoked. A group without an owner is
-    /// removed once it is idle.
+    /// The consumer that owns the group, or `None` if ownership was revoked. A group without an
+    /// owner is removed once it is idle.
     owner: Option<ConsumerKey>,
     /// The position of the first message of this group that was dispatched to the current owner.
     first: Option<Position>,
@@ -87,17 +88,19 @@ impl Group {
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
-    /// Whether the queue has at most one consumer. Its groups then only keep messages behind one that awaits redelivery,
-    /// so an idle one is forgotten, and no message is flagged as the first.
+    /// Whether the queue has at most one consumer. Its groups then only keep messages behind one
+    /// that awaits redelivery, so an idle one is forgotten, and no message is flagged as the first.
     pub(super) is_unshared: bool,
     groups: LookupMap<GroupKey, Group>,
-    /// The postponed messages, from their release until they are settled or fail. Their groups are not removed meanwhile.
+    /// The postponed messages, from their release until they are settled or fail. Their groups are
+    /// not removed meanwhile.
     postponed: BTreeSet<(GroupKey, Position)>,
     dispatch_count: u64,
-    /// The number of message groups that remained after the last eviction of idle groups. Determines when the
-    /// next eviction runs.
+    /// The number of message groups that remained after the last eviction of idle groups.
+    /// Determines when the next eviction runs.
     retained: usize,
-    /// The skipped messages that may have become deliverable. The dispatcher must rewind its cursors to them.
+    /// The skipped messages that may have become deliverable. The dispatcher must rewind its
+    /// cursors to them.
     pub(super) rewinds: Vec<Skipped>,
 }
 
@@ -134,8 +137,8 @@ impl Groups {
             && !self.postponed.contains(&(key, position))
     }
 
-    /// Records that the delayed message at `position` is postponed. Whichever consumer is free gives the message its turn,
-    /// so the group loses its owner.
+    /// Records that the delayed message at `position` is postponed. Whichever consumer is free
+    /// gives the message its turn, so the group loses its owner.
     pub(super) fn postpone(&mut self, key: GroupKey, position: Position) {
         self.postponed.insert((key, position));
         self.revoke(key);
@@ -155,8 +158,8 @@ impl Groups {
         self.update(key, |_| {});
     }
 
-    /// Records that the dispatcher skipped the message at `position`, because the message's group was blocked
-    /// or owned by another consumer.
+    /// Records that the dispatcher skipped the message at `position`, because the message's group
+    /// was blocked or owned by another consumer.
     pub(super) fn skip(&mut self, key: GroupKey, position: Position, lanes: LaneMask) {
         if let Some(group) = self.groups.get_mut(&key).expected() {
             let from = position.sequence();
@@ -173,8 +176,8 @@ impl Groups {
         }
     }
 
-    /// Records that a message was dispatched to `consumer`, and makes that consumer the owner of the
-    /// message's group.
+    /// Records that a message was dispatched to `consumer`, and makes that consumer the owner of
+    /// the message's group.
     pub(super) fn assign(
         &mut self,
         key: GroupKey,
@@ -186,8 +189,9 @@ impl Groups {
         let Some(group) = self.groups.get_mut(&key).expected() else {
             return;
         };
-        // A group that is reused before its closing message is settled restarts with the same owner. Waiting for
-        // the acknowledgement would deadlock a consumer that acknowledges in batches.
+        // A group that is reused before its closing message is settled restarts with the same
+        // owner. Waiting for the acknowledgement would deadlock a consumer that acknowledges in
+        // batches.
         let is_restarted = group
             .closed_by
             .take_if(|it| it.sequence() < position.sequence())
@@ -201,7 +205,8 @@ impl Groups {
         ) {
             group.closed_by = Some(position);
         }
-        // A postponed message can pass skipped ones, which wait behind another postponed message of a higher priority.
+        // A postponed message can pass skipped ones, which wait behind another postponed message of
+        // a higher priority.
         if !has_postponed {
             group.skipped.take_if(|skipped| skipped.last <= position);
         }
@@ -230,9 +235,9 @@ impl Groups {
         self.retained = self.groups.len();
     }
 
-    /// Sets `JMSXGroupFirstForConsumer` if `message` is the first one that the group's current owner receives
-    /// from the group. Otherwise removes the property, because a forwarded message may still carry the value
-    /// from an earlier delivery.
+    /// Sets `JMSXGroupFirstForConsumer` if `message` is the first one that the group's current
+    /// owner receives from the group. Otherwise removes the property, because a forwarded message
+    /// may still carry the value from an earlier delivery.
     pub(super) fn flag_first(&self, key: GroupKey, position: Position, message: &mut Arc<Message>) {
         if self.is_unshared {
             return;
@@ -260,8 +265,8 @@ impl Groups {
         self.update(key, |group| *group.count(hold) -= 1);
     }
 
-    /// Unassigns a message group from its consumer. The group can be reassigned once it has no unsettled
-    /// messages.
+    /// Unassigns a message group from its consumer. The group can be reassigned once it has no
+    /// unsettled messages.
     pub(super) fn revoke(&mut self, key: GroupKey) {
         self.update(key, |group| group.owner = None);
     }
@@ -279,9 +284,9 @@ impl Groups {
             .for_each(|key| self.revoke(key));
     }
 
-    /// Applies `change` to a message group. If the group is then no longer assigned to a consumer, or its
-    /// last delayed message is no longer delayed, requests a cursor rewind so that the dispatcher revisits
-    /// the group's skipped messages.
+    /// Applies `change` to a message group. If the group is then no longer assigned to a consumer,
+    /// or its last delayed message is no longer delayed, requests a cursor rewind so that the
+    /// dispatcher revisits the group's skipped messages.
     fn update(&mut self, key: GroupKey, change: impl FnOnce(&mut Group)) {
         let last_postponed = if self.postponed.is_empty() {
             None

@@ -1,7 +1,7 @@
 //! The quota charges of a queue's scheduled messages (*jobs*).
 //!
-//! A queue can have millions of jobs whose entries are not in memory. Consecutive jobs of one sender and of similar
-//! size therefore share one charge.
+//! A queue can have millions of jobs whose entries are not in memory. Consecutive jobs of one
+//! sender and of similar size therefore share one charge.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,8 @@ struct Run {
 }
 
 impl JobCharges {
-    /// Keeps `charge` until the job with the number `sequence` is removed, unless that job is charged already.
+    /// Keeps `charge` until the job with the number `sequence` is removed, unless that job is
+    /// charged already.
     pub(crate) fn insert(&mut self, sequence: u64, charge: Charge) {
         let amount_per_job = charge.amount();
         match self.runs.range_mut(..=sequence).next_back() {

@@ -1,9 +1,11 @@
 //! The index that finds a scheduled message (a *job*) by its id.
 //!
-//! The index must stay small with millions of jobs, so it packs a part of the id's hash and the job's position into
-//! eight bytes. A search therefore returns candidates, whose ids the caller must compare.
+//! The index must stay small with millions of jobs, so it packs a part of the id's hash and the
+//! job's position into eight bytes. A search therefore returns candidates, whose ids the caller
+//! must compare.
 //!
-//! The index is not persisted. After a restart it is rebuilt from the store's index pages, which contain the hash.
+//! The index is not persisted. After a restart it is rebuilt from the store's index pages, which
+//! contain the hash.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +24,8 @@ const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
 
 #[derive(Debug, Default)]
 pub(crate) struct JobIds {
-    /// For each job, from the highest bit to the lowest: the hash, the priority and the sequence number.
+    /// For each job, from the highest bit to the lowest: the hash, the priority and the sequence
+    /// number.
     jobs: BTreeSet<u64>,
     /// The highest sequence number that was ever indexed.
     last_sequence: u64,

@@ -1,8 +1,9 @@
-//! The index of a last-value queue. It maps each key to the newest message with that key. A message's key is its
-//! replace key, or else the value of the property that the queue's policy names.
+//! The index of a last-value queue. It maps each key to the newest message with that key. A
+//! message's key is its replace key, or else the value of the property that the queue's policy
+//! names.
 //!
-//! The store does not index these keys, so the key of a recovered or paged-out message is unknown until its
-//! body is loaded. The queue does not dispatch while any key is unknown.
+//! The store does not index these keys, so the key of a recovered or paged-out message is unknown
+//! until its body is loaded. The queue does not dispatch while any key is unknown.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,11 +16,12 @@ use corriere_core::{Message, Value};
 
 use crate::machine::ids::Position;
 
-/// Name of the property that orders the sends with one replace key. Positions cannot: a scheduled message is in another
-/// queue at first, and may enter its own behind a later send.
+/// Name of the property that orders the sends with one replace key. Positions cannot: a scheduled
+/// message is in another queue at first, and may enter its own behind a later send.
 const SEND_ORDER: &str = "JMS_CorriereSendOrder";
 
-/// Marks a message that has a replace key as being sent after the message `last`, and all before it.
+/// Marks a message that has a replace key as being sent after the message `last`, and all before
+/// it.
 pub(crate) fn set_send_order(message: &mut Message, last: StoredId) {
     let order = Value::Long(last.0.try_into().unwrap_or(i64::MAX));
     message
@@ -47,12 +49,14 @@ pub(crate) struct LastValues {
     property: Option<String>,
     /// Whether the store knows that this queue needs its index without a policy.
     pub(super) has_replace_keys: bool,
-    /// The send order and the position of the newest message with each key. The order is 0 without a replace key.
+    /// The send order and the position of the newest message with each key. The order is 0 without
+    /// a replace key.
     newest: LookupMap<Arc<str>, (i64, Position)>,
-    /// The replace keys that have been inserted since the last dispatch pass, each with its send order.
+    /// The replace keys that have been inserted since the last dispatch pass, each with its send
+    /// order.
     new_replace_keys: Vec<(Arc<str>, i64)>,
-    /// The last-value key of each message that has such a key, by queue position. Includes superseded
-    /// messages that are still in flight.
+    /// The last-value key of each message that has such a key, by queue position. Includes
+    /// superseded messages that are still in flight.
     keys: LookupMap<Position, Arc<str>>,
     /// The messages whose last-value key is unknown until their body is loaded.
     unknown: BTreeSet<Position>,
@@ -100,7 +104,8 @@ impl LastValues {
 
     fn policy_key(&self, message: &Message) -> Option<Arc<str>> {
         let key = message.property::<String>(self.property.as_ref()?).ok()??;
-        // A wildcard subscription holds the messages of several topics, which must not replace each other.
+        // A wildcard subscription holds the messages of several topics, which must not replace each
+        // other.
         Some(
             match message
                 .headers()
@@ -114,8 +119,8 @@ impl LastValues {
         )
     }
 
-    /// Records the last-value key of a message that has been loaded from the store. `body` is `None` if the
-    /// message is unreadable, in which case it is treated as having no key.
+    /// Records the last-value key of a message that has been loaded from the store. `body` is
+    /// `None` if the message is unreadable, in which case it is treated as having no key.
     pub(super) fn on_loaded(&mut self, position: Position, body: Option<&Arc<Message>>) {
         if self.unknown.remove(&position) && body.is_some() {
             self.insert(position, body);
@@ -137,7 +142,8 @@ impl LastValues {
             .is_some_and(|(_, newest)| *newest == position)
     }
 
-    /// Supersedes the message with `key` if it was sent before `order`. Otherwise returns its own order.
+    /// Supersedes the message with `key` if it was sent before `order`. Otherwise returns its own
+    /// order.
     pub(crate) fn supersede_before(&mut self, key: &Arc<str>, order: i64) -> Option<i64> {
         let (own_order, position) = *self.newest.get(key)?;
         if own_order >= order {
@@ -152,7 +158,8 @@ impl LastValues {
         std::mem::take(&mut self.new_replace_keys)
     }
 
-    /// Records that a recovered message had been replaced before the restart. Its key no longer matters.
+    /// Records that a recovered message had been replaced before the restart. Its key no longer
+    /// matters.
     pub(crate) fn recover_superseded(&mut self, position: Position) {
         self.unknown.remove(&position);
         self.keys.insert(position, Arc::default());

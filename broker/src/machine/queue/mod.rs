@@ -1,7 +1,7 @@
 //! A queue: its backlog, dispatcher, policy and statistics.
 //!
-//! All additions to and removals from the backlog go through [`Queue`], so that the message counters always
-//! balance: messages added = messages removed + messages pending.
+//! All additions to and removals from the backlog go through [`Queue`], so that the message
+//! counters always balance: messages added = messages removed + messages pending.
 
 mod arrivals;
 mod backlog;
@@ -55,8 +55,8 @@ use crate::status::stats::DestinationStats;
 #[derive(Debug)]
 pub(crate) enum QueueKind {
     PointToPoint,
-    /// The queue of a non-durable topic subscription. It is deleted with its last consumer. Only a shared
-    /// subscription has a name.
+    /// The queue of a non-durable topic subscription. It is deleted with its last consumer. Only a
+    /// shared subscription has a name.
     NonDurable(TopicKey, Option<Arc<str>>),
     /// The queue of a durable topic subscription.
     Durable(TopicKey, SubscriptionName),
@@ -83,8 +83,9 @@ pub(crate) enum Overflow {
 /// The backlog below which a queue sheds no message, however large.
 const MIN_SHEDDING_BACKLOG: u64 = 16;
 
-/// The new messages that a subscription drops for a slow consumer instead of blocking their publishers, as MQTT's users
-/// expect. Such a subscription also deletes expired messages instead of dead-lettering them.
+/// The new messages that a subscription drops for a slow consumer instead of blocking their
+/// publishers, as MQTT's users expect. Such a subscription also deletes expired messages instead of
+/// dead-lettering them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Shedding {
     NonPersistent,
@@ -94,20 +95,24 @@ pub(crate) enum Shedding {
 #[derive(Debug)]
 pub(crate) struct Queue {
     key: QueueKey,
-    /// The destination that this queue belongs to. For a subscription queue, this is the subscribed topic.
+    /// The destination that this queue belongs to. For a subscription queue, this is the subscribed
+    /// topic.
     destination: Destination,
     kind: QueueKind,
-    /// The recipient list of a message that is stored for this queue alone, which saves an allocation per send.
+    /// The recipient list of a message that is stored for this queue alone, which saves an
+    /// allocation per send.
     addressee: Arc<[Addressee; 1]>,
     policy: Arc<Policy>,
     /// `None` unless the queue holds scheduled messages.
     job_ids: Option<Box<JobIds>>,
-    /// The charges of the messages that were sent while the store was nearly full. They outlast unloaded entries.
+    /// The charges of the messages that were sent while the store was nearly full. They outlast
+    /// unloaded entries.
     store_charges: LookupMap<Position, Arc<Debit>>,
     /// The sum of `store_charges`.
     charged_bytes: u64,
     usage: Usage,
-    /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are discarded.
+    /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are
+    /// discarded.
     is_closed: bool,
     /// Whether the store may hold settings of this queue.
     has_settings: bool,
@@ -118,12 +123,12 @@ pub(crate) struct Queue {
     /// `None` while the queue has neither messages nor consumers.
     arrivals: Option<Box<Arrivals>>,
     backlog: Backlog,
-    /// The sequence number that the store assigned to this queue's newest stored message. `None` after
-    /// `forget_store_sequence` is called.
+    /// The sequence number that the store assigned to this queue's newest stored message. `None`
+    /// after `forget_store_sequence` is called.
     last_store_sequence: Option<u64>,
     dispatcher: Dispatcher,
-    /// The queue's statistics. The `pending` and `in_flight` fields are not maintained here, because they are
-    /// read from the backlog.
+    /// The queue's statistics. The `pending` and `in_flight` fields are not maintained here,
+    /// because they are read from the backlog.
     stats: DestinationStats,
     lifetime_stats: LifetimeStats,
 }
@@ -178,8 +183,8 @@ impl Queue {
         &self.destination
     }
 
-    /// Returns the destination that producers send to: the topic for a subscription queue, otherwise the
-    /// queue itself.
+    /// Returns the destination that producers send to: the topic for a subscription queue,
+    /// otherwise the queue itself.
     pub(crate) fn target(&self) -> Target {
         match self.kind {
             QueueKind::PointToPoint => Target::Queue(self.key),
@@ -193,9 +198,9 @@ impl Queue {
 
     /// Returns the physical destination that the message in `entry` came from.
     ///
-    /// For a wildcard or composite subscription, the topic is read from the message's headers. If the message
-    /// is paged out or its headers name no physical topic, returns a topic named after the subscription's
-    /// pattern, with `*`, `>` and `,` replaced by `_`.
+    /// For a wildcard or composite subscription, the topic is read from the message's headers. If
+    /// the message is paged out or its headers name no physical topic, returns a topic named after
+    /// the subscription's pattern, with `*`, `>` and `,` replaced by `_`.
     pub(crate) fn source_of(&self, entry: &Entry) -> Destination {
         if self.destination.is_physical() {
             return self.destination.clone();
@@ -287,7 +292,8 @@ impl Queue {
         &mut self.usage
     }
 
-    /// Returns the length limit that the queue exceeds, if any. The caller must then drop a message.
+    /// Returns the length limit that the queue exceeds, if any. The caller must then drop a
+    /// message.
     pub(crate) fn overflow(&self) -> Option<Overflow> {
         let limits = &self.policy.limits;
         let is_exceeded =
@@ -304,8 +310,8 @@ impl Queue {
             .or(length.filter(is_exceeded).map(Overflow::Length))
     }
 
-    /// Updates the statistics to count a message as `evicted` instead of `discarded`. Call this after
-    /// discarding a message to enforce a limit.
+    /// Updates the statistics to count a message as `evicted` instead of `discarded`. Call this
+    /// after discarding a message to enforce a limit.
     pub(crate) fn count_eviction(&mut self) {
         self.stats.discarded -= 1;
         self.stats.evicted += 1;
@@ -359,7 +365,8 @@ impl Queue {
         self.dispatcher.is_paused()
     }
 
-    /// Keeps a quota charge for as long as the newest message stays. Only scheduled messages have one.
+    /// Keeps a quota charge for as long as the newest message stays. Only scheduled messages have
+    /// one.
     pub(crate) fn charge_newest(&mut self, charge: Charge) {
         if let Some(jobs) = self.job_ids_mut() {
             jobs.charge_newest(charge);
@@ -370,7 +377,8 @@ impl Queue {
         self.shedding = Some(shedding);
     }
 
-    /// Returns whether the queue drops `message` because it already has `max_bytes` of messages that it could drop.
+    /// Returns whether the queue drops `message` because it already has `max_bytes` of messages
+    /// that it could drop.
     pub(crate) fn sheds(&self, message: &MessageRef, max_bytes: u64) -> bool {
         let [non_persistent, persistent] = self.backlog_bytes;
         let bytes = match self.shedding {
@@ -507,14 +515,15 @@ impl Queue {
         position
     }
 
-    /// Marks the last store sequence number as unknown, because the store may have assigned numbers to
-    /// messages that never reached the queue. Entries added afterwards cannot be unloaded from memory.
+    /// Marks the last store sequence number as unknown, because the store may have assigned numbers
+    /// to messages that never reached the queue. Entries added afterwards cannot be unloaded from
+    /// memory.
     pub(crate) fn forget_store_sequence(&mut self) {
         self.last_store_sequence = None;
     }
 
-    /// Marks an index page as being read from the store, and returns the range to read. Returns `None` if the
-    /// page is already being read.
+    /// Marks an index page as being read from the store, and returns the range to read. Returns
+    /// `None` if the page is already being read.
     pub(crate) fn begin_scan(&mut self, page: Position) -> Option<ScanRange> {
         let subscription = self.durable_name().cloned().map(Recipient::Subscription);
         self.backlog.begin_scan(
@@ -523,8 +532,8 @@ impl Queue {
         )
     }
 
-    /// Recreates a queue entry that was evicted from memory. If an index page (a summary of a range of
-    /// evicted entries) still covers the message, removes the message from that page.
+    /// Recreates a queue entry that was evicted from memory. If an index page (a summary of a range
+    /// of evicted entries) still covers the message, removes the message from that page.
     pub(crate) fn restore_unloaded(
         &mut self,
         position: Position,
@@ -541,8 +550,8 @@ impl Queue {
         );
     }
 
-    /// Populates the queue with recovered messages and returns their positions. The messages start out ready
-    /// for dispatch, with their bodies paged out.
+    /// Populates the queue with recovered messages and returns their positions. The messages start
+    /// out ready for dispatch, with their bodies paged out.
     pub(crate) fn recover(
         &mut self,
         messages: &[RecoveredMessage],
@@ -592,20 +601,21 @@ impl Queue {
         }
     }
 
-    /// Revokes a closed consumer's message groups. Another consumer can take over each group once the group
-    /// has no unsettled messages.
+    /// Revokes a closed consumer's message groups. Another consumer can take over each group once
+    /// the group has no unsettled messages.
     pub(crate) fn revoke_groups(&mut self, key: ConsumerKey) {
         self.backlog.groups.revoke_from(|owner| owner == key);
     }
 
-    /// Selects the next message to dispatch. Returns the message's position and the consumer that should
-    /// receive it.
+    /// Selects the next message to dispatch. Returns the message's position and the consumer that
+    /// should receive it.
     pub(crate) fn select(
         &mut self,
         max_skips: usize,
         budget: &mut WorkBudget,
     ) -> Option<(Position, ConsumerKey)> {
-        // The search has its own budget, so that an ordinary one compares all consumers even at the end of a step.
+        // The search has its own budget, so that an ordinary one compares all consumers even at the
+        // end of a step.
         let mut search = WorkBudget::default();
         let selected = self
             .dispatcher
@@ -616,8 +626,8 @@ impl Queue {
 
     /// Marks a message as in flight to `consumer`.
     ///
-    /// If the message was reserved for redelivery to this consumer, the round-robin order and the owner of
-    /// the message group stay unchanged.
+    /// If the message was reserved for redelivery to this consumer, the round-robin order and the
+    /// owner of the message group stay unchanged.
     #[inline]
     pub(crate) fn begin_delivery(
         &mut self,
@@ -643,8 +653,9 @@ impl Queue {
         self.dispatcher.set_postponed_next(consumer, is_postponed);
     }
 
-    /// Continues the turns from the message at `position`, which `consumer` has released. Its prefetched messages have been
-    /// recalled, so their turns do not count. `had_turn` says that the message was a postponed one.
+    /// Continues the turns from the message at `position`, which `consumer` has released. Its
+    /// prefetched messages have been recalled, so their turns do not count. `had_turn` says that
+    /// the message was a postponed one.
     pub(crate) fn resume_turns(
         &mut self,
         consumer: ConsumerKey,
@@ -680,8 +691,8 @@ impl Queue {
         Some(entry)
     }
 
-    /// Frees the memory that an empty queue does not need. A collection keeps its last allocation when it is
-    /// emptied, and these allocations add up to several times the size of the queue.
+    /// Frees the memory that an empty queue does not need. A collection keeps its last allocation
+    /// when it is emptied, and these allocations add up to several times the size of the queue.
     pub(crate) fn shrink_if_empty(&mut self) {
         if self.backlog.len() == 0 {
             self.backlog_bytes = [0; 2];
@@ -695,7 +706,8 @@ impl Queue {
         }
     }
 
-    /// Reverses [`Queue::remove`]. A message that was removed for dead-lettering loses its redelivery delay.
+    /// Reverses [`Queue::remove`]. A message that was removed for dead-lettering loses its
+    /// redelivery delay.
     pub(crate) fn restore(&mut self, position: Position, mut entry: Entry, reason: RemoveReason) {
         self.counters(&entry, reason)
             .for_each(|counter| *counter -= 1);

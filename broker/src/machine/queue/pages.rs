@@ -1,11 +1,13 @@
 //! Compact summaries of queue entries that were *unloaded* (evicted from memory).
 //!
-//! An entry is unloaded only if it can be rebuilt from the store. Its message must be persisted and ready for
-//! its first delivery, and the body must already be paged out. A *page* records the queue positions of
-//! unloaded entries, using two bits per message. The entries are later rebuilt by scanning the store.
+//! An entry is unloaded only if it can be rebuilt from the store. Its message must be persisted and
+//! ready for its first delivery, and the body must already be paged out. A *page* records the queue
+//! positions of unloaded entries, using two bits per message. The entries are later rebuilt by
+//! scanning the store.
 //!
-//! Every message has a queue position, but only stored messages have a store sequence number. Both increase
-//! in arrival order, so a page's n-th position corresponds to its n-th store sequence number.
+//! Every message has a queue position, but only stored messages have a store sequence number. Both
+//! increase in arrival order, so a page's n-th position corresponds to its n-th store sequence
+//! number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -19,7 +21,8 @@ use crate::machine::timers::{Timer, Timers};
 /// The maximum number of consecutive sequence numbers that a page covers.
 pub(crate) const MAX_PAGE_SPAN: u64 = 1_024;
 
-/// A bit set of sequence numbers that all lie within a window of [`MAX_PAGE_SPAN`] consecutive values.
+/// A bit set of sequence numbers that all lie within a window of [`MAX_PAGE_SPAN`] consecutive
+/// values.
 #[derive(Debug)]
 struct SequenceSet {
     bounds: RangeInclusive<u64>,
@@ -65,20 +68,21 @@ impl SequenceSet {
 struct Page {
     /// The exclusive end of the range of positions that the page covers.
     end: Position,
-    /// The queue sequence numbers of the page's messages. A page recovered at startup may also include
-    /// numbers that belong to no message.
+    /// The queue sequence numbers of the page's messages. A page recovered at startup may also
+    /// include numbers that belong to no message.
     positions: SequenceSet,
     stored: SequenceSet,
     count: u64,
-    /// The XOR of the message ids, used to verify the result of a store scan. `None` for a page recovered at
-    /// startup.
+    /// The XOR of the message ids, used to verify the result of a store scan. `None` for a page
+    /// recovered at startup.
     checksum: Option<u64>,
     /// No message in the page expires before this time.
     expiration: Option<Timestamp>,
 }
 
 impl Page {
-    /// Selects this page's messages from `scanned` and pairs each message with its queue sequence number.
+    /// Selects this page's messages from `scanned` and pairs each message with its queue sequence
+    /// number.
     fn resolve(
         &self,
         scanned: Vec<RecoveredMessage>,
@@ -119,15 +123,16 @@ impl Page {
 pub(crate) struct Pages {
     pages: BTreeMap<Position, Box<Page>>,
     by_expiration: BTreeSet<(Timestamp, Position)>,
-    /// The deadline of the queue's expiry timer, which is set for the earliest message expiration in any
-    /// page.
+    /// The deadline of the queue's expiry timer, which is set for the earliest message expiration
+    /// in any page.
     timer: Option<Timestamp>,
     /// The keys of the pages that are currently being read from the store.
     scanning: BTreeSet<Position>,
-    /// The number of messages whose queue entries were evicted from memory. Includes messages in pages that
-    /// were quarantined after a read error.
+    /// The number of messages whose queue entries were evicted from memory. Includes messages in
+    /// pages that were quarantined after a read error.
     count: u64,
-    /// The number of messages that were quarantined because their page could not be read from the store.
+    /// The number of messages that were quarantined because their page could not be read from the
+    /// store.
     quarantined: u64,
 }
 
@@ -176,9 +181,9 @@ impl Pages {
             .is_some_and(|key| self.pages[&key].positions.contains(position.sequence()))
     }
 
-    /// Returns the next queue position to examine, starting at `from`. This is either `resident` (the
-    /// position of the next in-memory entry) or the first position that may hold an evicted entry, whichever
-    /// comes first.
+    /// Returns the next queue position to examine, starting at `from`. This is either `resident`
+    /// (the position of the next in-memory entry) or the first position that may hold an evicted
+    /// entry, whichever comes first.
     #[inline]
     pub(super) fn first_before(
         &self,
@@ -202,14 +207,15 @@ impl Pages {
         unloaded.into_iter().chain(resident).min()
     }
 
-    /// Returns the earliest time at which a message whose queue entry was evicted from memory may expire.
-    /// Also returns the key of the page that holds the entry.
+    /// Returns the earliest time at which a message whose queue entry was evicted from memory may
+    /// expire. Also returns the key of the page that holds the entry.
     pub(crate) fn next_expiry(&self) -> Option<(Timestamp, Position)> {
         self.by_expiration.first().copied()
     }
 
-    /// Reschedules the queue's expiry timer for the earliest expiration time of any page. No timer is needed
-    /// for a time that has already passed, because the next dispatch loads pages with expired messages.
+    /// Reschedules the queue's expiry timer for the earliest expiration time of any page. No timer
+    /// is needed for a time that has already passed, because the next dispatch loads pages with
+    /// expired messages.
     pub(crate) fn update_timer(&mut self, queue: QueueKey, timers: &mut Timers, now: Timestamp) {
         let due = self
             .next_expiry()
@@ -236,8 +242,8 @@ impl Pages {
         }
     }
 
-    /// Adds the recovered messages described by `summary` to the page at `key`. Their store sequence numbers
-    /// are used as their queue sequence numbers.
+    /// Adds the recovered messages described by `summary` to the page at `key`. Their store
+    /// sequence numbers are used as their queue sequence numbers.
     pub(super) fn recover(&mut self, key: Position, summary: &PageSummary, last_sequence: u64) {
         let last = last_sequence.min(*summary.sequences.end());
         let [positions, stored] = [(); 2].map(|()| SequenceSet::new(key.sequence()..=last, true));
@@ -253,8 +259,8 @@ impl Pages {
         self.add(key, summary.count.into(), summary.earliest_expiration);
     }
 
-    /// Adds a queue entry that is being evicted from memory to the page that covers `position`. If there is
-    /// no such page, creates one that covers at most `span` positions.
+    /// Adds a queue entry that is being evicted from memory to the page that covers `position`. If
+    /// there is no such page, creates one that covers at most `span` positions.
     ///
     /// Does nothing and returns `false` if the page is being read from the store.
     pub(crate) fn insert(
@@ -330,8 +336,8 @@ impl Pages {
         Some(page)
     }
 
-    /// Removes `position` from the index page that covers it. If the message is still paged out, and so
-    /// included in the page's count, pass its id as `unloaded`. Otherwise, pass `None`.
+    /// Removes `position` from the index page that covers it. If the message is still paged out,
+    /// and so included in the page's count, pass its id as `unloaded`. Otherwise, pass `None`.
     pub(super) fn exclude(
         &mut self,
         position: Position,
@@ -367,8 +373,8 @@ impl Pages {
         self.scanning.len()
     }
 
-    /// Marks a page as being read from the store, and returns the range of store sequence numbers to read.
-    /// Returns `None` if the page is already being read.
+    /// Marks a page as being read from the store, and returns the range of store sequence numbers
+    /// to read. Returns `None` if the page is already being read.
     pub(super) fn begin_scan(&mut self, key: Position) -> Option<RangeInclusive<u64>> {
         self.pages
             .get(&key)
@@ -380,11 +386,11 @@ impl Pages {
         self.scanning.remove(&key);
     }
 
-    /// Finishes reading a page from the store. Removes the page and returns its messages, each with the
-    /// sequence number of its queue position.
+    /// Finishes reading a page from the store. Removes the page and returns its messages, each with
+    /// the sequence number of its queue position.
     ///
-    /// If the read failed, the messages are quarantined: they cannot be delivered, but still count towards
-    /// the queue's size.
+    /// If the read failed, the messages are quarantined: they cannot be delivered, but still count
+    /// towards the queue's size.
     pub(crate) fn end_scan(
         &mut self,
         key: Position,

@@ -1,7 +1,7 @@
 //! The effective policy of a queue, resolved when the queue is created.
 //!
-//! A destination policy overrides the broker-wide configuration. If several destination policies match the
-//! queue, only the most specific policy applies.
+//! A destination policy overrides the broker-wide configuration. If several destination policies
+//! match the queue, only the most specific policy applies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +29,8 @@ pub(crate) struct Policy {
     /// Whether the queue is a dead-letter queue.
     pub(crate) is_dlq: bool,
     pub(crate) limits: DestinationLimits,
-    /// If this is an internal queue of scheduled messages, the destination that they are delivered to. `None`
-    /// for any other queue.
+    /// If this is an internal queue of scheduled messages, the destination that they are delivered
+    /// to. `None` for any other queue.
     pub(crate) job_target: Option<Destination>,
     pub(crate) last_value_key: Option<String>,
     /// The time to live of the queue's dead letters, or `None` if they never expire.
@@ -54,7 +54,8 @@ impl Policy {
             .map(|it| (it.dead_letter_queue.as_deref(), it.dead_letter_strategy))
             .unwrap_or_default()
         {
-            // Only a fixed name continues a chain of dead-letter queues, so every chain can be checked for cycles.
+            // Only a fixed name continues a chain of dead-letter queues, so every chain can be
+            // checked for cycles.
             (name, _) if is_dlq => name
                 .filter(|name| !name.contains(SOURCE_PLACEHOLDER) && *name != destination.name()),
             (Some(name), _) => Some(name),
@@ -88,13 +89,15 @@ impl Policy {
         }
     }
 
-    /// Returns whether the queue is a dead-letter queue whose messages are never dead-lettered again.
+    /// Returns whether the queue is a dead-letter queue whose messages are never dead-lettered
+    /// again.
     pub(crate) fn is_final_dlq(&self) -> bool {
         self.is_dlq && self.dlq_template.is_none()
     }
 
-    /// Returns the dead-letter queue for a message from `source`, or `None` to discard the message. Duplicates
-    /// that a client has suppressed get their own queue, so that retrying the failures does not repeat them.
+    /// Returns the dead-letter queue for a message from `source`, or `None` to discard the message.
+    /// Duplicates that a client has suppressed get their own queue, so that retrying the failures
+    /// does not repeat them.
     pub(crate) fn dlq(
         &self,
         source: &Destination,
@@ -170,7 +173,8 @@ impl Policy {
             source.name()
         );
         let name = template.replace(SOURCE_PLACEHOLDER, &source);
-        // The default prefixes do not count towards the name length limit, so every destination can have a DLQ.
+        // The default prefixes do not count towards the name length limit, so every destination can
+        // have a DLQ.
         Some(if name.len() > Destination::MAXIMUM_NAME_BYTES {
             INDIVIDUAL_DLQ.replace(SOURCE_PLACEHOLDER, &source)
         } else {
@@ -195,8 +199,8 @@ impl BrokerConfig {
         })
     }
 
-    /// Returns the name of the dead-letter queue for persistent messages from `source`, or `None` if such
-    /// messages are never dead-lettered.
+    /// Returns the name of the dead-letter queue for persistent messages from `source`, or `None`
+    /// if such messages are never dead-lettered.
     #[must_use]
     pub fn dead_letter_queue(&self, source: &Destination) -> Option<String> {
         Policy::resolve(self, source)
@@ -204,8 +208,9 @@ impl BrokerConfig {
             .map(|dlq| dlq.name().to_owned())
     }
 
-    /// Returns whether `name` is a dead-letter queue under any configured dead-letter queue name or strategy,
-    /// whether broker-wide or in a destination policy. Expiry queues are dead-letter queues too.
+    /// Returns whether `name` is a dead-letter queue under any configured dead-letter queue name or
+    /// strategy, whether broker-wide or in a destination policy. Expiry queues are dead-letter
+    /// queues too.
     pub(crate) fn is_dlq(&self, name: &str) -> bool {
         let name = name.strip_suffix(DUPLICATES_SUFFIX).unwrap_or(name);
         let matches = |template: &str| match template.split_once(SOURCE_PLACEHOLDER) {

@@ -12,10 +12,12 @@ use jiff::tz::TimeZone;
 
 /// The start of the year 5000. Later delivery times are rejected, as their unit is probably wrong.
 const LATEST: Timestamp = Timestamp(95_617_584_000_000);
-/// How far the clock may be set back without repeating the slots of a cron expression, as in Vixie cron.
+/// How far the clock may be set back without repeating the slots of a cron expression, as in Vixie
+/// cron.
 const MAX_CRON_SET_BACK: Duration = Duration::from_hours(3);
 const MAX_CRON_BYTES: usize = 512;
-/// How far ahead to search for a matching time. The rarest date, 29 February on a given weekday, recurs within 40 years.
+/// How far ahead to search for a matching time. The rarest date, 29 February on a given weekday,
+/// recurs within 40 years.
 const SEARCH_YEARS: i16 = 40;
 
 /// Looks up `UTC`, `system` or a name in the IANA time zone database.
@@ -67,12 +69,12 @@ impl Calendar {
         Ok(due)
     }
 
-    /// Returns the time of the next delivery, or `None` if the schedule has ended. The current delivery takes
-    /// place at `now` and was due at `due`. `count` is the number of deliveries so far, including the current
-    /// one.
+    /// Returns the time of the next delivery, or `None` if the schedule has ended. The current
+    /// delivery takes place at `now` and was due at `due`. `count` is the number of deliveries so
+    /// far, including the current one.
     ///
-    /// Delivery times that have already passed are skipped, so broker downtime never causes a burst of
-    /// deliveries.
+    /// Delivery times that have already passed are skipped, so broker downtime never causes a burst
+    /// of deliveries.
     pub(super) fn next(
         &self,
         schedule: &Schedule,
@@ -102,9 +104,9 @@ impl Calendar {
         )
     }
 
-    /// Returns the new time of a delivery that was planned for `due` before the clock was set back to `now`. A
-    /// recurring schedule would otherwise pause until the clock has caught up. `count` is the number of deliveries so
-    /// far.
+    /// Returns the new time of a delivery that was planned for `due` before the clock was set back
+    /// to `now`. A recurring schedule would otherwise pause until the clock has caught up. `count`
+    /// is the number of deliveries so far.
     pub(super) fn after_set_back(
         &self,
         schedule: &Schedule,
@@ -116,7 +118,8 @@ impl Calendar {
             return due;
         }
         let next_from = |time| self.next(schedule, count, time, time).unwrap_or(due);
-        // This includes the repetitions within a slot, because the next slot is computed from the last of them.
+        // This includes the repetitions within a slot, because the next slot is computed from the
+        // last of them.
         let has_slots = schedule.cron.is_some() && schedule.repeats != Schedule::FOREVER;
         if has_slots && due <= next_from(now.saturating_add(MAX_CRON_SET_BACK)) {
             return due;
@@ -156,8 +159,8 @@ impl Calendar {
     }
 }
 
-/// Returns whether the day and month fields can match. Every day of a leap year and of a common year falls on
-/// every weekday at some time.
+/// Returns whether the day and month fields can match. Every day of a leap year and of a common
+/// year falls on every weekday at some time.
 fn matches_any_date(pattern: &CronPattern) -> bool {
     use Weekday::{Friday, Monday, Saturday, Sunday, Thursday, Tuesday, Wednesday};
     let months = (1..=12).map(|month| (2000, month)).chain([(2001, 2)]);
@@ -177,7 +180,8 @@ fn matches_any_date(pattern: &CronPattern) -> bool {
         })
 }
 
-/// Returns a year field that ends the search after `SEARCH_YEARS`, for times that daylight saving always skips.
+/// Returns a year field that ends the search after `SEARCH_YEARS`, for times that daylight saving
+/// always skips.
 fn years_from(first: i16) -> Option<CronComponent> {
     const LAST_YEAR: u16 = 5_000;
     let mut years = CronComponent::new(1, LAST_YEAR, 0, 0);

@@ -20,10 +20,11 @@ use crate::machine::timers::Timer;
 
 /// The maximum number of due scheduled messages that one job queue loads or delivers at a time.
 const MAX_FIRINGS: usize = 256;
-/// How often the broker retries a scheduled delivery that is waiting for free space, in milliseconds.
+/// How often the broker retries a scheduled delivery that is waiting for free space, in
+/// milliseconds.
 const FULL_POLL_MILLIS: u64 = 50;
-/// The delay before retrying a scheduled delivery whose store write failed, or that exceeds its owner's share of the
-/// store.
+/// The delay before retrying a scheduled delivery whose store write failed, or that exceeds its
+/// owner's share of the store.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What a job queue needs from the machine.
@@ -45,8 +46,8 @@ pub(crate) struct DueJob {
 }
 
 impl SchedulerStep<'_> {
-    /// Marks the scheduled message (job) at `at` as due, provided that it is still in the state given by
-    /// `waiting`. Returns `false` if the entry is not a job.
+    /// Marks the scheduled message (job) at `at` as due, provided that it is still in the state
+    /// given by `waiting`. Returns `false` if the entry is not a job.
     pub(crate) fn wake(&mut self, at: EntryKey, waiting: EntryState) -> bool {
         let queue = self
             .destinations
@@ -68,7 +69,8 @@ impl SchedulerStep<'_> {
         true
     }
 
-    /// Returns what the job queue `key` needs next, so that its due messages reach `target` in order of delivery time.
+    /// Returns what the job queue `key` needs next, so that its due messages reach `target` in
+    /// order of delivery time.
     pub(crate) fn poll(&mut self, key: QueueKey, target: &Destination) -> Option<SchedulerRequest> {
         while let Some(queue) = self.destinations.queue(key)
             && queue.usage().consumers() < MAX_FIRINGS as u64
@@ -150,7 +152,8 @@ impl SchedulerStep<'_> {
         self.context
             .budget()
             .charge(COPY_COST + cron_cost + message.header_size() as u64);
-        // The last delivery replaces its job in the store, but each earlier one is a further message.
+        // The last delivery replaces its job in the store, but each earlier one is a further
+        // message.
         let origin = if next.is_some() {
             Origin::Producer
         } else {
@@ -174,8 +177,8 @@ impl SchedulerStep<'_> {
         })
     }
 
-    /// Tries a delivery again later. `limit` is the limit that it has reached, if any. Returns `false` if the later jobs
-    /// must wait with it.
+    /// Tries a delivery again later. `limit` is the limit that it has reached, if any. Returns
+    /// `false` if the later jobs must wait with it.
     pub(crate) fn defer(&mut self, job: &DueJob, limit: Option<Limit>) -> bool {
         // The jobs behind this one may belong to other users, or need no space in the store.
         if matches!(limit, Some(Limit::StoreShare(_) | Limit::StoreFull)) {
@@ -189,8 +192,8 @@ impl SchedulerStep<'_> {
         false
     }
 
-    /// Stores a delivery together with the new state of its job. `routed` is `None` if the destination no longer exists,
-    /// which ends the schedule.
+    /// Stores a delivery together with the new state of its job. `routed` is `None` if the
+    /// destination no longer exists, which ends the schedule.
     pub(crate) fn fire(&mut self, job: &DueJob, routed: Option<RoutedMessage>) {
         let DueJob {
             at,
@@ -263,8 +266,8 @@ impl SchedulerStep<'_> {
         false
     }
 
-    /// Sets a scheduled job's next delivery time to `until`, and adds `new_firings` to the number of times
-    /// that the job has been delivered. Does nothing if the job has been cancelled.
+    /// Sets a scheduled job's next delivery time to `until`, and adds `new_firings` to the number
+    /// of times that the job has been delivered. Does nothing if the job has been cancelled.
     fn postpone(&mut self, at: EntryKey, until: Timestamp, new_firings: u32) {
         if let Some(backlog) = self.destinations.backlog_mut(at.queue)
             && let Some(firings) = backlog

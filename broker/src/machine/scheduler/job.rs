@@ -1,7 +1,8 @@
 //! Converts between a scheduled message and its stored form, the *job*.
 //!
-//! A job is a persistent message addressed to an internal job queue. Its expiration header holds the time of
-//! its first delivery. The original delivery mode and expiration are saved in private properties.
+//! A job is a persistent message addressed to an internal job queue. Its expiration header holds
+//! the time of its first delivery. The original delivery mode and expiration are saved in private
+//! properties.
 
 pub(crate) use corriere_broker_store::job_id::{id, key, original_id};
 use corriere_core::internal::{MessageInternals, PropertiesInternals, ScheduleInternals};
@@ -32,9 +33,9 @@ pub(crate) fn set_owner(job: &mut Message, owner: Option<&str>) {
     }
 }
 
-/// Turns a scheduled message into a job (its stored form) in the job queue `queue`. `due` is the time of the
-/// first delivery. If `newest_subscription` is set, topic subscriptions newer than it do not receive the
-/// message.
+/// Turns a scheduled message into a job (its stored form) in the job queue `queue`. `due` is the
+/// time of the first delivery. If `newest_subscription` is set, topic subscriptions newer than it
+/// do not receive the message.
 pub(super) fn wrap(
     message: &mut Message,
     queue: Destination,
@@ -57,8 +58,8 @@ pub(super) fn wrap(
     set(message, DELIVERIES, None);
 }
 
-/// Converts a scheduled message produced by [`listing`] back into its stored form, a job. The job resumes the
-/// schedule where it left off.
+/// Converts a scheduled message produced by [`listing`] back into its stored form, a job. The job
+/// resumes the schedule where it left off.
 pub(crate) fn restore(message: &mut Message, queue: Destination, now: Timestamp) {
     let (due, deliveries) = (
         get(message, NEXT_TIME).map_or(now, Timestamp),
@@ -68,8 +69,9 @@ pub(crate) fn restore(message: &mut Message, queue: Destination, now: Timestamp)
     set(message, DELIVERIES, deliveries);
 }
 
-/// Returns how many times a scheduled message has been delivered in total. `firings` is the number of
-/// deliveries by this broker. An imported `job` also carries a count of its deliveries before the export.
+/// Returns how many times a scheduled message has been delivered in total. `firings` is the number
+/// of deliveries by this broker. An imported `job` also carries a count of its deliveries before
+/// the export.
 pub(crate) fn deliveries(job: &Message, firings: u32) -> u64 {
     get(job, DELIVERIES).unwrap_or(0) + u64::from(firings)
 }
@@ -78,8 +80,8 @@ pub(super) fn newest_subscription(job: &Message) -> Option<QueueKey> {
     get(job, NEWEST_SUBSCRIPTION).map(QueueKey)
 }
 
-/// Returns the message that represents `job` in a list of scheduled messages. This is the original message,
-/// with added properties for the next delivery time and the number of deliveries so far.
+/// Returns the message that represents `job` in a list of scheduled messages. This is the original
+/// message, with added properties for the next delivery time and the number of deliveries so far.
 pub(crate) fn listing(
     job: &Message,
     target: &Destination,
@@ -96,8 +98,8 @@ pub(crate) fn listing(
     message
 }
 
-/// Builds the message that the scheduled `job` delivers to `target`. `count` is 1 for the job's first
-/// delivery, 2 for its second, and so on.
+/// Builds the message that the scheduled `job` delivers to `target`. `count` is 1 for the job's
+/// first delivery, 2 for its second, and so on.
 pub(super) fn delivery(
     job: &Message,
     target: &Destination,
@@ -111,7 +113,8 @@ pub(super) fn delivery(
         set(&mut message, name, None);
     }
     let headers = message.headers_mut();
-    // JMS measures the time to live from the send, but ActiveMQ's scheduler measures it from each delivery.
+    // JMS measures the time to live from the send, but ActiveMQ's scheduler measures it from each
+    // delivery.
     if !schedule.is_delivery_time()
         && headers.timestamp > Timestamp(0)
         && let Some(expiration) = headers.expiration

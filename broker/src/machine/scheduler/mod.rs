@@ -1,12 +1,14 @@
 //! Delayed and repeated delivery.
 //!
-//! A scheduled message is wrapped as a *job* and sent to an internal job queue, one per destination.
-//! Transactions, flow control, paging and recovery therefore treat jobs like any other message. A job's
-//! expiration is set to its delivery time, so the expiry index finds due jobs even if they are not in memory.
+//! A scheduled message is wrapped as a *job* and sent to an internal job queue, one per
+//! destination. Transactions, flow control, paging and recovery therefore treat jobs like any other
+//! message. A job's expiration is set to its delivery time, so the expiry index finds due jobs even
+//! if they are not in memory.
 //!
-//! When a job is due, it *fires*: one store batch appends the message to its destination, and either removes
-//! the job or records its next delivery time. A crash can therefore neither repeat nor lose a delivery. A
-//! recurring job stays in its job queue while it fires, so it can always be listed and cancelled.
+//! When a job is due, it *fires*: one store batch appends the message to its destination, and
+//! either removes the job or records its next delivery time. A crash can therefore neither repeat
+//! nor lose a delivery. A recurring job stays in its job queue while it fires, so it can always be
+//! listed and cancelled.
 
 mod calendar;
 mod firing;
@@ -43,9 +45,11 @@ use crate::reserved_names;
 ///
 /// # Calling protocol
 ///
-/// 1. Call [`Self::wake`] when the expiry or the timer of a job fires. That puts its queue on the work list.
+/// 1. Call [`Self::wake`] when the expiry or the timer of a job fires. That puts its queue on the
+///    work list.
 /// 2. Instead of dispatching that queue, call [`Self::poll`] and do what it asks.
-/// 3. Answer a [`DueJob`] with [`Self::fire`] if its message is admitted, and with [`Self::defer`] otherwise.
+/// 3. Answer a [`DueJob`] with [`Self::fire`] if its message is admitted, and with [`Self::defer`]
+///    otherwise.
 /// 4. Call [`Self::on_stored`] when the write of a firing has completed.
 pub(crate) struct SchedulerStep<'a> {
     pub(crate) scheduler: &'a mut Scheduler,
@@ -60,8 +64,8 @@ pub(crate) struct SchedulerStep<'a> {
 #[derive(Debug)]
 pub(crate) struct Scheduler {
     calendar: Calendar,
-    /// The highest message id and the highest queue key at the end of recovery. They identify the scheduled
-    /// messages and subscriptions that existed before the restart.
+    /// The highest message id and the highest queue key at the end of recovery. They identify the
+    /// scheduled messages and subscriptions that existed before the restart.
     recovered: (StoredId, QueueKey),
     suspended: SuspendedJobs,
 }
@@ -76,8 +80,8 @@ impl Scheduler {
         }
     }
 
-    /// Turns `message` into a job if it is scheduled for later delivery, and returns whether it is. `last_queue` is the
-    /// newest queue or subscription.
+    /// Turns `message` into a job if it is scheduled for later delivery, and returns whether it is.
+    /// `last_queue` is the newest queue or subscription.
     #[inline]
     pub(crate) fn divert(
         &self,
@@ -126,10 +130,12 @@ impl Scheduler {
         self.recovered = (last_id, last_key);
     }
 
-    /// Returns the key of the newest subscription that existed when the scheduled message `job` was sent.
-    /// Later subscriptions do not receive the message. Returns `None` if `job` has no JMS delivery time.
+    /// Returns the key of the newest subscription that existed when the scheduled message `job` was
+    /// sent. Later subscriptions do not receive the message. Returns `None` if `job` has no JMS
+    /// delivery time.
     ///
-    /// Queue keys do not survive a restart, so a recovered job is delivered to every recovered subscription.
+    /// Queue keys do not survive a restart, so a recovered job is delivered to every recovered
+    /// subscription.
     fn newest_subscription(&self, id: StoredId, job: &Message) -> Option<QueueKey> {
         job::newest_subscription(job).map(|key| {
             if id <= self.recovered.0 {

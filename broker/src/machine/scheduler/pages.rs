@@ -9,15 +9,17 @@ use super::SchedulerStep;
 use crate::machine::ids::{EntryKey, QueueKey};
 use crate::machine::queue::{MAX_PAGE_SPAN, Queue};
 
-/// Scheduled messages (jobs) that are due within this time keep their queue entries in memory. Otherwise,
-/// each job could need a separate store read if the jobs were not sent in order of delivery time.
+/// Scheduled messages (jobs) that are due within this time keep their queue entries in memory.
+/// Otherwise, each job could need a separate store read if the jobs were not sent in order of
+/// delivery time.
 const LOOKAHEAD: Duration = Duration::from_secs(60);
 
 /// The minimum number of overdue jobs that one read of an index page puts into memory.
 const MIN_JOBS_PER_SCAN: usize = 16;
 
 impl SchedulerStep<'_> {
-    /// Indexes the ids of the `jobs` in a page, if this is the first read of the page since the restart.
+    /// Indexes the ids of the `jobs` in a page, if this is the first read of the page since the
+    /// restart.
     pub(crate) fn index_scanned_jobs(&mut self, page: EntryKey, jobs: &[(u64, RecoveredMessage)]) {
         if let Some(ids) = self
             .destinations
@@ -34,10 +36,12 @@ impl SchedulerStep<'_> {
         }
     }
 
-    /// Removes the jobs that should stay unloaded from `jobs`, the contents of a page, and returns them.
+    /// Removes the jobs that should stay unloaded from `jobs`, the contents of a page, and returns
+    /// them.
     ///
-    /// If many jobs are overdue, each page contributes only its earliest jobs, and is read again when they have
-    /// been delivered. This merges any number of pages in order of delivery time, in bounded memory.
+    /// If many jobs are overdue, each page contributes only its earliest jobs, and is read again
+    /// when they have been delivered. This merges any number of pages in order of delivery time, in
+    /// bounded memory.
     pub(crate) fn split_off_distant_jobs(
         &self,
         key: QueueKey,
@@ -60,14 +64,15 @@ impl SchedulerStep<'_> {
         distant
     }
 
-    /// Returns the time up to which scheduled messages count as due soon: the current time plus `LOOKAHEAD`.
-    /// Returns `None` unless the queue is an internal queue of scheduled messages.
+    /// Returns the time up to which scheduled messages count as due soon: the current time plus
+    /// `LOOKAHEAD`. Returns `None` unless the queue is an internal queue of scheduled messages.
     fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
         let is_job_queue = self.destinations.queue(key)?.policy().job_target.is_some();
         is_job_queue.then(|| self.context.wall().saturating_add(LOOKAHEAD))
     }
 
-    /// Returns whether the entry is a scheduled message that should stay in memory because it is due soon.
+    /// Returns whether the entry is a scheduled message that should stay in memory because it is
+    /// due soon.
     pub(crate) fn is_imminent_job(&self, at: EntryKey) -> bool {
         let Some(horizon) = self.job_horizon(at.queue) else {
             return false;
@@ -80,8 +85,8 @@ impl SchedulerStep<'_> {
         })
     }
 
-    /// Returns how many of a queue's scheduled messages may be in memory before the broker stops loading more
-    /// from the store.
+    /// Returns how many of a queue's scheduled messages may be in memory before the broker stops
+    /// loading more from the store.
     fn resident_job_limit(&self) -> u64 {
         (self.destinations.config().index_cache_size as u64)
             .saturating_mul(3)

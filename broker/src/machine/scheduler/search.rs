@@ -42,7 +42,8 @@ impl UnloadedJob {
     }
 }
 
-/// Returns the jobs in `queue`, the queue of `source`, whose ids have the hash `key`. Returns `None` until all ids are indexed.
+/// Returns the jobs in `queue`, the queue of `source`, whose ids have the hash `key`. Returns
+/// `None` until all ids are indexed.
 pub(crate) fn find_jobs(queue: &Queue, source: &Recipient, key: u32) -> Option<Vec<JobCandidate>> {
     let (Some(ids), Some(target)) = (queue.job_ids(), &queue.policy().job_target) else {
         return Some(Vec::new());

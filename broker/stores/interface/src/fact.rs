@@ -9,21 +9,23 @@ use super::StoredId;
 /// The queue of the retained messages. Each belongs to a [`Fact`], which names its topic.
 pub const RETAINED_QUEUE: &str = "$corriere.retained";
 
-/// The start of the keys under which a member of a cluster keeps its own state. A broker never sees these facts.
+/// The start of the keys under which a member of a cluster keeps its own state. A broker never sees
+/// these facts.
 pub const REPLICA_PREFIX: &str = "replica ";
 
 /// A small value that is stored under a key.
 ///
-/// A store returns all facts when it is opened, and may keep them in memory. Bulky data therefore belongs in
-/// `message`, which is loaded on demand.
+/// A store returns all facts when it is opened, and may keep them in memory. Bulky data therefore
+/// belongs in `message`, which is loaded on demand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fact {
-    /// A word that names the kind of fact, a space, and whatever tells the facts of that kind apart.
+    /// A word that names the kind of fact, a space, and whatever tells the facts of that kind
+    /// apart.
     pub key: Arc<str>,
     /// The value, which the store does not interpret.
     pub value: Bytes,
-    /// A message that was appended earlier in the same batch, outside a transaction. The store removes it when the
-    /// fact is replaced or deleted.
+    /// A message that was appended earlier in the same batch, outside a transaction. The store
+    /// removes it when the fact is replaced or deleted.
     pub message: Option<StoredId>,
 }
 

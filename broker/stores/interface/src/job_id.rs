@@ -11,8 +11,8 @@ pub fn is_job_queue(destination: &Destination) -> bool {
     destination.name().starts_with(JOB_QUEUE_PREFIX)
 }
 
-/// Returns the id by which clients list and cancel a scheduled message: its `JMSMessageID` when the application
-/// sent it.
+/// Returns the id by which clients list and cancel a scheduled message: its `JMSMessageID` when the
+/// application sent it.
 pub fn id(message: &Message) -> Option<String> {
     original_id(message)
         .map(str::to_owned)

@@ -1,5 +1,5 @@
-//! The message store interface. The broker submits batches of operations and receives one completion per
-//! batch.
+//! The message store interface. The broker submits batches of operations and receives one
+//! completion per batch.
 //!
 //! This interface is exempt from semver: any release may change it.
 
@@ -41,61 +41,65 @@ pub use recovered::{
 
 /// Storage for persistent messages, their delivery state and [`Fact`]s.
 ///
-/// Messages in a queue or durable subscription (a [`Recipient`]) are ordered by priority and sequence number.
-/// Each recipient numbers its messages consecutively as they become visible to consumers: the n-th message
-/// has sequence number n. Transacted messages become visible at commit, in the order in which they were sent.
+/// Messages in a queue or durable subscription (a [`Recipient`]) are ordered by priority and
+/// sequence number. Each recipient numbers its messages consecutively as they become visible to
+/// consumers: the n-th message has sequence number n. Transacted messages become visible at commit,
+/// in the order in which they were sent.
 ///
-/// Only `open`, `backup` and `close` may block. A method that takes a completion callback must invoke the callback
-/// exactly once. The callback may run on any thread, even before the method returns.
+/// Only `open`, `backup` and `close` may block. A method that takes a completion callback must
+/// invoke the callback exactly once. The callback may run on any thread, even before the method
+/// returns.
 pub trait MessageStore: Debug + Send + Sync {
-    /// Opens the store, returns its recovered state and registers `watcher` for status changes. The broker
-    /// calls this method once, before any other method.
+    /// Opens the store, returns its recovered state and registers `watcher` for status changes. The
+    /// broker calls this method once, before any other method.
     ///
     /// # Errors
     /// Fails if the stored state cannot be read.
     fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError>;
 
-    /// Applies a batch atomically. Calls `completion` when the batch has reached its required [`Durability`]
-    /// or has failed.
+    /// Applies a batch atomically. Calls `completion` when the batch has reached its required
+    /// [`Durability`] or has failed.
     ///
-    /// Batches are applied in submission order, and [`Durability::Durable`] batches also complete in that
-    /// order.
+    /// Batches are applied in submission order, and [`Durability::Durable`] batches also complete
+    /// in that order.
     ///
-    /// If a batch fails with [`StoreError::Failed`], its changes may or may not survive a restart. After any
-    /// other error, they do not survive. A [`StoreOperation::Commit`] fails if an earlier operation in the
-    /// same transaction failed.
+    /// If a batch fails with [`StoreError::Failed`], its changes may or may not survive a restart.
+    /// After any other error, they do not survive. A [`StoreOperation::Commit`] fails if an earlier
+    /// operation in the same transaction failed.
     ///
-    /// A non-transacted message removal may overtake batches that are still queued. Before removing a
-    /// message, the caller must therefore wait for the completion of the batch that enqueued or committed the
-    /// message.
+    /// A non-transacted message removal may overtake batches that are still queued. Before removing
+    /// a message, the caller must therefore wait for the completion of the batch that enqueued or
+    /// committed the message.
     fn write(&self, batch: WriteBatch, completion: Completion);
 
-    /// Loads messages by id and passes them to `completion` in the order of `ids`. The batches that wrote the
-    /// messages must have completed. Each message has the [`Addressee::header`] of its recipient.
+    /// Loads messages by id and passes them to `completion` in the order of `ids`. The batches that
+    /// wrote the messages must have completed. Each message has the [`Addressee::header`] of its
+    /// recipient.
     fn load(&self, ids: Vec<StoredId>, completion: LoadCallback);
 
-    /// Lists the metadata of the messages in `range`, in ascending order of sequence number. The result
-    /// reflects every completed batch, but excludes uncommitted sends. It is empty if the queue or
-    /// subscription does not exist.
+    /// Lists the metadata of the messages in `range`, in ascending order of sequence number. The
+    /// result reflects every completed batch, but excludes uncommitted sends. It is empty if the
+    /// queue or subscription does not exist.
     fn scan(&self, range: ScanRange, completion: ScanCallback);
 
-    /// Asks the store to send [`StoreEvent::Reserve`] from now on. The broker calls this once, after `open`.
-    /// A store without a size limit need not implement it.
+    /// Asks the store to send [`StoreEvent::Reserve`] from now on. The broker calls this once,
+    /// after `open`. A store without a size limit need not implement it.
     fn report_reserve(&self) {}
 
-    /// Returns the space that the store uses on a local disk, without doing I/O. A store that keeps its messages
-    /// elsewhere need not implement it.
+    /// Returns the space that the store uses on a local disk, without doing I/O. A store that keeps
+    /// its messages elsewhere need not implement it.
     fn disk_usage(&self) -> Option<DiskUsage> {
         None
     }
 
-    /// Returns what the store's background verification has found, without doing I/O. A store that has no files of
-    /// its own need not implement it.
+    /// Returns what the store's background verification has found, without doing I/O. A store that
+    /// has no files of its own need not implement it.
     fn scrub_status(&self) -> Option<ScrubStatus> {
         None
     }
 
-    /// Begins a backup that contains every completed batch. Writes continue while the backup is read.
+    /// Begins a backup that contains every completed batch. Writes continue while the backup is
+    /// read.
     ///
     /// # Errors
     /// Fails if the store has failed, or has no files to back up, which is the default.
@@ -137,7 +141,8 @@ pub enum BackupError {
 pub struct DiskUsage {
     /// The directory that holds the files.
     pub directory: PathBuf,
-    /// The space that counts towards `limit`, in bytes. It includes space that is reserved but not yet written.
+    /// The space that counts towards `limit`, in bytes. It includes space that is reserved but not
+    /// yet written.
     pub used: u64,
     /// The configured limit in bytes, or `None` if only the size of the disk limits the space.
     pub limit: Option<u64>,
@@ -165,13 +170,14 @@ pub struct ScrubStatus {
     pub passes: u64,
     /// The location and the nature of the first damage, or `None` if none was found.
     pub damage: Option<String>,
-    /// The number of unreadable messages in each affected destination. Those of a durable subscription count for its
-    /// topic.
+    /// The number of unreadable messages in each affected destination. Those of a durable
+    /// subscription count for its topic.
     pub damaged_messages: BTreeMap<Destination, u64>,
 }
 
 impl ScrubStatus {
-    /// Describes the damage and the affected destinations in one line, or returns `None` if there is no damage.
+    /// Describes the damage and the affected destinations in one line, or returns `None` if there
+    /// is no damage.
     #[must_use]
     pub fn describe_damage(&self) -> Option<String> {
         const MAX_LISTED_DESTINATIONS: usize = 20;
@@ -189,20 +195,20 @@ impl ScrubStatus {
     }
 }
 
-/// The result of [`MessageStore::open`]: the recovered state and the store's optional capabilities. The
-/// default value describes a store that persists nothing.
+/// The result of [`MessageStore::open`]: the recovered state and the store's optional capabilities.
+/// The default value describes a store that persists nothing.
 #[derive(Default)]
 pub struct OpenedStore {
     /// The state that the store recovered when it was opened.
     pub recovered: Recovered,
-    /// Whether the store can read back the messages that it has written. The broker pages messages out of
-    /// memory only if this is `true`.
+    /// Whether the store can read back the messages that it has written. The broker pages messages
+    /// out of memory only if this is `true`.
     pub can_load: bool,
-    /// The callback that records deliveries in progress. If `None`, a broker crash does not increment the
-    /// delivery count of the messages that were being processed.
+    /// The callback that records deliveries in progress. If `None`, a broker crash does not
+    /// increment the delivery count of the messages that were being processed.
     pub attempts: Option<AttemptLog>,
-    /// The callback that records which messages were dispatched. If `None`, messages that were dispatched
-    /// before a broker crash are not flagged as redelivered after the restart.
+    /// The callback that records which messages were dispatched. If `None`, messages that were
+    /// dispatched before a broker crash are not flagged as redelivered after the restart.
     pub dispatches: Option<DispatchLog>,
 }
 
@@ -214,20 +220,21 @@ impl Debug for OpenedStore {
     }
 }
 
-/// Callback that records which redelivered message a consumer is processing, so that the message's delivery
-/// count can be incremented after a crash. The log holds one entry per consumer, identified by an
-/// `AttemptSlot`. Passing `None` clears the consumer's entry.
+/// Callback that records which redelivered message a consumer is processing, so that the message's
+/// delivery count can be incremented after a crash. The log holds one entry per consumer,
+/// identified by an `AttemptSlot`. Passing `None` clears the consumer's entry.
 ///
-/// The entry must survive a process crash, but need not survive a power failure. The callback may block, which
-/// delays only the consumers that depend on the entry, but must not call into the broker. It runs on the broker's
-/// I/O thread, or within a [`Completion`] that the store invokes outside a tokio runtime.
+/// The entry must survive a process crash, but need not survive a power failure. The callback may
+/// block, which delays only the consumers that depend on the entry, but must not call into the
+/// broker. It runs on the broker's I/O thread, or within a [`Completion`] that the store invokes
+/// outside a tokio runtime.
 pub type AttemptLog = Box<dyn Fn(AttemptSlot, Option<Attempt>) + Send + Sync>;
 
-/// Callback that records which messages were dispatched. It writes each [`DispatchMark`] (a bitmap of
-/// dispatched messages) to a numbered slot in the store, replacing the slot's previous contents.
+/// Callback that records which messages were dispatched. It writes each [`DispatchMark`] (a bitmap
+/// of dispatched messages) to a numbered slot in the store, replacing the slot's previous contents.
 ///
-/// The durability and blocking rules of [`AttemptLog`] also apply to this callback. The two logs do not share
-/// slots.
+/// The durability and blocking rules of [`AttemptLog`] also apply to this callback. The two logs do
+/// not share slots.
 pub type DispatchLog = Box<dyn Fn(&[(u32, DispatchMark)]) + Send + Sync>;
 
 /// A group of operations that the store applies atomically.
@@ -239,10 +246,10 @@ pub struct WriteBatch {
     pub is_awaited: bool,
     /// Tells a store that was full to accept new messages again, starting with this batch.
     ///
-    /// After rejecting an append with [`StoreError::Full`], a store must keep rejecting new messages until it
-    /// receives a batch with this flag set. Otherwise, a producer's later message could overtake the rejected
-    /// message. Only appends with [`EnqueueReason::Sent`] or [`EnqueueReason::Copied`] are considered new
-    /// messages.
+    /// After rejecting an append with [`StoreError::Full`], a store must keep rejecting new
+    /// messages until it receives a batch with this flag set. Otherwise, a producer's later message
+    /// could overtake the rejected message. Only appends with [`EnqueueReason::Sent`] or
+    /// [`EnqueueReason::Copied`] are considered new messages.
     ///
     /// The broker sets the flag after it has processed every earlier rejection.
     pub resumes_appends: bool,
@@ -258,7 +265,8 @@ impl From<Vec<StoreOperation>> for WriteBatch {
     }
 }
 
-/// A range of messages in one queue or durable subscription, selected by priority and sequence number.
+/// A range of messages in one queue or durable subscription, selected by priority and sequence
+/// number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanRange {
     /// The queue or durable subscription.
@@ -281,11 +289,11 @@ impl ScanRange {
 /// Callback that receives the result of [`MessageStore::scan`].
 pub type ScanCallback = Box<dyn FnOnce(Result<Vec<RecoveredMessage>, StoreError>) + Send>;
 
-/// Returns a stable hash of a message's `JMSXGroupID`, or `None` if the message has no group. Hashes of
-/// different groups may collide.
+/// Returns a stable hash of a message's `JMSXGroupID`, or `None` if the message has no group.
+/// Hashes of different groups may collide.
 ///
-/// A scheduled message belongs to no group until it is delivered. Its key is the hash of its job id instead, so
-/// that the broker can index the ids after a restart without loading the messages.
+/// A scheduled message belongs to no group until it is delivered. Its key is the hash of its job id
+/// instead, so that the broker can index the ids after a restart without loading the messages.
 #[must_use]
 pub fn group_key(message: &Message) -> Option<u32> {
     if let Some(key) = job_id::key_of(message) {
@@ -300,9 +308,9 @@ pub fn group_key(message: &Message) -> Option<u32> {
 /// A callback that the store invokes with the result of writing a batch.
 pub struct Completion {
     callback: HintedCallback,
-    /// Whether the callback takes a [`CompletionHint`]. Such a callback may defer its work when it receives
-    /// [`CompletionHint::More`]. When several writes complete together, the last of these callbacks must
-    /// therefore receive [`CompletionHint::Last`].
+    /// Whether the callback takes a [`CompletionHint`]. Such a callback may defer its work when it
+    /// receives [`CompletionHint::More`]. When several writes complete together, the last of these
+    /// callbacks must therefore receive [`CompletionHint::Last`].
     uses_hint: bool,
 }
 
@@ -332,7 +340,8 @@ impl Completion {
         Self::complete_all([(self, result)]);
     }
 
-    /// Reports the results of several batches in order, which lets the broker process them in one step.
+    /// Reports the results of several batches in order, which lets the broker process them in one
+    /// step.
     pub fn complete_all(results: impl IntoIterator<Item = (Self, Result<(), StoreError>)>) {
         let mut results = results.into_iter().peekable();
         while let Some((Self { callback, .. }, result)) = results.next() {
@@ -356,8 +365,8 @@ impl Debug for Completion {
     }
 }
 
-/// Indicates whether more store completions will follow immediately, so that the broker can process them
-/// together.
+/// Indicates whether more store completions will follow immediately, so that the broker can process
+/// them together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompletionHint {
     /// The store will invoke another completion callback on this thread immediately after this one.
@@ -404,24 +413,25 @@ pub enum Recipient {
 pub struct Addressee {
     /// The queue, or the topic or topic pattern of the subscription.
     pub destination: Destination,
-    /// The durable subscription, or `None` for a queue. A subscription is skipped if it does not exist, is not
-    /// subscribed to `destination`, or is removed before the commit.
+    /// The durable subscription, or `None` for a queue. A subscription is skipped if it does not
+    /// exist, is not subscribed to `destination`, or is removed before the commit.
     pub subscription: Option<SubscriptionName>,
-    /// The `JMSDestination` of this recipient's copy, or `None` to keep the header of the appended message.
+    /// The `JMSDestination` of this recipient's copy, or `None` to keep the header of the appended
+    /// message.
     pub header: Option<Destination>,
 }
 
-/// Identifies a message in one queue or durable subscription. The broker assigns ids sequentially and never
-/// reuses them. Each recipient's copy of a message has its own id, so the copies stay distinct even if they
-/// reach the same dead-letter queue.
+/// Identifies a message in one queue or durable subscription. The broker assigns ids sequentially
+/// and never reuses them. Each recipient's copy of a message has its own id, so the copies stay
+/// distinct even if they reach the same dead-letter queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoredId(pub u64);
 
 /// A change to the stored state. Transacted operations take effect at [`StoreOperation::Commit`].
 #[derive(Clone, Debug)]
 pub enum StoreOperation {
-    /// Appends a message to queues and durable subscriptions. The store keeps one body for all of them, until
-    /// the last copy is removed.
+    /// Appends a message to queues and durable subscriptions. The store keeps one body for all of
+    /// them, until the last copy is removed.
     Append {
         /// The id of the first copy. The copy for `recipients[i]` gets the id `stored + i`.
         stored: StoredId,
@@ -431,24 +441,25 @@ pub enum StoreOperation {
         reason: EnqueueReason,
         /// The message to append.
         message: Arc<Message>,
-        /// The earliest time at which the message may be delivered. After a restart, the store reports it as
-        /// [`DeliveryState::not_before`].
+        /// The earliest time at which the message may be delivered. After a restart, the store
+        /// reports it as [`DeliveryState::not_before`].
         delivery_time: Option<Timestamp>,
         /// The enclosing transaction, if any.
         transaction: Option<StoreTransaction>,
     },
-    /// Creates a durable subscription. Any existing subscription with the same name is removed along with its
-    /// messages, unless it [is rescued](RecoveredSubscription::is_rescued) and has the same topic. Then only its
-    /// settings change.
+    /// Creates a durable subscription. Any existing subscription with the same name is removed
+    /// along with its messages, unless it [is rescued](RecoveredSubscription::is_rescued) and has
+    /// the same topic. Then only its settings change.
     CreateSubscription {
         /// The subscription to create.
         subscription: SubscriptionName,
         /// The subscribed topic.
         topic: Destination,
-        /// Whether the subscription excludes messages published under its own client id. The store only
-        /// persists this flag; the broker applies it.
+        /// Whether the subscription excludes messages published under its own client id. The store
+        /// only persists this flag; the broker applies it.
         no_local: bool,
-        /// The message selector, if any. The store only persists the selector; the broker evaluates it.
+        /// The message selector, if any. The store only persists the selector; the broker evaluates
+        /// it.
         selector: Option<Arc<str>>,
         /// Whether several consumers may share the subscription.
         shared: bool,
@@ -460,7 +471,8 @@ pub enum StoreOperation {
         /// When the last consumer closed, or `None` if a consumer is active.
         since: Option<Timestamp>,
     },
-    /// Removes a queue with its messages, uncommitted sends and statistics. A later append creates a new queue.
+    /// Removes a queue with its messages, uncommitted sends and statistics. A later append creates
+    /// a new queue.
     RemoveQueue(Destination),
     /// Removes a durable subscription and all its messages.
     RemoveSubscription(SubscriptionName),
@@ -480,21 +492,24 @@ pub enum StoreOperation {
         /// The new state.
         state: DeliveryState,
     },
-    /// Stores a fact, and replaces any fact with the same key. A full store accepts this for as long as its disk has
-    /// room. To make a fact depend on a transaction, put it in the batch of the commit.
+    /// Stores a fact, and replaces any fact with the same key. A full store accepts this for as
+    /// long as its disk has room. To make a fact depend on a transaction, put it in the batch of
+    /// the commit.
     PutFact(Fact),
     /// Deletes the fact with this key, if there is one.
     DeleteFact(Arc<str>),
-    /// Prepares an XA transaction, which then survives restarts until it is committed or rolled back.
+    /// Prepares an XA transaction, which then survives restarts until it is committed or rolled
+    /// back.
     Prepare(Xid),
     /// Commits a transaction.
     Commit(StoreTransaction),
-    /// Rolls back a transaction. If the store rejects this operation, the rollback still takes effect and is
-    /// persisted later.
+    /// Rolls back a transaction. If the store rejects this operation, the rollback still takes
+    /// effect and is persisted later.
     Rollback(StoreTransaction),
 }
 
-/// The durability guarantee of a completed batch. The variants are ordered from weakest to strongest.
+/// The durability guarantee of a completed batch. The variants are ordered from weakest to
+/// strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
     /// The store has accepted the batch and will write it before the batch's transaction commits.
@@ -512,8 +527,8 @@ pub enum EnqueueReason {
     Sent,
     /// Moved from another destination, either as a dead letter or by an operator.
     MovedIn,
-    /// Copied by an operator. A copy increments the `moved_in` counter. Unlike a move, a copy is subject to
-    /// the store's size limit.
+    /// Copied by an operator. A copy increments the `moved_in` counter. Unlike a move, a copy is
+    /// subject to the store's size limit.
     Copied,
 }
 
@@ -526,8 +541,8 @@ pub enum RemoveReason {
     DeadLettered,
     /// Removed because its time to live elapsed.
     Expired,
-    /// Dropped without being consumed or dead-lettered, for example because the queue was full or a newer
-    /// value replaced the message.
+    /// Dropped without being consumed or dead-lettered, for example because the queue was full or a
+    /// newer value replaced the message.
     Discarded,
     /// Purged by an operator.
     Purged,
@@ -544,10 +559,11 @@ pub struct DeliveryState {
     pub not_before: Option<Timestamp>,
     /// The time at which `not_before` was set, or 0 if that time is unknown.
     pub since: Timestamp,
-    /// Whether a listener has already failed to convert the message. This is tracked because the first
-    /// conversion failure does not increment `failed_deliveries`.
+    /// Whether a listener has already failed to convert the message. This is tracked because the
+    /// first conversion failure does not increment `failed_deliveries`.
     pub conversion_failed: bool,
-    /// Whether an application may already have seen the message, even if `failed_deliveries` is zero.
+    /// Whether an application may already have seen the message, even if `failed_deliveries` is
+    /// zero.
     pub possibly_delivered: bool,
     /// Why the message is not delivered at all, if that is so.
     pub hold: Option<Hold>,
@@ -556,10 +572,11 @@ pub struct DeliveryState {
 /// The reason why a stored message is not delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Hold {
-    /// The message has exhausted its redeliveries in a dead-letter queue, and waits for an operator.
+    /// The message has exhausted its redeliveries in a dead-letter queue, and waits for an
+    /// operator.
     Parked,
-    /// A newer value replaced the message in its last-value queue while it was in flight. Recovery discards the
-    /// message, even if the newer value has been consumed.
+    /// A newer value replaced the message in its last-value queue while it was in flight. Recovery
+    /// discards the message, even if the newer value has been consumed.
     Superseded,
 }
 
@@ -594,8 +611,8 @@ impl Addressee {
     }
 }
 
-/// Returns `message` with `header` as its `JMSDestination`, or unchanged if `header` is `None`. The result
-/// shares its body and properties with `message`.
+/// Returns `message` with `header` as its `JMSDestination`, or unchanged if `header` is `None`. The
+/// result shares its body and properties with `message`.
 #[must_use]
 pub fn readdress(message: &Arc<Message>, header: Option<&Destination>) -> Arc<Message> {
     if header.is_none() || header == message.headers().destination.as_ref() {
@@ -607,8 +624,8 @@ pub fn readdress(message: &Arc<Message>, header: Option<&Destination>) -> Arc<Me
 }
 
 impl StoredId {
-    /// Returns this id plus `index`. A message has a separate id for each of its recipients, and this method
-    /// derives those ids from the first.
+    /// Returns this id plus `index`. A message has a separate id for each of its recipients, and
+    /// this method derives those ids from the first.
     #[must_use]
     pub fn nth(self, index: usize) -> Self {
         Self(self.0.saturating_add(index as u64))
@@ -678,11 +695,11 @@ impl DeliveryState {
         })
     }
 
-    /// Returns the message's earliest delivery time, or `None` if the message is not delayed. The broker
-    /// calls this during recovery, with the current time as `now`.
+    /// Returns the message's earliest delivery time, or `None` if the message is not delayed. The
+    /// broker calls this during recovery, with the current time as `now`.
     ///
-    /// The result is normally `not_before`. If `now` is earlier than the start of the delay (`since`), the
-    /// system clock has been set back, so the delay is measured from `now` instead.
+    /// The result is normally `not_before`. If `now` is earlier than the start of the delay
+    /// (`since`), the system clock has been set back, so the delay is measured from `now` instead.
     #[must_use]
     pub fn not_before_from(&self, now: Timestamp) -> Option<Timestamp> {
         match (self.hold, self.not_before) {
@@ -696,25 +713,25 @@ impl DeliveryState {
     }
 }
 
-/// Index of the `AttemptLog` slot that holds a consumer's [`Attempt`]. Each consumer has its own slot, which
-/// is reused after the consumer closes.
+/// Index of the `AttemptLog` slot that holds a consumer's [`Attempt`]. Each consumer has its own
+/// slot, which is reused after the consumer closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttemptSlot(pub u32);
 
-/// A delivery attempt that is in progress. It is recorded so that recovery can count it as failed after a
-/// crash.
+/// A delivery attempt that is in progress. It is recorded so that recovery can count it as failed
+/// after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
     /// The delivered message.
     pub stored: StoredId,
-    /// The delivery count, starting at 1. After a crash, recovery uses this value as the number of failed
-    /// deliveries.
+    /// The delivery count, starting at 1. After a crash, recovery uses this value as the number of
+    /// failed deliveries.
     pub delivery: u32,
 }
 
 /// A set of messages that were dispatched to consumers. During recovery, the store sets
-/// [`DeliveryState::possibly_delivered`] on these messages. It skips messages that were removed or that
-/// already have a failed delivery on record.
+/// [`DeliveryState::possibly_delivered`] on these messages. It skips messages that were removed or
+/// that already have a failed delivery on record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DispatchMark {
     /// The id that bit 0 of `bits` represents.
@@ -740,16 +757,16 @@ pub enum StoreEvent {
         /// A description of the exhausted resource.
         reason: Arc<str>,
     },
-    /// The store cannot reach its storage. New messages must wait as for [`StoreEvent::Full`], and the batches
-    /// in flight complete only when the outage ends.
+    /// The store cannot reach its storage. New messages must wait as for [`StoreEvent::Full`], and
+    /// the batches in flight complete only when the outage ends.
     Unavailable {
         /// A description of the outage.
         reason: Arc<str>,
     },
     /// The store has free space again, or its outage has ended.
     SpaceAvailable,
-    /// The store has started or stopped using its *reserve*, the last part of its space, which the broker divides
-    /// between its users. See [`MessageStore::report_reserve`].
+    /// The store has started or stopped using its *reserve*, the last part of its space, which the
+    /// broker divides between its users. See [`MessageStore::report_reserve`].
     Reserve {
         /// The size of the reserve, or `None` if the store no longer uses it.
         bytes: Option<u64>,
@@ -771,14 +788,16 @@ pub enum StoreError {
         /// A description of the exhausted resource.
         reason: Arc<str>,
     },
-    /// The store has failed permanently. Unconfirmed batches may or may not be recovered at the next startup.
+    /// The store has failed permanently. Unconfirmed batches may or may not be recovered at the
+    /// next startup.
     #[error("the store has failed: {reason}")]
     Failed {
         /// A description of the original error that caused the store to fail.
         reason: Arc<str>,
     },
-    /// The store is replicated, and this member has stopped leading. This is a part of normal operation, and is
-    /// reported only by [`StoreEvent::Failed`] and [`MessageStore::close`]. Batches fail with [`StoreError::Failed`].
+    /// The store is replicated, and this member has stopped leading. This is a part of normal
+    /// operation, and is reported only by [`StoreEvent::Failed`] and [`MessageStore::close`].
+    /// Batches fail with [`StoreError::Failed`].
     #[error("this member no longer leads the cluster")]
     Deposed,
     /// The store was closed or dropped.

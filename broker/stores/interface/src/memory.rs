@@ -5,8 +5,8 @@ use super::{
     StoreWatcher, StoredId, WriteBatch,
 };
 
-/// A store that persists nothing. Batches complete immediately, and all messages are lost when the process
-/// exits.
+/// A store that persists nothing. Batches complete immediately, and all messages are lost when the
+/// process exits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemoryStore;
 

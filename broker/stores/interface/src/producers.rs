@@ -1,7 +1,8 @@
 //! The record of stored sends that the state machine and the stores keep for duplicate detection.
 //!
-//! A client chooses its own producer ids, so each user has a separate record. The record is bounded by
-//! forgetting stored sends. That can let a duplicate through, but never makes a new message look like one.
+//! A client chooses its own producer ids, so each user has a separate record. The record is bounded
+//! by forgetting stored sends. That can let a duplicate through, but never makes a new message look
+//! like one.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -11,7 +12,8 @@ use corriere_core::{Message, MessageId};
 use hashlink::LinkedHashMap;
 
 const MAX_PRODUCERS_PER_USER: usize = 1_024;
-/// The limit for all users together. In-process clients and bridges can supply any number of user names.
+/// The limit for all users together. In-process clients and bridges can supply any number of user
+/// names.
 const MAX_PRODUCERS: usize = 64 * MAX_PRODUCERS_PER_USER;
 /// The maximum number of runs of consecutive sequence numbers that are remembered for one producer.
 const MAX_RUNS: usize = 1_024;
@@ -31,8 +33,8 @@ pub fn sender(message: &Message) -> &str {
         .map_or(user, |(first_line, _)| first_line)
 }
 
-/// Returns the id by which duplicate detection knows `message`: its message id, with the producer qualified
-/// by the sending user. Returns `None` if the message has no id.
+/// Returns the id by which duplicate detection knows `message`: its message id, with the producer
+/// qualified by the sending user. Returns `None` if the message has no id.
 #[must_use]
 pub fn send_id(message: &Message) -> Option<MessageId> {
     Some(qualify(
@@ -57,7 +59,8 @@ pub fn split_user(producer: &str) -> (&str, &str) {
     producer.split_once(SEPARATOR).unwrap_or(("", producer))
 }
 
-/// The state of each user's 1,024 most recently active producers, keyed by the producer of a [`send_id`].
+/// The state of each user's 1,024 most recently active producers, keyed by the producer of a
+/// [`send_id`].
 #[derive(Debug)]
 pub struct RecentProducers<T> {
     /// Both the users and their producers are ordered from least to most recently active.
@@ -86,8 +89,8 @@ impl<T: Default> RecentProducers<T> {
         self.users.values().flatten()
     }
 
-    /// Updates a producer's state and marks the producer as most recently active. Returns the producer that
-    /// was evicted to make room, if any.
+    /// Updates a producer's state and marks the producer as most recently active. Returns the
+    /// producer that was evicted to make room, if any.
     pub fn touch(&mut self, name: &Arc<str>, update: impl FnOnce(&mut T)) -> Option<(Arc<str>, T)> {
         let (user, _) = split_user(name);
         let producers = match self.users.to_back(user) {
@@ -120,11 +123,13 @@ impl<T: Default> RecentProducers<T> {
 
 /// The sequence numbers of a producer's stored messages.
 ///
-/// The highest number alone would not do. A send can fail, or its transaction can be interrupted, while a
-/// later send of the same producer is stored. The client may then repeat the first send, even after a restart.
+/// The highest number alone would not do. A send can fail, or its transaction can be interrupted,
+/// while a later send of the same producer is stored. The client may then repeat the first send,
+/// even after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sequences {
-    /// The first and last number of the highest [`MAX_RUNS`] runs, in ascending order. Runs never touch.
+    /// The first and last number of the highest [`MAX_RUNS`] runs, in ascending order. Runs never
+    /// touch.
     runs: VecDeque<(u64, u64)>,
 }
 
@@ -140,7 +145,8 @@ impl Sequences {
             .is_some_and(|(first, _)| *first <= sequence)
     }
 
-    /// Adds a sequence number. If that makes more than 1,024 runs of consecutive numbers, forgets the lowest.
+    /// Adds a sequence number. If that makes more than 1,024 runs of consecutive numbers, forgets
+    /// the lowest.
     pub fn insert(&mut self, sequence: u64) {
         let index = self.position(sequence);
         let next = self.runs.get(index).copied();
@@ -173,8 +179,8 @@ impl Sequences {
         self.runs.partition_point(|(_, last)| *last < sequence)
     }
 
-    /// Appends the first and last number of each run to `out`, each as its distance from the number before it
-    /// in LEB128.
+    /// Appends the first and last number of each run to `out`, each as its distance from the number
+    /// before it in LEB128.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut previous = 0;
         for number in self.runs.iter().flat_map(|(first, last)| [*first, *last]) {

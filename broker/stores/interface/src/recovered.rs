@@ -13,8 +13,8 @@ use super::{DeliveryState, Fact, Recipient, Sequences, StoredId, SubscriptionNam
 /// The contents of a store when it was opened, without message bodies.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// All queues known to the store, sorted by name. A queue is known from its first stored message until
-    /// the queue is deleted.
+    /// All queues known to the store, sorted by name. A queue is known from its first stored
+    /// message until the queue is deleted.
     pub queues: Vec<RecoveredQueue>,
     /// All durable subscriptions, in creation order.
     pub subscriptions: Vec<RecoveredSubscription>,
@@ -22,8 +22,9 @@ pub struct Recovered {
     pub facts: Vec<Fact>,
     /// In-doubt transactions, in the order they were prepared.
     pub prepared: Vec<PreparedTransaction>,
-    /// The [`send_id`](super::send_id)s of the committed sends of recently active producers, for duplicate
-    /// detection, in the order of [`RecentProducers::iter`](super::RecentProducers::iter).
+    /// The [`send_id`](super::send_id)s of the committed sends of recently active producers, for
+    /// duplicate detection, in the order of
+    /// [`RecentProducers::iter`](super::RecentProducers::iter).
     pub producers: Vec<(Arc<str>, Sequences)>,
     /// The highest id ever assigned to a stored message.
     pub last_id: StoredId,
@@ -38,12 +39,12 @@ pub struct RecoveredQueue {
     pub totals: LifetimeStats,
     /// The sequence number of the latest message, or 0 if there was none.
     pub last_sequence: u64,
-    /// The messages that are listed individually rather than summarized in `pages`, in ascending order of
-    /// sequence number. A message is always listed here if it has redelivery state or was acknowledged in a
-    /// prepared transaction.
+    /// The messages that are listed individually rather than summarized in `pages`, in ascending
+    /// order of sequence number. A message is always listed here if it has redelivery state or was
+    /// acknowledged in a prepared transaction.
     pub messages: Vec<RecoveredMessage>,
-    /// Summaries of the index pages that hold the queue's remaining messages, which are not listed in
-    /// `messages`. The pages are in ascending order of sequence number.
+    /// Summaries of the index pages that hold the queue's remaining messages, which are not listed
+    /// in `messages`. The pages are in ascending order of sequence number.
     pub pages: Vec<PageSummary>,
 }
 
@@ -60,32 +61,35 @@ pub struct RecoveredSubscription {
     pub selector: Option<Arc<str>>,
     /// Whether several consumers may share the subscription.
     pub shared: bool,
-    /// Whether a repair may have lost or outdated the subscription's settings, and no subscriber has supplied them
-    /// since. The next [`CreateSubscription`](super::StoreOperation::CreateSubscription) for the same topic does that.
+    /// Whether a repair may have lost or outdated the subscription's settings, and no subscriber
+    /// has supplied them since. The next
+    /// [`CreateSubscription`](super::StoreOperation::CreateSubscription) for the same topic does
+    /// that.
     pub is_rescued: bool,
     /// When the last consumer closed, or `None` if a consumer was active.
     pub offline_since: Option<Timestamp>,
     /// Statistics since the subscription was created.
     pub totals: LifetimeStats,
-    /// The sequence number of the last message that was added to the subscription, or 0 if none was ever
-    /// added.
+    /// The sequence number of the last message that was added to the subscription, or 0 if none was
+    /// ever added.
     pub last_sequence: u64,
-    /// The messages that are listed individually rather than summarized in `pages`, in ascending order of
-    /// sequence number. A message is always listed here if it has redelivery state or was acknowledged in a
-    /// prepared transaction.
+    /// The messages that are listed individually rather than summarized in `pages`, in ascending
+    /// order of sequence number. A message is always listed here if it has redelivery state or was
+    /// acknowledged in a prepared transaction.
     pub messages: Vec<RecoveredMessage>,
-    /// Summaries of the messages that are not listed in `messages`, in ascending order of sequence number.
+    /// Summaries of the messages that are not listed in `messages`, in ascending order of sequence
+    /// number.
     pub pages: Vec<PageSummary>,
 }
 
-/// A summary of a range of stored messages with the same priority. Use [`scan`](super::MessageStore::scan) to
-/// list the individual messages.
+/// A summary of a range of stored messages with the same priority. Use
+/// [`scan`](super::MessageStore::scan) to list the individual messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageSummary {
     /// The priority shared by all messages in the page.
     pub priority: Priority,
-    /// The range of the messages' sequence numbers. Within a queue or subscription, the ranges of any two
-    /// pages are either identical or disjoint.
+    /// The range of the messages' sequence numbers. Within a queue or subscription, the ranges of
+    /// any two pages are either identical or disjoint.
     pub sequences: RangeInclusive<u64>,
     /// The number of messages in the page.
     pub count: u32,
@@ -98,8 +102,8 @@ pub struct PageSummary {
 pub struct RecoveredMessage {
     /// The message's id in the store.
     pub stored: StoredId,
-    /// The message's sequence number in its queue or subscription, or 0 if the message was sent in a
-    /// transaction that has not committed.
+    /// The message's sequence number in its queue or subscription, or 0 if the message was sent in
+    /// a transaction that has not committed.
     pub sequence: u64,
     /// The message's [`group_key`](super::group_key).
     pub group: Option<u32>,
@@ -122,7 +126,8 @@ pub struct PreparedTransaction {
     pub sends: Vec<(Recipient, RecoveredMessage)>,
     /// The [`send_id`](super::send_id) of each entry in `sends`, for duplicate detection.
     pub ids: Vec<Option<MessageId>>,
-    /// The messages acknowledged in the transaction. They stay in their queues until the transaction commits.
+    /// The messages acknowledged in the transaction. They stay in their queues until the
+    /// transaction commits.
     pub acknowledged: Vec<StoredId>,
 }
 

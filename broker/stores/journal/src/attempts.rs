@@ -1,10 +1,10 @@
-//! The attempts file, which records the messages that have been dispatched to consumers. After a crash,
-//! recovery flags these messages as redelivered. Recovery also treats each recorded delivery attempt as
-//! failed.
+//! The attempts file, which records the messages that have been dispatched to consumers. After a
+//! crash, recovery flags these messages as redelivered. Recovery also treats each recorded delivery
+//! attempt as failed.
 //!
-//! The file is an array of 32-byte slots. Even-numbered slots hold an [`Attempt`], and odd-numbered slots
-//! hold a [`DispatchMark`]. Empty, torn and corrupt slots are ignored. See `docs/journal-format.md` for the
-//! layout of a slot.
+//! The file is an array of 32-byte slots. Even-numbered slots hold an [`Attempt`], and odd-numbered
+//! slots hold a [`DispatchMark`]. Empty, torn and corrupt slots are ignored. See
+//! `docs/journal-format.md` for the layout of a slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -55,7 +55,8 @@ impl InFlight {
 }
 
 impl AttemptsFile {
-    /// Opens or creates the attempts file. Returns the file and the delivery attempts that it contains.
+    /// Opens or creates the attempts file. Returns the file and the delivery attempts that it
+    /// contains.
     pub fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, InFlight)> {
         let file = files.open(path, OpenMode::OpenOrCreate)?;
         let found = read(&*file)?;
@@ -82,13 +83,15 @@ impl AttemptsFile {
         read(&*self.file)
     }
 
-    /// Writes a delivery attempt to `slot`, or clears the slot if `attempt` is `None`. Does not fsync.
+    /// Writes a delivery attempt to `slot`, or clears the slot if `attempt` is `None`. Does not
+    /// fsync.
     pub fn record(&self, slot: AttemptSlot, attempt: Option<Attempt>) {
         let bytes = attempt.map_or([0; SLOT_BYTES], |it| encode(it.stored, it.delivery, 0));
         self.write(2 * u64::from(slot.0), &bytes);
     }
 
-    /// Writes `mark`, a bitmap of dispatched messages, to the given slot of the file. Does not fsync.
+    /// Writes `mark`, a bitmap of dispatched messages, to the given slot of the file. Does not
+    /// fsync.
     pub fn mark(&self, slot: u32, mark: DispatchMark) {
         self.write(2 * u64::from(slot) + 1, &encode(mark.first, 0, mark.bits));
     }
@@ -105,8 +108,8 @@ impl AttemptsFile {
         }
     }
 
-    /// Erases all recorded delivery attempts. Also preallocates space for 128 records, so that attempts can
-    /// be recorded even if the disk fills up later.
+    /// Erases all recorded delivery attempts. Also preallocates space for 128 records, so that
+    /// attempts can be recorded even if the disk fills up later.
     pub fn clear(&self) -> io::Result<()> {
         let length = self.file.len()?;
         if length > MIN_FILE_BYTES as u64 {
@@ -120,7 +123,8 @@ impl AttemptsFile {
         self.sync()
     }
 
-    /// Syncs the file, so that a later power cut cannot bring back an attempt that the previous run had withdrawn.
+    /// Syncs the file, so that a later power cut cannot bring back an attempt that the previous run
+    /// had withdrawn.
     pub(super) fn sync(&self) -> io::Result<()> {
         match self.file.sync_data() {
             Err(error) if is_full(&error) => Ok(()),
@@ -165,9 +169,9 @@ fn encode(stored: StoredId, delivery: u32, bits: u128) -> [u8; SLOT_BYTES] {
     slot
 }
 
-/// Computes the CRC32C of one slot of the attempts file. A delivery count (`delivery`) of 0 means that the
-/// slot holds a `DispatchMark`. Only then does the checksum cover the last 16 bytes, which hold the mark's
-/// bitmap.
+/// Computes the CRC32C of one slot of the attempts file. A delivery count (`delivery`) of 0 means
+/// that the slot holds a `DispatchMark`. Only then does the checksum cover the last 16 bytes, which
+/// hold the mark's bitmap.
 fn checksum(slot: &[u8], delivery: u32) -> u32 {
     let crc = crc32c::crc32c(&slot[..12]);
     if delivery == 0 {

@@ -8,9 +8,9 @@
 //!
 //! Windows cannot lock a directory, but there nobody can delete or replace `lock` while it is held.
 //!
-//! No lock helps if the directory is renamed, or is replaced with a copy that another process then opens. The store
-//! therefore checks that its open files are still in place before it confirms a write, and before it creates,
-//! renames or deletes a file. It fails if they are not.
+//! No lock helps if the directory is renamed, or is replaced with a copy that another process then
+//! opens. The store therefore checks that its open files are still in place before it confirms a
+//! write, and before it creates, renames or deletes a file. It fails if they are not.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,8 @@ pub(crate) struct DirLock {
 }
 
 impl DirLock {
-    /// Takes ownership of `locks`: the lock of `checkpoint`, followed by the result of [`Directory::lock`].
+    /// Takes ownership of `locks`: the lock of `checkpoint`, followed by the result of
+    /// [`Directory::lock`].
     pub(crate) fn new(
         directory: &Directory,
         locks: Vec<Box<dyn Lock>>,
@@ -52,8 +53,8 @@ impl DirLock {
     /// Checks that the directory's path still leads to the store that this process has locked.
     ///
     /// # Errors
-    /// Fails if the checkpoint or a directory above it was removed or replaced. The store cannot recover from
-    /// this error.
+    /// Fails if the checkpoint or a directory above it was removed or replaced. The store cannot
+    /// recover from this error.
     pub(crate) fn check(&self) -> io::Result<()> {
         self.check_same_file(&*self.checkpoint, &self.checkpoint_path)
     }

@@ -1,5 +1,5 @@
-//! The layout and locking of a broker's data directory. The directory can be copied or moved, because its
-//! location is not recorded in any of its files.
+//! The layout and locking of a broker's data directory. The directory can be copied or moved,
+//! because its location is not recorded in any of its files.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -19,8 +19,8 @@ pub const CHECKPOINT_PATH: &str = "kr-store/state";
 /// The subdirectory that holds the segments and the large message files.
 pub const JOURNAL_DIRECTORY: &str = "journal";
 
-/// The start of the name of the empty file that records a directory's [`STORE_VERSION`]. Unlike contents, a name
-/// cannot be torn and needs no space.
+/// The start of the name of the empty file that records a directory's [`STORE_VERSION`]. Unlike
+/// contents, a name cannot be torn and needs no space.
 const FORMAT_PREFIX: &str = "format-";
 
 /// A broker's data directory.
@@ -58,9 +58,11 @@ impl Directory {
         self.root.join("unfinished-repair")
     }
 
-    /// Fails if another version has written to this directory. Call this before anything is written, even the lock.
+    /// Fails if another version has written to this directory. Call this before anything is
+    /// written, even the lock.
     pub(crate) fn check_format(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
-        // A directory that cannot be listed is new, or cannot be locked either, which gives a better error.
+        // A directory that cannot be listed is new, or cannot be locked either, which gives a
+        // better error.
         for FileEntry { name, .. } in files.list(&self.root).unwrap_or_default() {
             let Some(Ok(version)) = name.strip_prefix(FORMAT_PREFIX).map(str::parse::<u64>) else {
                 continue;
@@ -113,8 +115,8 @@ impl Directory {
         })
     }
 
-    /// Creates the data directory and its subdirectories if necessary, then locks the data directory. See
-    /// [`DirLock`](super::dir_lock::DirLock) for the locks.
+    /// Creates the data directory and its subdirectories if necessary, then locks the data
+    /// directory. See [`DirLock`](super::dir_lock::DirLock) for the locks.
     pub(crate) fn lock(&self, files: &dyn FileSystem) -> Result<Box<dyn Lock>, OpenError> {
         files
             .create_directory(&self.root)
@@ -146,8 +148,8 @@ impl Directory {
             Err(LockError::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
             result => Some(result.map_err(|error| self.lock_error(error))?),
         };
-        // A broker on another machine may have lost its lock file. The tool does not keep this lock, because it
-        // reads the checkpoint through other handles.
+        // A broker on another machine may have lost its lock file. The tool does not keep this
+        // lock, because it reads the checkpoint through other handles.
         match files
             .open(&self.checkpoint(), OpenMode::Existing)
             .and_then(DataFile::try_lock)
@@ -162,7 +164,8 @@ impl Directory {
     fn lock_root(&self, files: &dyn FileSystem) -> Result<Option<Box<dyn Lock>>, OpenError> {
         match files.lock_directory(&self.root) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                // Only read the lock file: locking it could make a broker fail that is just starting.
+                // Only read the lock file: locking it could make a broker fail that is just
+                // starting.
                 let holder = read_text(files, &self.lock_file()).unwrap_or_default();
                 if holder.is_empty() {
                     return Err(OpenError::locked(&self.root));
@@ -193,8 +196,8 @@ impl Directory {
         }
     }
 
-    /// Validates the journal directory. Fails if an entry is named like a journal file but is not a regular
-    /// file, or if a segment exceeds the maximum size.
+    /// Validates the journal directory. Fails if an entry is named like a journal file but is not a
+    /// regular file, or if a segment exceeds the maximum size.
     pub(crate) fn check_entries(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
         let journal = self.journal();
         let unexpected = |name: &str, reason: String| {
@@ -223,8 +226,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Returns the path of an arbitrary data file (a segment or a large-message file), or `None` if the
-    /// journal directory has no data files.
+    /// Returns the path of an arbitrary data file (a segment or a large-message file), or `None` if
+    /// the journal directory has no data files.
     pub(crate) fn any_data_file(
         &self,
         files: &dyn FileSystem,
@@ -235,8 +238,8 @@ impl Directory {
         Ok(data_file.map(|name| self.journal().join(name)))
     }
 
-    /// Deletes all spare segments. A recycled spare still contains old batches, which a newly created journal
-    /// could mistake for its own records.
+    /// Deletes all spare segments. A recycled spare still contains old batches, which a newly
+    /// created journal could mistake for its own records.
     pub(crate) fn remove_spares(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
         while self.drop_spare(files)? {}
         let journal = self.journal();
@@ -290,7 +293,8 @@ fn is_read_only_error(error: &io::Error) -> bool {
     )
 }
 
-/// Returns the text to write to the lock file: the process ID, program name, host name and current time.
+/// Returns the text to write to the lock file: the process ID, program name, host name and current
+/// time.
 fn holder() -> String {
     let program = env::current_exe().ok();
     let program = program
@@ -319,7 +323,8 @@ fn holder() -> String {
 /// Formats Unix seconds as `2026-11-29 23:51:34 UTC`.
 fn format_utc(seconds: u64) -> String {
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
-    // Count 400-year cycles from year 0, starting each year in March so that the leap day comes last.
+    // Count 400-year cycles from year 0, starting each year in March so that the leap day comes
+    // last.
     let days = days + 719_468;
     let (cycle, day) = (days / 146_097, days % 146_097);
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;

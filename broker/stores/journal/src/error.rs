@@ -8,8 +8,8 @@ use thiserror::Error;
 
 use super::format::CHECKPOINT_VERSION;
 
-/// Error returned when a journal cannot be opened. A failed open leaves the data directory unchanged, unless
-/// an I/O error occurred partway through recovery.
+/// Error returned when a journal cannot be opened. A failed open leaves the data directory
+/// unchanged, unless an I/O error occurred partway through recovery.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -55,8 +55,8 @@ pub enum OpenError {
         /// The directory to repair.
         directory: PathBuf,
     },
-    /// An entry in the journal directory has the name of a journal file, but is not a regular file or is too
-    /// large.
+    /// An entry in the journal directory has the name of a journal file, but is not a regular file
+    /// or is too large.
     #[error("{}: {reason}; move it out of the journal directory (nothing was changed)", path.display())]
     UnexpectedEntry {
         /// The path of the invalid directory entry.
@@ -89,7 +89,8 @@ pub enum OpenError {
         /// The data directory.
         directory: PathBuf,
     },
-    /// The disk is too full to write the startup checkpoint, even after deleting the spare journal segments.
+    /// The disk is too full to write the startup checkpoint, even after deleting the spare journal
+    /// segments.
     #[error(
         "{}: not enough space to write the startup checkpoint: {error}; free some disk space and \
          restart", path.display()
@@ -117,8 +118,8 @@ fn repair_hint(directory: &Path) -> String {
     )
 }
 
-/// Returns a troubleshooting hint to append to the message of `error`. Returns an empty string if no hint
-/// applies.
+/// Returns a troubleshooting hint to append to the message of `error`. Returns an empty string if
+/// no hint applies.
 pub(super) fn io_hint(error: &io::Error) -> &'static str {
     if is_out_of_handles(error) {
         return "; raise the open file limit of the process (RLIMIT_NOFILE, `ulimit -n`) or the system \
@@ -147,7 +148,8 @@ impl OpenError {
         move |error| Self::Io { path, error }
     }
 
-    /// Returns the error for a directory whose lock file does not name the process that has locked it.
+    /// Returns the error for a directory whose lock file does not name the process that has locked
+    /// it.
     pub(crate) fn locked(directory: &Path) -> Self {
         Self::Locked {
             directory: directory.to_owned(),

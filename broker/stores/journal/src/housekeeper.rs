@@ -28,8 +28,8 @@ struct Requests {
 }
 
 impl Housekeeper {
-    /// Wakes the maintenance thread. Called when a new spare segment is needed or the store becomes full. If
-    /// `is_write_heavy` is `true`, the thread also preallocates extra spare segments.
+    /// Wakes the maintenance thread. Called when a new spare segment is needed or the store becomes
+    /// full. If `is_write_heavy` is `true`, the thread also preallocates extra spare segments.
     pub(crate) fn wake(&self, is_write_heavy: bool) {
         self.is_write_heavy
             .fetch_or(is_write_heavy, Ordering::Relaxed);
@@ -53,7 +53,8 @@ impl Housekeeper {
         self.wake.notify_all();
     }
 
-    /// Sleeps for `duration`. If the housekeeper is stopped in the meantime, wakes early and returns `false`.
+    /// Sleeps for `duration`. If the housekeeper is stopped in the meantime, wakes early and
+    /// returns `false`.
     pub(crate) fn pause(&self, duration: Duration) -> bool {
         let mut state = self.state.lock();
         self.wake
@@ -69,8 +70,8 @@ impl Housekeeper {
             .is_none_or(|time| time.elapsed() >= period)
     }
 
-    /// Runs the maintenance loop until stopped. Calls `housekeep` after each wakeup. Calls `checkpoint` every
-    /// `interval`, and sooner if a checkpoint is requested or the store is full.
+    /// Runs the maintenance loop until stopped. Calls `housekeep` after each wakeup. Calls
+    /// `checkpoint` every `interval`, and sooner if a checkpoint is requested or the store is full.
     pub(crate) fn run(
         &self,
         status: &Status,
@@ -112,7 +113,8 @@ impl Housekeeper {
             }
             last_checkpoint = Instant::now();
             checkpoint();
-            // Discard requests made during this checkpoint. The writer asks again if another is needed.
+            // Discard requests made during this checkpoint. The writer asks again if another is
+            // needed.
             self.state.lock().checkpoint = false;
         }
     }

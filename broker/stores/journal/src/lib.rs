@@ -1,9 +1,10 @@
-//! The journal: a disk-backed [`MessageStore`](corriere_broker_store::MessageStore). See `docs/journal-format.md` for
-//! the file formats.
+//! The journal: a disk-backed [`MessageStore`](corriere_broker_store::MessageStore). See
+//! `docs/journal-format.md` for the file formats.
 //!
-//! A batch is encoded on the submitting thread and queued. Queued batches share one write and one fsync
-//! (group commit). Their records are then applied to an index, which is checkpointed periodically.
-//! All I/O goes through [`FileSystem`](corriere_broker_store::fs::FileSystem), so that tests can simulate crashes.
+//! A batch is encoded on the submitting thread and queued. Queued batches share one write and one
+//! fsync (group commit). Their records are then applied to an index, which is checkpointed
+//! periodically. All I/O goes through [`FileSystem`](corriere_broker_store::fs::FileSystem), so
+//! that tests can simulate crashes.
 
 mod attempts;
 pub mod backup;

@@ -1,9 +1,10 @@
-//! Background journal maintenance: writes index pages, and compacts sparse segments by copying their live
-//! records.
+//! Background journal maintenance: writes index pages, and compacts sparse segments by copying
+//! their live records.
 //!
-//! Maintenance records go through the normal write queue, and update the index only after they have been
-//! written. A compacted segment is not reclaimed until the next checkpoint is durable. Because the original
-//! records remain on disk until then, a crash or a rejected write cannot lose messages.
+//! Maintenance records go through the normal write queue, and update the index only after they have
+//! been written. A compacted segment is not reclaimed until the next checkpoint is durable. Because
+//! the original records remain on disk until then, a crash or a rejected write cannot lose
+//! messages.
 
 use std::mem::replace;
 use std::sync::{Arc, mpsc};
@@ -24,16 +25,17 @@ use super::write::committer::CommitContext;
 use super::write::queue::{Waiter, WriteQueue};
 use super::write::submission::Submission;
 
-/// A segment is sparse, and therefore worth compacting, if at most `1 / SPARSE_RATIO` of its bytes are live.
+/// A segment is sparse, and therefore worth compacting, if at most `1 / SPARSE_RATIO` of its bytes
+/// are live.
 const SPARSE_RATIO: u64 = 4;
 /// Number of bytes of live records that compaction copies in each write.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// The maximum number of segments whose live data is measured exactly in one compaction run. The number is
-/// limited because each measurement has to read index pages.
+/// The maximum number of segments whose live data is measured exactly in one compaction run. The
+/// number is limited because each measurement has to read index pages.
 const MAX_MEASUREMENTS: usize = 4;
 
-/// The measured size of a segment's live records, in bytes. Also keeps the index's upper-bound estimate from
-/// that time, to detect how much the segment has changed since.
+/// The measured size of a segment's live records, in bytes. Also keeps the index's upper-bound
+/// estimate from that time, to detect how much the segment has changed since.
 #[derive(Debug)]
 struct Measurement {
     exact: u64,
@@ -51,8 +53,8 @@ pub(super) struct Maintenance {
     resident_messages: usize,
     /// The most recently submitted write of index pages, which may still be in progress.
     page_write: Mutex<Option<PendingWrite>>,
-    /// The size of each segment's live records at the previous compaction run, keyed by the segment's base
-    /// LSN.
+    /// The size of each segment's live records at the previous compaction run, keyed by the
+    /// segment's base LSN.
     previous_round: Mutex<LookupMap<Lsn, u64>>,
     measurements: Mutex<LookupMap<Lsn, Measurement>>,
 }
@@ -71,8 +73,8 @@ impl Maintenance {
         }
     }
 
-    /// Submits index pages to the write queue if the index holds too many entries in memory. Does not wait
-    /// for the pages to be written.
+    /// Submits index pages to the write queue if the index holds too many entries in memory. Does
+    /// not wait for the pages to be written.
     pub(super) fn page_out(&self) {
         let mut pending = self.page_write.lock();
         let is_writing = pending
@@ -95,12 +97,12 @@ impl Maintenance {
         *pending = (pages.records() > 0).then(|| self.submit(pages));
     }
 
-    /// Compacts sparse segments by copying their live records to the end of the journal. Each call copies at
-    /// most one segment's worth of data. Returns `true` if the compaction allows the next checkpoint to
-    /// reclaim a segment.
+    /// Compacts sparse segments by copying their live records to the end of the journal. Each call
+    /// copies at most one segment's worth of data. Returns `true` if the compaction allows the next
+    /// checkpoint to reclaim a segment.
     ///
-    /// `pace` is called for each queued write and must block until that write completes. If `pace` returns
-    /// `false`, compaction stops.
+    /// `pace` is called for each queued write and must block until that write completes. If `pace`
+    /// returns `false`, compaction stops.
     pub(super) fn compact(&self, pace: impl Fn(PendingWrite) -> bool) -> bool {
         // Copies may not use the reserve, so they would be rejected.
         if self.segments.spares() < Segments::RESERVED_SPARES {
@@ -108,7 +110,8 @@ impl Maintenance {
         }
         let live = self.live_bytes();
         let previous = replace(&mut *self.previous_round.lock(), live.clone());
-        // Sends already wait while the reserve is in use, because each user gets only a share of it.
+        // Sends already wait while the reserve is in use, because each user gets only a share of
+        // it.
         let is_urgent = self.status.full().is_some()
             || self.segments.check_limit(1, 0).is_err()
             || self.segments.reserve_in_use().is_some();
@@ -140,9 +143,9 @@ impl Maintenance {
         copied > 0
     }
 
-    /// Returns an upper bound on the bytes of live records in each segment, for choosing segments to compact.
-    /// If an estimate is too coarse to tell whether a segment is sparse, reads index pages to get the exact
-    /// size.
+    /// Returns an upper bound on the bytes of live records in each segment, for choosing segments
+    /// to compact. If an estimate is too coarse to tell whether a segment is sparse, reads index
+    /// pages to get the exact size.
     fn live_bytes(&self) -> LookupMap<Lsn, u64> {
         let mut segments = self.segments.live();
         // The active segment can still grow, which would invalidate its measurement.
@@ -159,7 +162,8 @@ impl Maintenance {
                 continue;
             };
             let (threshold, upper_bound) = (segment.length / SPARSE_RATIO, estimate.upper_bound());
-            // A dense segment is measured again only after it has changed enough to have become sparse.
+            // A dense segment is measured again only after it has changed enough to have become
+            // sparse.
             let is_due = measurements.get(&segment.base).is_none_or(|it| {
                 it.exact > threshold && it.exact - threshold <= it.upper_bound.abs_diff(upper_bound)
             });
@@ -182,8 +186,8 @@ impl Maintenance {
         live
     }
 
-    /// Copies a segment's live messages and index pages to the end of the journal. Returns `false` if the
-    /// `pace` callback stopped the copy early.
+    /// Copies a segment's live messages and index pages to the end of the journal. Returns `false`
+    /// if the `pace` callback stopped the copy early.
     fn evacuate(
         &self,
         segment: &Segment,
@@ -207,7 +211,8 @@ impl Maintenance {
                 return Ok(false);
             }
         }
-        // Pages must be built after the copies are written, so that their rows have the new locations.
+        // Pages must be built after the copies are written, so that their rows have the new
+        // locations.
         if !flush(&mut chunk, 1) {
             return Ok(false);
         }

@@ -1,7 +1,9 @@
-//! Replaces the files of a stopped journal with a verified copy, so that a crash leaves the old or the new store.
+//! Replaces the files of a stopped journal with a verified copy, so that a crash leaves the old or
+//! the new store.
 //!
-//! The copy is collected in `incoming`, below a work directory in the store's directory. It replaces the store in two
-//! steps. A marker file in the work directory names the current step, so that a restart can finish it.
+//! The copy is collected in `incoming`, below a work directory in the store's directory. It
+//! replaces the store in two steps. A marker file in the work directory names the current step, so
+//! that a restart can finish it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,8 +19,8 @@ pub const MOVING_MARKER: &str = "moving-new-store";
 
 /// The replacement of a store. All methods block.
 ///
-/// Call [`prepare`](Self::prepare), write and fsync the files in [`incoming`](Self::incoming), and then call
-/// [`commit`](Self::commit). Call [`resume`](Self::resume) before opening the store.
+/// Call [`prepare`](Self::prepare), write and fsync the files in [`incoming`](Self::incoming), and
+/// then call [`commit`](Self::commit). Call [`resume`](Self::resume) before opening the store.
 #[derive(Debug)]
 pub struct Replacement<'a> {
     files: &'a dyn FileSystem,
@@ -59,7 +61,8 @@ impl<'a> Replacement<'a> {
     /// Replaces the store with the copy.
     ///
     /// # Errors
-    /// Returns the underlying I/O error. After [`resume`](Self::resume), the store is the old or the new one.
+    /// Returns the underlying I/O error. After [`resume`](Self::resume), the store is the old or
+    /// the new one.
     pub fn commit(&self) -> io::Result<()> {
         for directory in store_directories(&self.incoming()) {
             self.files.sync_directory(&directory)?;
@@ -75,7 +78,8 @@ impl<'a> Replacement<'a> {
     /// Returns the underlying I/O error.
     pub fn resume(&self) -> io::Result<()> {
         let (files, work) = (self.files, &self.work);
-        // Each step first syncs its marker, because the process that created the marker may not have.
+        // Each step first syncs its marker, because the process that created the marker may not
+        // have.
         if self.has_marker(REMOVING_MARKER)? {
             files.sync_directory(work)?;
             self.remove_store(self.root)?;
@@ -119,7 +123,8 @@ impl<'a> Replacement<'a> {
         Ok(())
     }
 
-    /// Finishes a committed replacement, and removes the work directory with any copy that was not committed.
+    /// Finishes a committed replacement, and removes the work directory with any copy that was not
+    /// committed.
     pub(super) fn finish(&self) -> io::Result<()> {
         self.resume()?;
         let [journal, checkpoint] = store_directories(&self.incoming());

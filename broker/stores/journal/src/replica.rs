@@ -1,7 +1,8 @@
 //! What a journal needs in order to be one replica of a replicated store.
 //!
-//! A replica is opened with [`JournalOptions::is_replica`](super::JournalOptions::is_replica). Its contents must
-//! depend only on the batches that it was given, so it never rolls back or rejects anything on its own.
+//! A replica is opened with [`JournalOptions::is_replica`](super::JournalOptions::is_replica). Its
+//! contents must depend only on the batches that it was given, so it never rolls back or rejects
+//! anything on its own.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,10 +22,12 @@ use corriere_broker_store::{StoreError, StoreOperation};
 
 use super::write::submission::Submission;
 
-/// The subdirectory that holds the Raft log. A store that has it must not be opened by a single broker.
+/// The subdirectory that holds the Raft log. A store that has it must not be opened by a single
+/// broker.
 pub const REPLICATION_DIRECTORY: &str = "replication";
 
-/// A consistent copy of a running journal. The journal reclaims no file until this value is dropped.
+/// A consistent copy of a running journal. The journal reclaims no file until this value is
+/// dropped.
 #[derive(Debug)]
 pub struct Export {
     /// The contents of the file at [`CHECKPOINT_PATH`].
@@ -57,8 +60,8 @@ pub fn check_format(files: &dyn FileSystem, root: &Path) -> Result<(), OpenError
 /// Appends `operations` to `out` as journal records.
 ///
 /// # Errors
-/// Fails if a journal with segments of `max_file_length` bytes could not store an operation. `out` is then
-/// unchanged.
+/// Fails if a journal with segments of `max_file_length` bytes could not store an operation. `out`
+/// is then unchanged.
 pub fn encode_operations(
     out: &mut Vec<u8>,
     operations: &[StoreOperation],

@@ -38,11 +38,12 @@ pub enum RestoreError {
     Interrupted(io::Error),
 }
 
-/// Replaces the store in `root` with the backup in `input`, and returns the number of stored messages. The directory
-/// is created if necessary.
+/// Replaces the store in `root` with the backup in `input`, and returns the number of stored
+/// messages. The directory is created if necessary.
 ///
-/// The backup is copied next to the store, and every message is read, before anything is replaced. After a crash, the
-/// next broker finds the old or the new store. The result is a single broker's store, also if the backup is a cluster's.
+/// The backup is copied next to the store, and every message is read, before anything is replaced.
+/// After a crash, the next broker finds the old or the new store. The result is a single broker's
+/// store, also if the backup is a cluster's.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -82,8 +83,8 @@ pub fn restore(
     }
 }
 
-/// Writes the files of a backup to a new `directory` without verifying them, so that they can be repaired. Returns what
-/// is wrong with the backup as a whole, if anything.
+/// Writes the files of a backup to a new `directory` without verifying them, so that they can be
+/// repaired. Returns what is wrong with the backup as a whole, if anything.
 ///
 /// # Errors
 /// Fails if `input` is not a backup in this version's format, or if the files cannot be written.

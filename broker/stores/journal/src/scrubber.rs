@@ -1,11 +1,13 @@
-//! Scrubbing: rereads the live data in the background, so that damage is found while a good copy still exists.
+//! Scrubbing: rereads the live data in the background, so that damage is found while a good copy
+//! still exists.
 //!
-//! A pass verifies the messages, the index pages and the checkpoint. It pins no file, so a record can be consumed or
-//! relocated, and its segment reused, while it is read. A failed read therefore counts only if the index still refers
-//! to that location afterwards. It must also fail twice, because an I/O error can be transient.
+//! A pass verifies the messages, the index pages and the checkpoint. It pins no file, so a record
+//! can be consumed or relocated, and its segment reused, while it is read. A failed read therefore
+//! counts only if the index still refers to that location afterwards. It must also fail twice,
+//! because an I/O error can be transient.
 //!
-//! Reads bypass the operating system's cache, which would hide a fault of the medium until the next reboot. They do not
-//! evict it either, because it may hold the last good copy.
+//! Reads bypass the operating system's cache, which would hide a fault of the medium until the next
+//! reboot. They do not evict it either, because it may hold the last good copy.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -36,7 +38,8 @@ const MIN_MESSAGE_BYTES: u64 = 1 << 10;
 const RECORDS_PER_READ: usize = 64;
 /// The amount that is read between two pauses.
 const BURST_BYTES: u64 = 256 << 10;
-/// The pause after a pass, as a multiple of its duration. A large backlog would otherwise be read without a break.
+/// The pause after a pass, as a multiple of its duration. A large backlog would otherwise be read
+/// without a break.
 const PAUSE_FACTOR: u32 = 9;
 const ENTRIES_PER_LOCK: usize = 1_024;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -315,7 +318,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Opens the file anew, because the journal's own handles would hide that it was deleted or replaced.
+    /// Opens the file anew, because the journal's own handles would hide that it was deleted or
+    /// replaced.
     fn read_file(&self, path: &Path, offset: u64, length: u64) -> Result<Vec<u8>, ReadError> {
         let file = self
             .scrubber
@@ -365,7 +369,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Records that `count` messages of the queue or subscription with the number `owner` cannot be read.
+    /// Records that `count` messages of the queue or subscription with the number `owner` cannot be
+    /// read.
     fn report(&mut self, error: &StoreError, owner: u32, count: u64) -> Result<(), Interrupted> {
         if matches!(error, StoreError::Full { .. }) {
             tracing::warn!(%error, "cannot scrub the store; retrying later");

@@ -1,4 +1,5 @@
-//! Tracks the store's status (healthy, full or failed) and notifies watchers when the status changes.
+//! Tracks the store's status (healthy, full or failed) and notifies watchers when the status
+//! changes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,8 +9,8 @@ use std::sync::{Arc, OnceLock};
 use corriere_broker_store::{StoreError, StoreEvent, StoreWatcher};
 use parking_lot::Mutex;
 
-/// The store's status. A full store can recover, but a failure is permanent. Status changes are queued as
-/// events and delivered by [`Status::notify_watchers`].
+/// The store's status. A full store can recover, but a failure is permanent. Status changes are
+/// queued as events and delivered by [`Status::notify_watchers`].
 #[derive(Default)]
 pub(crate) struct Status {
     /// The LSN up to which the journal is durable.
@@ -22,18 +23,20 @@ pub(crate) struct Status {
     full: Mutex<Option<Arc<str>>>,
     /// Lock-free mirror of `send_rejection.is_some()`.
     is_rejecting: AtomicBool,
-    /// While this is `Some`, every send fails with the stored error. It is set when the store first rejects a
-    /// send, and cleared by `resume_appends`.
+    /// While this is `Some`, every send fails with the stored error. It is set when the store first
+    /// rejects a send, and cleared by `resume_appends`.
     send_rejection: Mutex<Option<StoreError>>,
-    /// The size in the latest [`StoreEvent::Reserve`]. When both locks are needed, lock this before `events`.
+    /// The size in the latest [`StoreEvent::Reserve`]. When both locks are needed, lock this before
+    /// `events`.
     reserve: Mutex<Option<u64>>,
     watchers: Mutex<Vec<Arc<StoreWatcher>>>,
-    /// Events not yet delivered to the watchers. When both locks are needed, lock `full` before `events`.
+    /// Events not yet delivered to the watchers. When both locks are needed, lock `full` before
+    /// `events`.
     events: Mutex<Events>,
 }
 
-/// Status events that have not yet been delivered to the watchers. Only one thread delivers events at a time,
-/// so that watchers receive them in order.
+/// Status events that have not yet been delivered to the watchers. Only one thread delivers events
+/// at a time, so that watchers receive them in order.
 #[derive(Default)]
 struct Events {
     queue: VecDeque<StoreEvent>,
@@ -79,16 +82,17 @@ impl Status {
         self.is_rejecting.store(true, Ordering::Release);
     }
 
-    /// Clears the error that `reject_sends` set, so that sends are accepted again unless the store is still
-    /// full.
+    /// Clears the error that `reject_sends` set, so that sends are accepted again unless the store
+    /// is still full.
     pub(crate) fn resume_appends(&self) {
         let mut send_rejection = self.send_rejection.lock();
         *send_rejection = None;
         self.is_rejecting.store(false, Ordering::Release);
     }
 
-    /// Returns the error with which a new send must fail, or `None` if sends are accepted. Sends fail while
-    /// the store is full. After one send is rejected, later sends also fail until `resume_appends` is called.
+    /// Returns the error with which a new send must fail, or `None` if sends are accepted. Sends
+    /// fail while the store is full. After one send is rejected, later sends also fail until
+    /// `resume_appends` is called.
     pub(crate) fn send_rejection(&self) -> Option<StoreError> {
         let send_rejection = if self.is_rejecting.load(Ordering::Acquire) {
             self.send_rejection.lock().clone()
@@ -117,8 +121,8 @@ impl Status {
         }
     }
 
-    /// Reports the reserve in use if it has changed. Returns `true` if the store has started using it. `measure` runs
-    /// under a lock, so that an older result cannot replace a newer one.
+    /// Reports the reserve in use if it has changed. Returns `true` if the store has started using
+    /// it. `measure` runs under a lock, so that an older result cannot replace a newer one.
     pub(crate) fn update_reserve(&self, measure: impl FnOnce() -> Option<u64>) -> bool {
         let mut reported = self.reserve.lock();
         let bytes = measure();
@@ -146,8 +150,9 @@ impl Status {
         self.events.lock().queue.push_back(event);
     }
 
-    /// Delivers the queued status events to the watchers, unless another thread is already delivering them.
-    /// The caller must not hold any locks, because a watcher may call back into the store.
+    /// Delivers the queued status events to the watchers, unless another thread is already
+    /// delivering them. The caller must not hold any locks, because a watcher may call back into
+    /// the store.
     pub(crate) fn notify_watchers(&self) {
         let mut events = self.events.lock();
         while !events.is_notifying

@@ -10,7 +10,8 @@ use crate::{ClusterStatus, Condition, Error, Member, Tls};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client for operators. It connects to the members' replication addresses, and finds the leader itself.
+/// A client for operators. It connects to the members' replication addresses, and finds the leader
+/// itself.
 ///
 /// With TLS, a change requires a certificate that is valid for the host of a member.
 ///
@@ -41,8 +42,8 @@ impl ClusterClient {
         }
     }
 
-    /// Returns the leader's view of the cluster, or another member's view if there is no leader. The condition is
-    /// that of the best-informed member among this client's addresses.
+    /// Returns the leader's view of the cluster, or another member's view if there is no leader.
+    /// The condition is that of the best-informed member among this client's addresses.
     ///
     /// # Errors
     /// Fails if no member answers.
@@ -53,7 +54,8 @@ impl ClusterClient {
                 let Ok(Report { mut status, .. }) = self.report(&leader.address).await else {
                     return Ok(best.status);
                 };
-                // A member that has just restarted knows better than the leader that it has not caught up.
+                // A member that has just restarted knows better than the leader that it has not
+                // caught up.
                 status.condition = match best.status.condition {
                     own @ (Condition::NoLeader | Condition::CatchingUp) => own,
                     Condition::Degraded | Condition::TooSmall | Condition::Complete => {
@@ -66,7 +68,8 @@ impl ClusterClient {
         })
     }
 
-    /// Returns the view of the best-informed member among this client's addresses, without asking its leader.
+    /// Returns the view of the best-informed member among this client's addresses, without asking
+    /// its leader.
     ///
     /// # Errors
     /// Fails if no member answers.
@@ -85,7 +88,8 @@ impl ClusterClient {
     /// Removes a member.
     ///
     /// # Errors
-    /// Fails if there is no leader, if the member is the leader, or if the remaining voters have no majority.
+    /// Fails if there is no leader, if the member is the leader, or if the remaining voters have no
+    /// majority.
     pub async fn remove(&self, name: &str) -> Result<(), Error> {
         self.change(Change::Remove(name.to_owned())).await
     }

@@ -1,9 +1,10 @@
 //! A message store that is replicated across machines with Raft, using `openraft`.
 //!
-//! Each machine runs one [`Node`]. Only the leader runs a broker, on the [`ReplicatedStore`] that [`Node::lead`]
-//! returns. The store proposes the broker's write batches as log entries, and completes them once a majority has
-//! fsynced them. Every node applies the entries to its own journal. When the node stops leading, the store
-//! fails, which stops the broker, and the caller waits for the next term.
+//! Each machine runs one [`Node`]. Only the leader runs a broker, on the [`ReplicatedStore`] that
+//! [`Node::lead`] returns. The store proposes the broker's write batches as log entries, and
+//! completes them once a majority has fsynced them. Every node applies the entries to its own
+//! journal. When the node stops leading, the store fails, which stops the broker, and the caller
+//! waits for the next term.
 //!
 //! ```no_run
 //! use std::sync::Arc;

@@ -21,19 +21,19 @@ const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct Options {
     /// The name of this member.
     pub name: String,
-    /// The members that form the cluster, including this one. A node without data asks them to join. Otherwise
-    /// the stored membership applies.
+    /// The members that form the cluster, including this one. A node without data asks them to
+    /// join. Otherwise the stored membership applies.
     pub members: Vec<Member>,
     /// The local address to bind. Default: this member's address in `members`.
     pub listen: Option<String>,
-    /// How long a leader keeps serving without an answer from a majority. Another member takes over after 1.5 to
-    /// 2 times this time. Default: 750 ms.
+    /// How long a leader keeps serving without an answer from a majority. Another member takes over
+    /// after 1.5 to 2 times this time. Default: 750 ms.
     pub election_timeout: Duration,
-    /// The certificates with which members authenticate each other. Without them, the node uses only loopback
-    /// addresses. Default: none.
+    /// The certificates with which members authenticate each other. Without them, the node uses
+    /// only loopback addresses. Default: none.
     pub tls: Option<Tls>,
-    /// The size of the applied log entries that are kept for a member that returns, in bytes. A member that needs
-    /// older entries copies a snapshot. Default: 64 MiB.
+    /// The size of the applied log entries that are kept for a member that returns, in bytes. A
+    /// member that needs older entries copies a snapshot. Default: 64 MiB.
     pub retained_log_bytes: u64,
     /// The faults that a test injects between the members.
     pub link_faults: Option<Arc<dyn LinkFaults>>,

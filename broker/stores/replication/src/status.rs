@@ -13,8 +13,8 @@ use crate::types::{Metrics, NodeId};
 pub struct ClusterStatus {
     /// The name of the member that reports.
     pub node: String,
-    /// Whether that member is the leader, has a majority and is not stalled. Only then does it know the state of the
-    /// others.
+    /// Whether that member is the leader, has a majority and is not stalled. Only then does it know
+    /// the state of the others.
     pub is_leader: bool,
     /// Whether that member has caught up, and whether the others have.
     pub condition: Condition,
@@ -33,12 +33,15 @@ pub struct ClusterStatus {
 /// The state of a member's own files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Integrity {
-    /// A running hash of the applied entries. It is the same on members that have applied the same entries.
+    /// A running hash of the applied entries. It is the same on members that have applied the same
+    /// entries.
     pub hash: u64,
-    /// The damage that the member has found and has not repaired yet, with the affected destinations if they are known.
+    /// The damage that the member has found and has not repaired yet, with the affected
+    /// destinations if they are known.
     pub damage: Option<String>,
-    /// The number of `damaged-N` directories that repairs have left in the member's directory. They may hold confirmed
-    /// messages. The next repair replaces them, unless the leader had contradicted the member.
+    /// The number of `damaged-N` directories that repairs have left in the member's directory. They
+    /// may hold confirmed messages. The next repair replaces them, unless the leader had
+    /// contradicted the member.
     pub set_aside: u64,
     /// When the member's certificate expires, in seconds since the Unix epoch. `None` without TLS.
     pub certificate_expiry: Option<u64>,
@@ -91,7 +94,8 @@ pub enum Condition {
     CatchingUp,
     /// The member has caught up, but another one has not, or some member is damaged.
     Degraded,
-    /// All members have caught up, but there are fewer than three, so the cluster needs each of them.
+    /// All members have caught up, but there are fewer than three, so the cluster needs each of
+    /// them.
     TooSmall,
     /// All members have caught up, and the cluster continues without any one of them.
     Complete,
@@ -108,16 +112,19 @@ pub struct MemberStatus {
     pub role: Role,
     /// Whether the member is the one that reports, or has answered it recently.
     pub is_up: bool,
-    /// Whether the member is up, votes, and has the entries that were committed a second ago. Only the leader knows it.
+    /// Whether the member is up, votes, and has the entries that were committed a second ago. Only
+    /// the leader knows it.
     pub is_caught_up: bool,
     /// The number of log entries that the member lacks, if it is known.
     pub lag: Option<u64>,
-    /// Whether the member has reported [damage](Integrity::damage). Only the leader knows it of the others.
+    /// Whether the member has reported [damage](Integrity::damage). Only the leader knows it of the
+    /// others.
     pub is_damaged: bool,
-    /// The number of directories that the member has [set aside](Integrity::set_aside). Only the leader knows it of
-    /// the others.
+    /// The number of directories that the member has [set aside](Integrity::set_aside). Only the
+    /// leader knows it of the others.
     pub set_aside: u64,
-    /// When the member's [certificate expires](Integrity::certificate_expiry). Only the leader knows it of the others.
+    /// When the member's [certificate expires](Integrity::certificate_expiry). Only the leader
+    /// knows it of the others.
     pub certificate_expiry: Option<u64>,
 }
 
@@ -150,8 +157,8 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Returns whether this node leads and a majority has answered it recently. Raft alone lets a leader keep its
-    /// role without a majority.
+    /// Returns whether this node leads and a majority has answered it recently. Raft alone lets a
+    /// leader keep its role without a majority.
     pub(crate) fn has_majority(&self) -> bool {
         let Metrics {
             id,
@@ -193,7 +200,8 @@ impl View {
             .any(|voter| voter == id)
     }
 
-    /// Describes the cluster, except for its condition. A member has caught up if it has `expected_entries`.
+    /// Describes the cluster, except for its condition. A member has caught up if it has
+    /// `expected_entries`.
     pub(crate) fn status(
         &self,
         node: &str,
@@ -233,7 +241,8 @@ impl View {
                 certificate_expiry: None,
             });
         }
-        // While a member replaces its lost directory, Raft knows it twice. The node that responds speaks for both.
+        // While a member replaces its lost directory, Raft knows it twice. The node that responds
+        // speaks for both.
         members.sort_by_key(|member| (member.name.clone(), member.role, !member.is_up, member.lag));
         members.dedup_by(|second, first| second.name == first.name);
         let pending = metrics

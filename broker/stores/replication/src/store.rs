@@ -23,13 +23,14 @@ const ENTRY_BYTES: usize = 1 << 20;
 
 /// A [`MessageStore`] that completes a batch once a majority of the members has fsynced it.
 ///
-/// The store fails with [`StoreError::Failed`] when its node stops leading. Closing or dropping the store does not
-/// stop the node. Get a store from [`Node::lead`](crate::Node::lead).
+/// The store fails with [`StoreError::Failed`] when its node stops leading. Closing or dropping the
+/// store does not stop the node. Get a store from [`Node::lead`](crate::Node::lead).
 pub struct ReplicatedStore(pub(crate) Arc<Session>);
 
 /// The state that a store shares with the task that proposes its batches.
 ///
-/// The task calls [`Session::next_proposal`] until it returns `None` or a proposal fails, and then [`Session::end`].
+/// The task calls [`Session::next_proposal`] until it returns `None` or a proposal fails, and then
+/// [`Session::end`].
 pub(crate) struct Session {
     journal: Arc<JournalStore>,
     directory: PathBuf,
@@ -91,7 +92,8 @@ impl Session {
         }
     }
 
-    /// Waits for submissions and combines them. Returns `None` once the store is closed and nothing is left.
+    /// Waits for submissions and combines them. Returns `None` once the store is closed and nothing
+    /// is left.
     pub(crate) async fn next_proposal(&self) -> Option<Proposal> {
         loop {
             {
@@ -140,7 +142,8 @@ impl Session {
             error = StoreError::Failed {
                 reason: cause.to_string().into(),
             };
-            // The broker must stop first. It would otherwise deliver the messages whose dispatch marks fail below.
+            // The broker must stop first. It would otherwise deliver the messages whose dispatch
+            // marks fail below.
             self.notify(StoreEvent::Failed(cause));
         }
         let (proposed, queue) = {
@@ -184,8 +187,9 @@ impl Session {
         _ = done.recv();
     }
 
-    /// Rejects copies while the store is full. The broker holds back sends by itself, but a repeating schedule or an
-    /// import continues until it is rejected, and would fill the disks of all members.
+    /// Rejects copies while the store is full. The broker holds back sends by itself, but a
+    /// repeating schedule or an import continues until it is rejected, and would fill the disks of
+    /// all members.
     fn check_space(&self, operations: &[StoreOperation]) -> Result<(), StoreError> {
         if operations
             .iter()
@@ -197,7 +201,8 @@ impl Session {
         Ok(())
     }
 
-    /// Encodes a batch. If the batch must be rejected, encodes only the rollbacks that the rejection causes.
+    /// Encodes a batch. If the batch must be rejected, encodes only the rollbacks that the
+    /// rejection causes.
     fn encode(&self, out: &mut Vec<u8>, operations: &[StoreOperation]) -> Result<(), StoreError> {
         let encoded = encode_operations(out, operations, self.max_file_length);
         let failed = &mut self.state.lock().failed_transactions;
@@ -238,8 +243,9 @@ impl Session {
         self.submitted.notify_one();
     }
 
-    /// Runs the `completion` of a read. If the read has found damage, the completion waits until a member with good data
-    /// has taken over. The broker would otherwise skip the message, and deliver the later ones first.
+    /// Runs the `completion` of a read. If the read has found damage, the completion waits until a
+    /// member with good data has taken over. The broker would otherwise skip the message, and
+    /// deliver the later ones first.
     fn complete_read(&self, damage: Option<String>, completion: impl FnOnce() + Send + 'static) {
         if let Some(reason) = damage {
             self.machine.report_damage(reason);
@@ -286,7 +292,8 @@ impl State {
             if operations.is_empty() {
                 operations = submission.operations;
             } else if submission.operations.len() > ENTRY_BYTES {
-                // In an entry of its own, a large batch is not copied, and does not delay the earlier ones.
+                // In an entry of its own, a large batch is not copied, and does not delay the
+                // earlier ones.
                 self.queue.push_front(submission);
                 break;
             } else {
@@ -331,8 +338,8 @@ impl MessageStore for ReplicatedStore {
     fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
         let mut state = self.0.state.lock();
         let recovered = state.recovered.take().ok_or(StoreError::Closed)?;
-        // The lock keeps a newer event from overtaking this one. The broker does not call the store before `open`
-        // has returned.
+        // The lock keeps a newer event from overtaking this one. The broker does not call the store
+        // before `open` has returned.
         if let Some(event) = state.event.clone() {
             watcher(event);
         }

@@ -22,8 +22,8 @@ pub(crate) type Membership = openraft::Membership<NodeId, Member>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
 
-/// Identifies one data directory of a member. A member that lost its directory has forgotten its votes and
-/// entries, so it must return under a new id.
+/// Identifies one data directory of a member. A member that lost its directory has forgotten its
+/// votes and entries, so it must return under a new id.
 pub(crate) type NodeId = u64;
 
 /// The contents of a log entry.
@@ -33,7 +33,8 @@ pub(crate) struct Proposal {
     pub(crate) operations: Bytes,
     /// The new values of [registers](crate::storage::registers).
     pub(crate) registers: Vec<(u64, u64)>,
-    /// A random number in a leader's first proposal. A member that has forgotten its vote can lead twice in one term.
+    /// A random number in a leader's first proposal. A member that has forgotten its vote can lead
+    /// twice in one term.
     #[serde(default)]
     pub(crate) takeover: Option<u64>,
 }
@@ -56,8 +57,8 @@ pub(crate) fn random_id() -> u64 {
     RandomState::new().hash_one(std::time::SystemTime::now())
 }
 
-/// Returns the approximate size of an entry in bytes. The fixed part also bounds the number of entries that fit
-/// in a limit.
+/// Returns the approximate size of an entry in bytes. The fixed part also bounds the number of
+/// entries that fit in a limit.
 pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
     const FIXED_BYTES: u64 = 1_024;
     match &entry.payload {

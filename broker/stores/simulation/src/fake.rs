@@ -13,7 +13,8 @@ use corriere_broker_store::{
 use corriere_core::Message;
 use parking_lot::Mutex;
 
-/// A store that records what the broker asks of it, and that a test can stall, corrupt or make panic.
+/// A store that records what the broker asks of it, and that a test can stall, corrupt or make
+/// panic.
 pub struct FakeStore {
     /// The store that serves the calls. If `None`, the messages are in [`State::messages`].
     inner: Option<Box<dyn MessageStore>>,
@@ -38,7 +39,8 @@ struct State {
 }
 
 impl FakeStore {
-    /// Creates a store that can load the messages that it has written, and that records delivery attempts.
+    /// Creates a store that can load the messages that it has written, and that records delivery
+    /// attempts.
     #[must_use]
     pub fn in_memory() -> Arc<Self> {
         Self::new(None)
@@ -117,7 +119,8 @@ impl FakeStore {
         self.state.lock().corrupt = Some(stored);
     }
 
-    /// Reports `event` to the broker. Panics unless a broker has opened this [in-memory](Self::in_memory) store.
+    /// Reports `event` to the broker. Panics unless a broker has opened this
+    /// [in-memory](Self::in_memory) store.
     pub fn emit(&self, event: StoreEvent) {
         self.watcher.lock().as_ref().expect("the store is open")(event);
     }
@@ -140,7 +143,8 @@ impl FakeStore {
         self.state.lock().messages.len()
     }
 
-    /// Returns how many messages and how many index entries the broker has asked for since the last call.
+    /// Returns how many messages and how many index entries the broker has asked for since the last
+    /// call.
     #[must_use]
     pub fn take_reads(&self) -> [u64; 2] {
         let mut state = self.state.lock();

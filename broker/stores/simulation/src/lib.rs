@@ -1,5 +1,5 @@
-//! Test doubles for the broker's storage: [`SimFileSystem`] simulates crashes and I/O errors, and [`FakeStore`] is a
-//! message store that a test controls.
+//! Test doubles for the broker's storage: [`SimFileSystem`] simulates crashes and I/O errors, and
+//! [`FakeStore`] is a message store that a test controls.
 
 mod fake;
 mod fs;

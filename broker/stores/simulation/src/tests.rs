@@ -156,8 +156,8 @@ fn script(files: &dyn FileSystem, root: &Path) -> Vec<String> {
     steps
 }
 
-/// Formats a result for comparison. Prints only the `ErrorKind` of an error, because the real and simulated
-/// file systems use different error messages.
+/// Formats a result for comparison. Prints only the `ErrorKind` of an error, because the real and
+/// simulated file systems use different error messages.
 fn outcome<T: std::fmt::Debug>(result: io::Result<T>) -> String {
     match result {
         Ok(value) if std::any::type_name::<T>().contains("DataFile") => {

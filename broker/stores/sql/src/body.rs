@@ -1,7 +1,8 @@
 //! The encoding of a message in `corriere_bodies`.
 //!
-//! The message is preceded by the `JMSDestination` of each copy: a count, then a length and a URI per copy. An
-//! empty or missing URI keeps the header of the message. Integers are big-endian `u32`s.
+//! The message is preceded by the `JMSDestination` of each copy: a count, then a length and a URI
+//! per copy. An empty or missing URI keeps the header of the message. Integers are big-endian
+//! `u32`s.
 
 use std::sync::Arc;
 

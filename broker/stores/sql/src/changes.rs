@@ -1,4 +1,5 @@
-//! Row changes that have not been written to the database yet, and their encoding in the local journal.
+//! Row changes that have not been written to the database yet, and their encoding in the local
+//! journal.
 //!
 //! Changes are grouped into consecutively numbered *revisions*. A write batch is never split across
 //! revisions, and a revision is never split across database transactions or journal records.
@@ -35,7 +36,8 @@ impl Change {
     }
 }
 
-/// The net effect of a sequence of changes. A row that is inserted and then deleted leaves no trace.
+/// The net effect of a sequence of changes. A row that is inserted and then deleted leaves no
+/// trace.
 #[derive(Debug, Default)]
 pub(super) struct Changes([BTreeMap<u64, Change>; Table::ALL.len()]);
 
@@ -63,10 +65,11 @@ impl Changes {
         }
     }
 
-    /// Returns whether the `Bodies` row `id` is waiting to be inserted and a message still refers to it.
+    /// Returns whether the `Bodies` row `id` is waiting to be inserted and a message still refers
+    /// to it.
     ///
-    /// Only the first pending `Messages` row at or after the body's id needs checking, because all copies of
-    /// a message are inserted together with the body and have consecutive ids.
+    /// Only the first pending `Messages` row at or after the body's id needs checking, because all
+    /// copies of a message are inserted together with the body and have consecutive ids.
     fn is_new_body_in_use(&self, id: u64) -> bool {
         let Some(Change::Insert(part)) = self.of(Table::Bodies).get(&id) else {
             return false;
@@ -77,7 +80,8 @@ impl Changes {
     }
 }
 
-/// Collects changes for the next database transaction and, if there is a journal, for the next journal record.
+/// Collects changes for the next database transaction and, if there is a journal, for the next
+/// journal record.
 #[derive(Debug, Default)]
 pub(super) struct ChangeBuffer {
     pub(super) changes: Changes,
@@ -112,8 +116,8 @@ impl ChangeBuffer {
         self.revision
     }
 
-    /// Applies the revisions in a journal record that are newer than the current revision. Returns `None` if
-    /// the record is invalid or a revision is missing.
+    /// Applies the revisions in a journal record that are newer than the current revision. Returns
+    /// `None` if the record is invalid or a revision is missing.
     pub(super) fn replay(&mut self, mut record: Bytes) -> Option<()> {
         let mut changes = Vec::new();
         while record.has_remaining() {

@@ -7,8 +7,8 @@ use thiserror::Error;
 
 pub(super) type Result<T, E = SqlStoreError> = std::result::Result<T, E>;
 
-/// An error that prevents a [`SqlStore`](super::SqlStore) from opening, or that stops it. The text never
-/// contains the password.
+/// An error that prevents a [`SqlStore`](super::SqlStore) from opening, or that stops it. The text
+/// never contains the password.
 // thiserror does not return an `r#source` field from `source()`. The message already includes it.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -65,13 +65,14 @@ impl SqlStoreError {
         error.kind() == std::io::ErrorKind::TimedOut
     }
 
-    /// Returns whether the error may disappear by itself, for example when a database has finished restarting.
+    /// Returns whether the error may disappear by itself, for example when a database has finished
+    /// restarting.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         const SQLITE_BUSY: u16 = 5;
         const SQLITE_FULL: u16 = 13;
-        /// The SQLSTATE classes of errors that a retry cannot fix: invalid data, constraint violations,
-        /// invalid credentials, missing objects and missing privileges.
+        /// The SQLSTATE classes of errors that a retry cannot fix: invalid data, constraint
+        /// violations, invalid credentials, missing objects and missing privileges.
         const PERMANENT_CLASSES: [&str; 5] = ["22", "23", "28", "3D", "42"];
         let Self::Database(SqlError::Database { source, .. }) = self else {
             return false;
@@ -83,7 +84,8 @@ impl SqlStoreError {
             }
             sqlx::Error::Database(error) => {
                 error.code().is_none_or(|code| match code.parse::<u16>() {
-                    // An SQLSTATE has five characters, and SQLite's extended result codes have fewer.
+                    // An SQLSTATE has five characters, and SQLite's extended result codes have
+                    // fewer.
                     Ok(number) if code.len() < 5 => {
                         matches!(number & 0xff, SQLITE_BUSY | SQLITE_FULL)
                     }

@@ -23,11 +23,13 @@ use super::tables::{Row, Table};
 
 const MAX_CACHED_ENTRIES: usize = 32_768;
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
-/// The maximum size of a producer id, client id, selector or subscription name. Each must fit in one row.
+/// The maximum size of a producer id, client id, selector or subscription name. Each must fit in
+/// one row.
 const MAX_TEXT_BYTES: usize = 32 << 10;
 const OPERATIONS_PER_PREPARED_ROW: usize = 16;
 
-/// The store's in-memory state: the queues, producers and transactions, and a cache of the newest messages.
+/// The store's in-memory state: the queues, producers and transactions, and a cache of the newest
+/// messages.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub(super) buffer: ChangeBuffer,
@@ -37,7 +39,8 @@ pub(super) struct Index {
     /// The ids of deleted queues and subscriptions that still have messages in the database.
     pub(super) removed_queues: BTreeSet<u64>,
     pub(super) last_message: u64,
-    /// The highest row key assigned to a queue, a fact or a prepared transaction. Keys are never reused.
+    /// The highest row key assigned to a queue, a fact or a prepared transaction. Keys are never
+    /// reused.
     pub(super) last_row: u64,
     /// The row and the message of each fact.
     pub(super) facts: HashMap<Arc<str>, (u64, Option<StoredId>)>,
@@ -71,8 +74,8 @@ impl Index {
         self.queues.insert(id, queue);
     }
 
-    /// Returns the ids of the messages that `operations` affect and that are not cached. The caller must
-    /// [`cache`](Self::cache) those that exist before it applies the operations.
+    /// Returns the ids of the messages that `operations` affect and that are not cached. The caller
+    /// must [`cache`](Self::cache) those that exist before it applies the operations.
     pub(super) fn missing<'a>(
         &self,
         operations: impl IntoIterator<Item = &'a StoreOperation>,
@@ -143,7 +146,8 @@ impl Index {
         Err(error)
     }
 
-    /// Validates an operation before it reaches the database, where an error would stop the whole store.
+    /// Validates an operation before it reaches the database, where an error would stop the whole
+    /// store.
     fn check(&self, operation: &StoreOperation) -> Result<(), StoreError> {
         let limit = |subject, bytes, limit| {
             let error =
@@ -396,7 +400,8 @@ impl Index {
         }
     }
 
-    /// Returns the entry for message `id`, unless the message is uncommitted or its queue no longer exists.
+    /// Returns the entry for message `id`, unless the message is uncommitted or its queue no longer
+    /// exists.
     fn visible(&self, id: u64) -> Option<Entry> {
         self.entries
             .get(&id)
@@ -411,9 +416,9 @@ impl Index {
         }
     }
 
-    /// Records that a crash interrupted a delivery, which counts as a failed delivery. If `attempt.delivery`
-    /// is 0, the message is known only to have been dispatched, so it is flagged as possibly delivered
-    /// instead.
+    /// Records that a crash interrupted a delivery, which counts as a failed delivery. If
+    /// `attempt.delivery` is 0, the message is known only to have been dispatched, so it is flagged
+    /// as possibly delivered instead.
     pub(super) fn interrupt(&mut self, attempt: Attempt) {
         self.update(attempt.stored.0, |state| {
             state.failed_deliveries = state.failed_deliveries.max(attempt.delivery);
@@ -435,7 +440,8 @@ impl Index {
     /// Deletes the rows of a message without updating any statistics.
     pub(super) fn delete(&mut self, entry: &Entry) {
         self.entries.remove(&entry.id());
-        // The pages of a deleted queue remain until it is empty, so that a restart resumes the deletion.
+        // The pages of a deleted queue remain until it is empty, so that a restart resumes the
+        // deletion.
         if entry.message.sequence == 0 || self.queues.contains_key(&entry.queue) {
             self.pages.remove(entry);
         }
@@ -542,8 +548,8 @@ impl Index {
         self.last_row
     }
 
-    /// Completes the current revision and returns its number. The queue, producer, page and counter rows change
-    /// with almost every operation, so they are encoded only here, once per revision.
+    /// Completes the current revision and returns its number. The queue, producer, page and counter
+    /// rows change with almost every operation, so they are encoded only here, once per revision.
     pub(super) fn end_revision(&mut self) -> u64 {
         for id in take(&mut self.changed_queues) {
             let change = self

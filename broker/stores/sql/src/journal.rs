@@ -1,7 +1,8 @@
 //! The local write-ahead log of a journaled store.
 //!
-//! The log is an ordinary [`JournalStore`] with a single queue. Each message in that queue is a record of encoded
-//! row changes, and is removed once the database has those changes. The queue's name identifies the journal.
+//! The log is an ordinary [`JournalStore`] with a single queue. Each message in that queue is a
+//! record of encoded row changes, and is removed once the database has those changes. The queue's
+//! name identifies the journal.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
@@ -32,8 +33,8 @@ pub(super) struct Journal {
     /// A random, non-zero id that identifies this journal.
     pub(super) id: u64,
     pub(super) directory: PathBuf,
-    /// The file that records the deliveries in progress. It is separate from the journal's log because these
-    /// records need no fsync.
+    /// The file that records the deliveries in progress. It is separate from the journal's log
+    /// because these records need no fsync.
     pub(super) deliveries: AttemptsFile,
     /// The deliveries that were in progress when the previous process stopped.
     pub(super) interrupted: Vec<Attempt>,
@@ -44,8 +45,8 @@ pub(super) struct Journal {
 
 #[derive(Debug)]
 struct Records {
-    /// A `(revision, id)` pair for each record in the journal. The revision is the latest that the record
-    /// contains, or 0 if the record was recovered at startup.
+    /// A `(revision, id)` pair for each record in the journal. The revision is the latest that the
+    /// record contains, or 0 if the record was recovered at startup.
     stored: VecDeque<(u64, StoredId)>,
     last_id: StoredId,
 }
@@ -148,8 +149,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Appends a record of encoded row changes. `revision` is the last revision that the record contains. The
-    /// previous append must have completed.
+    /// Appends a record of encoded row changes. `revision` is the last revision that the record
+    /// contains. The previous append must have completed.
     pub(super) fn append(
         &self,
         revision: u64,
@@ -180,8 +181,8 @@ impl Journal {
         );
     }
 
-    /// Removes the records up to and including `revision`. The removal need not be durable, because replay
-    /// skips revisions that the database already has.
+    /// Removes the records up to and including `revision`. The removal need not be durable, because
+    /// replay skips revisions that the database already has.
     pub(super) fn truncate(&self, revision: u64) {
         let mut records = self.records.lock();
         let count = records

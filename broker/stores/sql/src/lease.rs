@@ -1,12 +1,12 @@
 //! The lease that makes one broker the only writer of a database.
 //!
-//! The single row of `corriere_store` holds the lease. Its expiry is written and compared only with the database's
-//! clock, and a waiting broker counts the remaining time on its monotonic clock.
+//! The single row of `corriere_store` holds the lease. Its expiry is written and compared only with
+//! the database's clock, and a waiting broker counts the remaining time on its monotonic clock.
 //!
-//! Expiry merely permits a takeover, which raises the fencing token. Safety comes from the token: each
-//! write transaction first locks the row and checks the token, so the transaction either commits before the
-//! takeover or not at all. A token is never less than the database's time, so tokens stay unique even if an operator
-//! resets or deletes the row.
+//! Expiry merely permits a takeover, which raises the fencing token. Safety comes from the token:
+//! each write transaction first locks the row and checks the token, so the transaction either
+//! commits before the takeover or not at all. A token is never less than the database's time, so
+//! tokens stay unique even if an operator resets or deletes the row.
 
 use std::time::{Duration, Instant};
 
@@ -29,8 +29,8 @@ const RELEASED: u64 = 0;
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) session: Session,
-    /// The last database revision that is known to be committed. Each `commit` stores its revision in the
-    /// lease row, so that a retry can tell whether the first attempt succeeded.
+    /// The last database revision that is known to be committed. Each `commit` stores its revision
+    /// in the lease row, so that a retry can tell whether the first attempt succeeded.
     pub(super) revision: u64,
     token: u64,
     /// The id of the local journal, or 0.
@@ -39,8 +39,8 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Acquires the lease. If another broker holds the lease, waits for it to expire. Fails with `LeaseHeld`
-    /// if that broker renews the lease in the meantime.
+    /// Acquires the lease. If another broker holds the lease, waits for it to expire. Fails with
+    /// `LeaseHeld` if that broker renews the lease in the meantime.
     pub(super) async fn acquire(
         options: &SqlStoreOptions,
         journal: Option<&Journal>,
@@ -111,8 +111,8 @@ impl Lease {
 
     /// Advances the database to `revision` in one transaction, and renews the lease.
     ///
-    /// After an error, the transaction may or may not have committed. A retry blocks on the lease row until
-    /// the first transaction ends, and skips the write if `revision` is already stored.
+    /// After an error, the transaction may or may not have committed. A retry blocks on the lease
+    /// row until the first transaction ends, and skips the write if `revision` is already stored.
     pub(super) async fn commit(&mut self, changes: &Changes, revision: u64) -> Result<()> {
         let begin = match self.session.source.dialect() {
             Dialect::Postgres => "BEGIN ISOLATION LEVEL READ COMMITTED",
@@ -163,8 +163,8 @@ impl Lease {
         })
     }
 
-    /// Releases the lease, so that another broker can take over at once. `is_complete` means that the
-    /// database has all changes, so the next broker does not need this broker's journal.
+    /// Releases the lease, so that another broker can take over at once. `is_complete` means that
+    /// the database has all changes, so the next broker does not need this broker's journal.
     pub(super) async fn release(&mut self, is_complete: bool) -> Result<()> {
         let update = self.update(if is_complete {
             "lease_expires = 0, journal_id = 0"
@@ -184,8 +184,8 @@ impl Lease {
     }
 }
 
-/// Returns how long a lease must stay unchanged before it may be taken over. That is its remaining time, within bounds
-/// that matter if the database's clock has been set since the last renewal.
+/// Returns how long a lease must stay unchanged before it may be taken over. That is its remaining
+/// time, within bounds that matter if the database's clock has been set since the last renewal.
 fn time_to_wait(expires: u64, now: u64, duration: Duration, has_standby: bool) -> Duration {
     if expires == RELEASED {
         return Duration::ZERO;
@@ -209,8 +209,8 @@ async fn read(session: &mut Session, prefix: &str) -> Result<Option<Row>> {
         .pop())
 }
 
-/// Inserts the lease row again after it has been deleted. The new lease expires after `duration`, which gives a
-/// running broker time to notice and stop.
+/// Inserts the lease row again after it has been deleted. The new lease expires after `duration`,
+/// which gives a running broker time to notice and stop.
 async fn restore_row(session: &mut Session, duration: Duration) -> Result<Row> {
     tracing::warn!(database = %session.source, "the row of `corriere_store` is missing; inserting it again");
     let insert = format!(
@@ -227,7 +227,8 @@ async fn restore_row(session: &mut Session, duration: Duration) -> Result<Row> {
     Err(session.inconsistent("has no row in table `corriere_store`"))
 }
 
-/// Detects a missing privilege at startup instead of at the first operation that needs the privilege.
+/// Detects a missing privilege at startup instead of at the first operation that needs the
+/// privilege.
 async fn check_privileges(session: &mut Session) -> Result<()> {
     let probes = Table::ALL.map(Table::name).map(|table| {
         format!(
@@ -241,9 +242,9 @@ async fn check_privileges(session: &mut Session) -> Result<()> {
         .map(drop)
 }
 
-/// Checks that the local journal belongs to this database. `expected` is the journal id recorded in the
-/// database. That id is 0 unless a broker with a local journal stopped before it had written all its changes
-/// to the database.
+/// Checks that the local journal belongs to this database. `expected` is the journal id recorded in
+/// the database. That id is 0 unless a broker with a local journal stopped before it had written
+/// all its changes to the database.
 fn check_journal(session: &Session, expected: u64, journal: Option<&Journal>) -> Result<()> {
     match journal {
         Some(journal) if journal.id == expected => Ok(()),

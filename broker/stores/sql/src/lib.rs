@@ -1,7 +1,7 @@
 //! A [`MessageStore`] on PostgreSQL, MySQL, MariaDB or SQLite, with an optional local journal.
 //!
-//! Applications select this store with the configuration key `broker.store.url`. The Cargo features of
-//! `corriere-database` add the drivers.
+//! Applications select this store with the configuration key `broker.store.url`. The Cargo features
+//! of `corriere-database` add the drivers.
 
 mod body;
 mod changes;
@@ -44,11 +44,13 @@ use self::worker::Worker;
 
 /// A message store in a relational database.
 ///
-/// Concurrent writes share one database transaction (group commit). The store holds a lease on the database, and
-/// each transaction checks a fencing token, so a broker cannot write after another broker has taken over.
+/// Concurrent writes share one database transaction (group commit). The store holds a lease on the
+/// database, and each transaction checks a fencing token, so a broker cannot write after another
+/// broker has taken over.
 ///
-/// During a database outage, writes that are in flight wait. After reconnecting, the store determines whether the
-/// interrupted transaction has committed, and repeats the transaction if it has not.
+/// During a database outage, writes that are in flight wait. After reconnecting, the store
+/// determines whether the interrupted transaction has committed, and repeats the transaction if it
+/// has not.
 ///
 /// Dropping the store without calling [`MessageStore::close`] is equivalent to a crash.
 ///
@@ -81,14 +83,15 @@ pub struct SqlStore {
 }
 
 impl SqlStore {
-    /// Creates or upgrades the tables, acquires the lease and recovers the stored state. If the previous broker
-    /// has crashed, this function waits for its lease to expire.
+    /// Creates or upgrades the tables, acquires the lease and recovers the stored state. If the
+    /// previous broker has crashed, this function waits for its lease to expire.
     ///
     /// The future can be dropped at any time. A lease that it has already acquired then expires.
     ///
     /// # Errors
-    /// Returns [`SqlStoreError::LeaseHeld`] if a running broker holds the lease. Also fails if the options are
-    /// invalid, the database is unreachable, a privilege is missing or the schema is too new.
+    /// Returns [`SqlStoreError::LeaseHeld`] if a running broker holds the lease. Also fails if the
+    /// options are invalid, the database is unreachable, a privilege is missing or the schema is
+    /// too new.
     pub async fn connect(options: SqlStoreOptions) -> Result<Self, SqlStoreError> {
         options.validate()?;
         let ((sender, opened), abort) = (oneshot::channel(), CancellationToken::new());
@@ -168,7 +171,8 @@ impl MessageStore for SqlStore {
     }
 
     fn write(&self, batch: WriteBatch, completion: Completion) {
-        // A transacted send waits for its write, so that the broker's memory limit bounds the unwritten bodies.
+        // A transacted send waits for its write, so that the broker's memory limit bounds the
+        // unwritten bodies.
         let is_staged_ack = |it: &_| {
             matches!(
                 it,

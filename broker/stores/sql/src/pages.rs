@@ -1,4 +1,5 @@
-//! Counts the messages of each queue by page, so that startup reads one row per page instead of one per message.
+//! Counts the messages of each queue by page, so that startup reads one row per page instead of one
+//! per message.
 //!
 //! The counts change in the same revision as the messages, so they are exact after a crash.
 
@@ -19,8 +20,8 @@ const PAGE_SPAN: u64 = 1_024;
 pub(super) const IS_PAGED: &str =
     "seq > 0 AND failures = 0 AND flags = 0 AND delayed_at = 0 AND not_before IS NULL";
 
-/// Returns whether the broker loads a message on demand instead of at startup. Such a message is committed and has
-/// no delivery state, such as a failure count or a delay.
+/// Returns whether the broker loads a message on demand instead of at startup. Such a message is
+/// committed and has no delivery state, such as a failure count or a delay.
 fn is_paged(entry: &Entry) -> bool {
     entry.message.sequence > 0 && entry.message.state == DeliveryState::default()
 }
@@ -130,7 +131,8 @@ impl Pages {
         }
     }
 
-    /// Empties the pages of a deleted queue's committed messages. Returns `false` if there are none.
+    /// Empties the pages of a deleted queue's committed messages. Returns `false` if there are
+    /// none.
     pub(super) fn clear(&mut self, queue: u64) -> bool {
         let key = |queue, first| PageKey {
             queue,

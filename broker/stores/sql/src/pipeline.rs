@@ -1,11 +1,11 @@
 //! The store's write path, and the state that the broker's threads share with the store's tasks.
 //!
-//! The submitting thread applies a write batch to the [`Index`]. The resulting row changes are grouped into
-//! numbered *revisions*. A batch completes when its revision is durable, either in the database or in the
-//! local journal.
+//! The submitting thread applies a write batch to the [`Index`]. The resulting row changes are
+//! grouped into numbered *revisions*. A batch completes when its revision is durable, either in the
+//! database or in the local journal.
 //!
-//! The database and the journal each have at most one write in flight. Each write contains all revisions
-//! since the previous write (group commit).
+//! The database and the journal each have at most one write in flight. Each write contains all
+//! revisions since the previous write (group commit).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
@@ -30,8 +30,8 @@ use super::tables::{Row, Table};
 
 /// The amount of new journal data that triggers a checkpoint to the database.
 const CHECKPOINT_BYTES: usize = 32 << 20;
-/// The maximum amount of data written to the journal since the last checkpoint started. At this limit, writes
-/// wait for the database, which bounds the store's memory use.
+/// The maximum amount of data written to the journal since the last checkpoint started. At this
+/// limit, writes wait for the database, which bounds the store's memory use.
 const MAX_JOURNALED_BYTES: usize = 2 * CHECKPOINT_BYTES;
 /// How long a batch may be delayed for group commit if no client is waiting for it.
 const LINGER: Duration = Duration::from_millis(5);
@@ -46,11 +46,11 @@ pub(super) struct Pipeline {
     /// Cancelled when the store has failed or closed.
     pub(super) stopped: CancellationToken,
     wake_linger: Notify,
-    /// Wakes the threads that are blocked in `record_deliveries`. Signalled after a database commit, and when
-    /// the store releases the deliveries or stops.
+    /// Wakes the threads that are blocked in `record_deliveries`. Signalled after a database
+    /// commit, and when the store releases the deliveries or stops.
     progress: Condvar,
-    /// Held while running completion callbacks, so that they run in order even if the journal and the
-    /// database finish writes at the same time.
+    /// Held while running completion callbacks, so that they run in order even if the journal and
+    /// the database finish writes at the same time.
     completing: Mutex<()>,
 }
 
@@ -59,31 +59,33 @@ pub(super) struct State {
     pub(super) index: Index,
     /// The changes in the database transaction that is in flight.
     pub(super) committing: Arc<Changes>,
-    /// Write batches that are waiting for the reader task to load the uncached messages that they affect.
-    /// Later batches also wait here, so that batches are applied in order.
+    /// Write batches that are waiting for the reader task to load the uncached messages that they
+    /// affect. Later batches also wait here, so that batches are applied in order.
     pub(super) stalled: VecDeque<(WriteBatch, Option<Completion>)>,
     pub(super) loads: VecDeque<(Vec<StoredId>, LoadCallback)>,
     pub(super) scans: VecDeque<(ScanRange, ScanCallback)>,
     /// The error for new requests, once the store is closing or has stopped.
     pub(super) rejection: Option<StoreError>,
-    /// The batches that have been applied to the index but are not yet durable, as `(revision to wait for,
-    /// completion callback, result to report)`.
+    /// The batches that have been applied to the index but are not yet durable, as
+    /// `(revision to wait for, completion callback, result to report)`.
     waiters: VecDeque<(u64, Completion, Result<(), StoreError>)>,
-    /// The pending [`Pipeline::checkpoint`] calls. Each call waits until the database has committed the
-    /// paired revision.
+    /// The pending [`Pipeline::checkpoint`] calls. Each call waits until the database has committed
+    /// the paired revision.
     checkpoints: Vec<(u64, oneshot::Sender<()>)>,
     /// The latest revision (numbered group of changes) that has been committed to the database.
     committed: u64,
     /// Whether the latest changes to the index must be made durable as soon as possible.
     is_due: bool,
     is_offline: bool,
-    /// Whether messages are delivered before their dispatch is committed, until the current outage ends.
+    /// Whether messages are delivered before their dispatch is committed, until the current outage
+    /// ends.
     delivers_unrecorded: bool,
     is_appending: bool,
     /// The total size of the records written to the journal since the last checkpoint started.
     journaled_bytes: usize,
-    /// The last revision that could not be written because the journal was full. Journal writes pause until
-    /// the database has committed this revision, because replay cannot skip a missing revision.
+    /// The last revision that could not be written because the journal was full. Journal writes
+    /// pause until the database has committed this revision, because replay cannot skip a missing
+    /// revision.
     unjournaled: u64,
 }
 
@@ -145,8 +147,8 @@ impl Pipeline {
         Completion::complete_all(completion.map(|completion| (completion, Ok(()))));
     }
 
-    /// Applies the first `count` batches that were waiting for messages to be loaded from the database.
-    /// `entries` holds the loaded messages.
+    /// Applies the first `count` batches that were waiting for messages to be loaded from the
+    /// database. `entries` holds the loaded messages.
     pub(super) fn resume(self: &Arc<Self>, count: usize, entries: BTreeMap<u64, Entry>) {
         let mut state = self.state.lock();
         state.index.cache(entries);
@@ -161,7 +163,8 @@ impl Pipeline {
         self.write_if_due(state);
     }
 
-    /// Triggers a write after `LINGER` for the batches that no client is waiting for. Never returns.
+    /// Triggers a write after `LINGER` for the batches that no client is waiting for. Never
+    /// returns.
     pub(super) async fn run_linger_timer<T>(self: &Arc<Self>) -> T {
         loop {
             self.wake_linger.notified().await;
@@ -182,7 +185,8 @@ impl Pipeline {
         let Some(journal) = &self.journal else {
             return self.wake_writer.notify_one();
         };
-        // A closing store writes its last revisions to the database, so that the journal ends up empty.
+        // A closing store writes its last revisions to the database, so that the journal ends up
+        // empty.
         if state.is_appending || state.is_journal_paused() || state.rejection.is_some() {
             return;
         }
@@ -230,8 +234,8 @@ impl Pipeline {
         Completion::complete_all(done);
     }
 
-    /// Writes rows to [`Table::Deliveries`] and blocks until they are committed. Returns early after
-    /// [`Pipeline::release_deliveries`].
+    /// Writes rows to [`Table::Deliveries`] and blocks until they are committed. Returns early
+    /// after [`Pipeline::release_deliveries`].
     pub(super) fn record_deliveries(&self, rows: impl IntoIterator<Item = (u64, Row)>) {
         let mut state = self.state.lock();
         for (id, row) in rows {
@@ -262,7 +266,8 @@ impl Pipeline {
             .map_err(|error| SqlStoreError::Stopped(error.to_string()))
     }
 
-    /// Writes the final checkpoint and closes the journal. The store must already reject new requests.
+    /// Writes the final checkpoint and closes the journal. The store must already reject new
+    /// requests.
     pub(super) async fn drain(&self) -> Result<()> {
         while self.state.lock().is_appending {
             tokio::time::sleep(LINGER).await;
@@ -283,8 +288,8 @@ impl Pipeline {
                 && !state.index.buffer.changes.is_empty())
     }
 
-    /// Takes the buffered changes for the next database transaction. Also returns the revision that the
-    /// database will have once they are committed.
+    /// Takes the buffered changes for the next database transaction. Also returns the revision that
+    /// the database will have once they are committed.
     pub(super) fn begin_commit(self: &Arc<Self>) -> (Arc<Changes>, u64) {
         let mut state = self.state.lock();
         let revision = state.index.end_revision();
@@ -312,8 +317,8 @@ impl Pipeline {
         self.complete_through(revision);
     }
 
-    /// Reports a database outage to the broker, which then blocks new sends as it does when a disk is full.
-    /// Does nothing while the local journal can still confirm writes.
+    /// Reports a database outage to the broker, which then blocks new sends as it does when a disk
+    /// is full. Does nothing while the local journal can still confirm writes.
     pub(super) fn set_offline(&self, error: &dyn Display) {
         let mut state = self.state.lock();
         let is_blocked =
@@ -326,7 +331,8 @@ impl Pipeline {
         }
     }
 
-    /// Lets the broker deliver the messages in its memory during an outage, without waiting for their records.
+    /// Lets the broker deliver the messages in its memory during an outage, without waiting for
+    /// their records.
     pub(super) fn release_deliveries(&self) {
         self.state.lock().delivers_unrecorded = true;
         self.progress.notify_all();

@@ -1,4 +1,5 @@
-//! Tracks the stored sequence numbers of each recently active producer, so that the broker can detect resends.
+//! Tracks the stored sequence numbers of each recently active producer, so that the broker can
+//! detect resends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ pub(super) struct Producers {
     known: RecentProducers<Producer>,
     /// A logical clock that advances with every message.
     clock: u64,
-    /// The names of the producers that have changed or been evicted since the last write, by row key.
+    /// The names of the producers that have changed or been evicted since the last write, by row
+    /// key.
     changed: BTreeMap<u64, Arc<str>>,
 }
 

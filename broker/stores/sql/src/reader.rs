@@ -1,7 +1,8 @@
 //! The task that loads and scans messages.
 //!
-//! A change is held in memory until it has been committed to the database. A read checks memory first and the
-//! database second, so it cannot miss a change that is committed while the read is in progress.
+//! A change is held in memory until it has been committed to the database. A read checks memory
+//! first and the database second, so it cannot miss a change that is committed while the read is in
+//! progress.
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +35,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Serves requests until the store is closing and no request is left. During a database outage, reads are
-    /// retried instead of failing, because the broker would quarantine a message that failed to load.
+    /// Serves requests until the store is closing and no request is left. During a database outage,
+    /// reads are retried instead of failing, because the broker would quarantine a message that
+    /// failed to load.
     pub(super) async fn run(mut self) -> Result<()> {
         let mut failures = 0_u64;
         loop {
@@ -71,9 +73,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Performs one round of database reads. First loads the messages that the stalled write batches are
-    /// waiting for, then serves one load request and one scan request. If a read fails, its request stays
-    /// queued.
+    /// Performs one round of database reads. First loads the messages that the stalled write
+    /// batches are waiting for, then serves one load request and one scan request. If a read fails,
+    /// its request stays queued.
     async fn serve(&mut self) -> Result<()> {
         let state = &self.pipeline.state;
         let (stalled, missing, load, scan) = {
@@ -148,7 +150,8 @@ impl<'a> Reader<'a> {
 
     async fn load(&mut self, ids: &[StoredId]) -> Result<Vec<Result<Arc<Message>, StoreError>>> {
         let entries = self.entries(ids.iter().map(|id| id.0).collect()).await?;
-        // The copies of a message must share its body, or one request could need many times the memory limit.
+        // The copies of a message must share its body, or one request could need many times the
+        // memory limit.
         let keys: BTreeSet<_> = entries.values().flat_map(Entry::body_keys).collect();
         let parts = self.rows(Table::Bodies, keys.into_iter().collect()).await?;
         let mut bodies = BTreeMap::new();

@@ -27,8 +27,8 @@ const PAGES_PER_QUERY: usize = 64;
 /// The number of facts that one query reads, so that none runs into the statement timeout.
 const FACTS_PER_QUERY: usize = 10_000;
 
-/// Recovers the store. The writer must already be running, because it commits the changes made during
-/// recovery and renews the lease.
+/// Recovers the store. The writer must already be running, because it commits the changes made
+/// during recovery and renews the lease.
 pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
     let pipeline = reader.pipeline;
     if let Some(journal) = &pipeline.journal {
@@ -151,7 +151,8 @@ async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
     Ok(())
 }
 
-/// Updates the delivery state of the messages that were being delivered when the previous broker stopped.
+/// Updates the delivery state of the messages that were being delivered when the previous broker
+/// stopped.
 async fn count_interrupted_deliveries(reader: &mut Reader<'_>) -> Result<()> {
     let pipeline = reader.pipeline;
     let slots = reader.session.select(Table::Deliveries, ALL_ROWS).await?;
@@ -191,8 +192,8 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// Adds `message` to `messages`. If a summary in `pages` already counts the message, decrements that
-    /// count so that the message is not counted twice.
+    /// Adds `message` to `messages`. If a summary in `pages` already counts the message, decrements
+    /// that count so that the message is not counted twice.
     fn list(&mut self, message: RecoveredMessage) {
         if message.state == DeliveryState::default() {
             let pages = self
@@ -207,8 +208,8 @@ impl Backlog {
     }
 }
 
-/// Builds the recovered state that the store returns to the broker. Also deletes the messages of deleted
-/// queues and of transactions that were neither committed nor prepared.
+/// Builds the recovered state that the store returns to the broker. Also deletes the messages of
+/// deleted queues and of transactions that were neither committed nor prepared.
 fn assemble(
     index: &mut Index,
     listed: &BTreeMap<u64, Row>,

@@ -18,16 +18,17 @@ use super::tables::Row;
 /// The size of the parts into which a large message is split, so that no statement exceeds MySQL's
 /// `max_allowed_packet`.
 pub(super) const PART_BYTES: usize = 1 << 20;
-/// The number of row keys reserved for each message body in `corriere_bodies`. A large body is split across
-/// several rows.
+/// The number of row keys reserved for each message body in `corriere_bodies`. A large body is
+/// split across several rows.
 const KEYS_PER_BODY: u64 = 4_096;
 
-/// A message in one queue or durable subscription. If the message was sent in a transaction, its sequence
-/// number is 0 until the transaction commits.
+/// A message in one queue or durable subscription. If the message was sent in a transaction, its
+/// sequence number is 0 until the transaction commits.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) queue: u64,
-    /// The id of the message's first copy. It identifies the rows in `corriere_bodies` that all copies share.
+    /// The id of the message's first copy. It identifies the rows in `corriere_bodies` that all
+    /// copies share.
     pub(super) body: u64,
     pub(super) parts: u64,
     pub(super) message: RecoveredMessage,
@@ -197,8 +198,8 @@ impl Queue {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Staged {
-    /// Makes a message visible to consumers. `is_sent` is `true` if a producer sent the message, and `false`
-    /// if the message was moved or copied.
+    /// Makes a message visible to consumers. `is_sent` is `true` if a producer sent the message,
+    /// and `false` if the message was moved or copied.
     Enqueue {
         id: u64,
         is_sent: bool,
@@ -292,8 +293,8 @@ pub(super) fn parse_fact(row: &Row) -> Option<Fact> {
     })
 }
 
-/// Returns the key and the row that record a consumer's delivery attempt. If `attempt` is `None`, the row is
-/// all zeros, which clears the slot.
+/// Returns the key and the row that record a consumer's delivery attempt. If `attempt` is `None`,
+/// the row is all zeros, which clears the slot.
 pub(super) fn attempt_row(slot: AttemptSlot, attempt: Option<Attempt>) -> (u64, Row) {
     let values = attempt.map_or([0; 4], |attempt| {
         [attempt.stored.0, attempt.delivery.into(), 1, 0]
@@ -301,8 +302,8 @@ pub(super) fn attempt_row(slot: AttemptSlot, attempt: Option<Attempt>) -> (u64, 
     (2 * u64::from(slot.0), Row::new(&values, &[], Bytes::new()))
 }
 
-/// Encodes a set of dispatched messages as a row of `Table::Deliveries`. Returns the row's key, which is
-/// derived from `slot`, and the row.
+/// Encodes a set of dispatched messages as a row of `Table::Deliveries`. Returns the row's key,
+/// which is derived from `slot`, and the row.
 pub(super) fn dispatch_row(slot: u32, mark: DispatchMark) -> (u64, Row) {
     let values = [mark.first.0, 0, mark.bits as u64, (mark.bits >> 64) as u64];
     (
@@ -311,8 +312,8 @@ pub(super) fn dispatch_row(slot: u32, mark: DispatchMark) -> (u64, Row) {
     )
 }
 
-/// Decodes the delivery attempts in a row of the `Deliveries` table. The delivery count is 0 if the row
-/// records only that the messages were dispatched.
+/// Decodes the delivery attempts in a row of the `Deliveries` table. The delivery count is 0 if the
+/// row records only that the messages were dispatched.
 pub(super) fn deliveries(row: &Row) -> impl Iterator<Item = Attempt> + use<> {
     let [first, delivery, low, high] = row.required();
     let mark = DispatchMark {

@@ -22,22 +22,23 @@ use super::tables::{Row, Table};
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of rows in one SQL statement whose values are all integers.
 pub(super) const MAX_ROWS: usize = 1_000;
-/// The maximum number of rows that one prepared statement inserts. Each distinct row count needs its own
-/// prepared statement, and the driver caches only 100 statements.
+/// The maximum number of rows that one prepared statement inserts. Each distinct row count needs
+/// its own prepared statement, and the driver caches only 100 statements.
 const MAX_PREPARED_ROWS: usize = 32;
 /// Once an SQL statement or script reaches this size, no more rows are added to it.
 const TARGET_STATEMENT_BYTES: usize = 256 << 10;
 
-/// The PostgreSQL connection settings. Sequential scans are disabled, because the planner's statistics for
-/// queue tables are always stale. Synchronous commit is enforced, because commits must be durable.
+/// The PostgreSQL connection settings. Sequential scans are disabled, because the planner's
+/// statistics for queue tables are always stale. Synchronous commit is enforced, because commits
+/// must be durable.
 const POSTGRES_SETUP: &str = "SET enable_seqscan = off; SET jit = off; \
     SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'";
 
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) source: DataSource,
-    /// The time limit for each database request. It is also set as a timeout on the database server, so that
-    /// the server disconnects this session if it stalls inside a transaction.
+    /// The time limit for each database request. It is also set as a timeout on the database
+    /// server, so that the server disconnects this session if it stalls inside a transaction.
     timeout: Duration,
     /// The operation as it appears in error messages, such as `read from`.
     operation: &'static str,
@@ -65,8 +66,8 @@ impl Session {
     }
 
     async fn connect(&self) -> Result<AnyConnection> {
-        // A master that stalls inside a transaction holds the lock on the lease. The server must end that
-        // transaction, or no standby could take over.
+        // A master that stalls inside a transaction holds the lock on the lease. The server must
+        // end that transaction, or no standby could take over.
         let (millis, seconds) = (
             self.timeout.as_millis(),
             self.timeout.as_millis().div_ceil(1_000),
@@ -93,8 +94,8 @@ impl Session {
         Ok(connection)
     }
 
-    /// Fails if a file of an SQLite database has been deleted or replaced. SQLite would keep writing to the
-    /// old file, while another broker could open the new one.
+    /// Fails if a file of an SQLite database has been deleted or replaced. SQLite would keep
+    /// writing to the old file, while another broker could open the new one.
     pub(super) fn check_files(&self) -> Result<()> {
         for (path, opened) in &self.files {
             let is_gone = match FileId::of(path) {
@@ -119,7 +120,8 @@ impl Session {
         }
     }
 
-    /// Runs a request. An error or cancellation closes the connection, which rolls back its transaction.
+    /// Runs a request. An error or cancellation closes the connection, which rolls back its
+    /// transaction.
     pub(super) async fn run<T>(
         &mut self,
         request: impl AsyncFnOnce(&mut AnyConnection) -> sqlx::Result<T>,
@@ -191,8 +193,8 @@ impl Session {
 
     /// Writes `changes` in the open transaction, then runs the SQL statements in `ending`.
     ///
-    /// Names and message contents are always bound as parameters. Statements whose values are all integers
-    /// need no parameters, so they are combined into scripts to save round trips.
+    /// Names and message contents are always bound as parameters. Statements whose values are all
+    /// integers need no parameters, so they are combined into scripts to save round trips.
     pub(super) async fn write(&mut self, changes: &Changes, ending: &str) -> Result<()> {
         let mut script = String::new();
         for table in Table::ALL {

@@ -1,7 +1,8 @@
 //! The database schema of the store.
 //!
-//! Apart from `corriere_store`, which holds the lease, all tables have the same shape: an integer key, integer
-//! columns and an optional binary column. The code that buffers, journals and writes rows is therefore shared.
+//! Apart from `corriere_store`, which holds the lease, all tables have the same shape: an integer
+//! key, integer columns and an optional binary column. The code that buffers, journals and writes
+//! rows is therefore shared.
 
 use bytes::Bytes;
 use corriere_database::Schema;
@@ -45,13 +46,14 @@ const VERSION_2: &[&str] = &[
      message_id BIGINT, data {blob} NOT NULL)",
 ];
 
-/// A database table of the SQL store. Do not reorder the variants: their discriminants are written to the
-/// local journal.
+/// A database table of the SQL store. Do not reorder the variants: their discriminants are written
+/// to the local journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Table {
     /// One row for each message in a queue or durable subscription.
     Messages,
-    /// The encoded messages. A message is stored once and shared by all queues and subscriptions that hold it.
+    /// The encoded messages. A message is stored once and shared by all queues and subscriptions
+    /// that hold it.
     Bodies,
     /// Queues and durable subscriptions.
     Queues,
@@ -71,8 +73,8 @@ pub(super) enum Table {
 }
 
 impl Table {
-    /// All tables, in the order in which they are written. `Messages` precedes `Bodies`, because a body can
-    /// be deleted only after the messages that refer to it.
+    /// All tables, in the order in which they are written. `Messages` precedes `Bodies`, because a
+    /// body can be deleted only after the messages that refer to it.
     pub(super) const ALL: [Self; 9] = [
         Self::Messages,
         Self::Bodies,
@@ -125,8 +127,8 @@ impl Table {
 /// The contents of a row, without its key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Row {
-    /// The integer columns. Each `u64` is stored bit for bit in a signed `BIGINT`, so values above `i64::MAX`
-    /// appear negative in the database.
+    /// The integer columns. Each `u64` is stored bit for bit in a signed `BIGINT`, so values above
+    /// `i64::MAX` appear negative in the database.
     pub(super) values: Vec<Option<u64>>,
     /// The value of the binary column. Empty if the table has no binary column.
     pub(super) data: Bytes,

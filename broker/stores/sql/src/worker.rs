@@ -1,8 +1,8 @@
 //! The SQL store's background thread.
 //!
-//! The thread has its own tokio runtime, for two reasons. The broker blocks while it waits for the store at
-//! startup and shutdown, which could stall a shared runtime. Also, a busy application must not delay the
-//! renewal of the database lease.
+//! The thread has its own tokio runtime, for two reasons. The broker blocks while it waits for the
+//! store at startup and shutdown, which could stall a shared runtime. Also, a busy application must
+//! not delay the renewal of the database lease.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -83,7 +83,8 @@ impl<'a> Writer<'a> {
             if !error.is_transient() {
                 return Err(error);
             }
-            // The first failure may only mean that the connection was closed, so it is retried at once.
+            // The first failure may only mean that the connection was closed, so it is retried at
+            // once.
             if failures == 1 {
                 tracing::warn!(%error, "database transaction failed; reconnecting");
                 if !error.is_timeout() {
@@ -100,7 +101,8 @@ impl<'a> Writer<'a> {
                 )));
             }
             self.pipeline.set_offline(&error);
-            // A standby may take over at any time, and must then know what this broker has delivered.
+            // A standby may take over at any time, and must then know what this broker has
+            // delivered.
             if !self.options.has_standby {
                 self.pipeline.release_deliveries();
             }
@@ -114,8 +116,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Tries once to commit. Reports an outage if that takes long, because a link that drops packets causes no
-    /// error until the statement times out.
+    /// Tries once to commit. Reports an outage if that takes long, because a link that drops
+    /// packets causes no error until the statement times out.
     async fn attempt(&mut self, changes: &Changes, revision: u64) -> Result<()> {
         let (lease_duration, source) = (self.options.lease_duration, &self.options.source);
         let patience = lease_duration / RENEWALS_PER_LEASE;
@@ -124,7 +126,8 @@ impl<'a> Writer<'a> {
             if let Ok(result) = timeout(patience, &mut commit).await {
                 return result;
             }
-            // A master that was frozen is about to stop. Its clients must fail over instead of timing out.
+            // A master that was frozen is about to stop. Its clients must fail over instead of
+            // timing out.
             if !self.options.has_standby || self.renewed_at.elapsed() < lease_duration {
                 self.pipeline.set_offline(&format!(
                     "`{source}` has not completed a transaction within {patience:?}"
@@ -133,8 +136,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Marks up to `MAX_ROWS` messages from a deleted queue for deletion in the next database transaction.
-    /// Deleting a long backlog with a single statement would stall all other writes.
+    /// Marks up to `MAX_ROWS` messages from a deleted queue for deletion in the next database
+    /// transaction. Deleting a long backlog with a single statement would stall all other writes.
     async fn purge(&mut self) -> Result<()> {
         let Some(&queue) = self.removed_queues.first() else {
             return Ok(());

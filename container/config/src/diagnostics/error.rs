@@ -50,8 +50,8 @@ pub enum ConfigError {
     #[error("{} is not valid TOML: {message}{}", location.origin(), location.excerpt())]
     #[non_exhaustive]
     Syntax {
-        /// The position of the syntax error in the file. No configuration key is included, because the file
-        /// could not be parsed.
+        /// The position of the syntax error in the file. No configuration key is included, because
+        /// the file could not be parsed.
         location: Location,
         /// The parser's error message.
         message: String,
@@ -116,14 +116,16 @@ pub enum ConfigError {
         /// The malformed path.
         key: String,
     },
-    /// An environment variable has the `CORRIERE__` prefix but does not correspond to any configuration key.
+    /// An environment variable has the `CORRIERE__` prefix but does not correspond to any
+    /// configuration key.
     #[error(
         "environment variable `{}` matches no configuration key: {reason}{}{}",
         location.key(), did_you_mean_inline(nearest.as_deref()), location.excerpt()
     )]
     #[non_exhaustive]
     UnknownVariable {
-        /// Identifies the unrecognized environment variable. `location.key()` returns the variable's name.
+        /// Identifies the unrecognized environment variable. `location.key()` returns the
+        /// variable's name.
         location: Location,
         /// An explanation of which part of the variable name is not recognized.
         reason: String,
@@ -203,8 +205,8 @@ pub enum ConfigError {
         /// The Rust types registered under the name.
         rust_types: Vec<String>,
     },
-    /// A template or listener does not specify a connection factory, and there is no default because the
-    /// application does not have exactly one factory.
+    /// A template or listener does not specify a connection factory, and there is no default
+    /// because the application does not have exactly one factory.
     #[error(
         "{dependent} has no connection factory: {location} is required unless exactly one factory is \
          defined; {}{}",
@@ -263,8 +265,8 @@ pub enum ConfigError {
     Placeholder {
         /// Where the unresolved placeholder appears in the configuration.
         location: Location,
-        /// The location where the key that the placeholder refers to should be defined. `None` if the
-        /// placeholder does not refer to a configuration key.
+        /// The location where the key that the placeholder refers to should be defined. `None` if
+        /// the placeholder does not refer to a configuration key.
         definition: Option<Location>,
         /// The placeholder text.
         placeholder: String,
@@ -297,7 +299,8 @@ pub enum ConfigError {
     Listen {
         /// Where the invalid listen address is set in the configuration.
         location: Location,
-        /// The text that follows the location in the message. It omits an address that may be secret.
+        /// The text that follows the location in the message. It omits an address that may be
+        /// secret.
         description: String,
     },
     /// A physical destination name is invalid.
@@ -313,8 +316,8 @@ pub enum ConfigError {
     #[error("{location}: cannot create bean: {source}{}", location.excerpt())]
     #[non_exhaustive]
     Bean {
-        /// The location of the setting that caused the failure. Falls back to the bean's `[beans.NAME]` table
-        /// if the setting cannot be identified.
+        /// The location of the setting that caused the failure. Falls back to the bean's
+        /// `[beans.NAME]` table if the setting cannot be identified.
         location: Location,
         /// The underlying `BeanBuildError`.
         r#source: Box<dyn StdError + Send + Sync>,
@@ -444,8 +447,8 @@ const REFERENCED_TABLES: [&str; 6] = [
 ];
 
 impl ConfigError {
-    /// Returns the configuration key that caused this error, or `None` if the error cannot be attributed to a
-    /// key in a known table.
+    /// Returns the configuration key that caused this error, or `None` if the error cannot be
+    /// attributed to a key in a known table.
     fn key(&self) -> Option<&str> {
         let location = match self {
             Self::Value { location, .. }
@@ -453,16 +456,16 @@ impl ConfigError {
             | Self::Placeholder { location, .. }
             | Self::Destination { location, .. }
             | Self::Invalid { location, .. } => location,
-            // Return `None` for an unknown top-level table, because its name could be a misspelling of any
-            // table.
+            // Return `None` for an unknown top-level table, because its name could be a misspelling
+            // of any table.
             Self::UnknownKey { location, .. } if location.key().contains('.') => location,
             _ => return None,
         };
         Some(location.key())
     }
 
-    /// Returns whether this error may be a consequence of an earlier error. `invalid_key` is the key that
-    /// caused the earlier error, or `None` if that key is unknown.
+    /// Returns whether this error may be a consequence of an earlier error. `invalid_key` is the
+    /// key that caused the earlier error, or `None` if that key is unknown.
     fn may_follow_from(&self, invalid_key: Option<&str>) -> bool {
         let tables: &[&str] = match self {
             Self::UnknownName { .. } | Self::NoConnectionFactory { .. } | Self::Wiring { .. } => {
@@ -514,8 +517,8 @@ impl ConfigErrors {
         }
     }
 
-    /// Adds the errors from a later validation pass. Skips any error that was probably caused by an error
-    /// that has already been collected.
+    /// Adds the errors from a later validation pass. Skips any error that was probably caused by an
+    /// error that has already been collected.
     pub fn add_later(&mut self, later: Self) {
         let invalid_keys: Vec<Option<&str>> = self.0.iter().map(ConfigError::key).collect();
         let follows = |error: &ConfigError| {
@@ -531,7 +534,8 @@ impl ConfigErrors {
         self.0.extend(later);
     }
 
-    /// Reports that the file at `path` does not exist, if another error is about something that the file could define.
+    /// Reports that the file at `path` does not exist, if another error is about something that the
+    /// file could define.
     pub fn add_missing_file(&mut self, path: impl Into<PathBuf>) {
         if self.0.iter().any(|error| error.may_follow_from(None)) {
             self.0.insert(0, ConfigError::missing_file(path));
@@ -553,8 +557,8 @@ impl ConfigErrors {
     /// Combines the collected errors into one.
     #[must_use]
     pub fn into_error(mut self) -> ConfigError {
-        // Remove duplicates, because an error in a container's table is reported once for each listener in
-        // that container.
+        // Remove duplicates, because an error in a container's table is reported once for each
+        // listener in that container.
         let mut seen = HashSet::new();
         self.0.retain(|error| seen.insert(error.to_string()));
         if self.0.len() == 1 {
@@ -565,8 +569,8 @@ impl ConfigErrors {
     }
 }
 
-/// Builds the error for a reference to an unknown component. The error suggests the most similar name in
-/// `known`.
+/// Builds the error for a reference to an unknown component. The error suggests the most similar
+/// name in `known`.
 #[must_use]
 pub fn unknown_name(
     kind: &'static str,
@@ -606,8 +610,9 @@ pub impl Location
 where
     Self: Sized,
 {
-    /// Builds an error about the value at this location by calling `detailed`. If the value is secret, builds
-    /// a generic error instead, which hides the value and includes only the text returned by `expected`.
+    /// Builds an error about the value at this location by calling `detailed`. If the value is
+    /// secret, builds a generic error instead, which hides the value and includes only the text
+    /// returned by `expected`.
     fn error(
         &self,
         expected: impl FnOnce() -> String,

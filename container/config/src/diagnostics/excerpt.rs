@@ -37,7 +37,8 @@ impl SourceText {
         }
     }
 
-    /// Creates a `SourceText` from the text of a valid TOML file and records which ranges to mask as secrets.
+    /// Creates a `SourceText` from the text of a valid TOML file and records which ranges to mask
+    /// as secrets.
     pub(crate) fn file(text: &str, positions: &Positions) -> Self {
         let mut masked = Vec::new();
         for (path, position) in positions.iter().filter(|(_, position)| !position.is_table) {
@@ -59,8 +60,8 @@ impl SourceText {
         Self::new(text.to_owned(), true, masked)
     }
 
-    /// Creates a `SourceText` from text that is not valid TOML. Secrets cannot be identified reliably, so all
-    /// quoted strings are masked.
+    /// Creates a `SourceText` from text that is not valid TOML. Secrets cannot be identified
+    /// reliably, so all quoted strings are masked.
     pub(crate) fn invalid_file(text: &str) -> Self {
         let mut masked: Vec<Range<usize>> = Vec::new();
         // The delimiter of a multi-line string that began on an earlier line.
@@ -95,8 +96,8 @@ impl SourceText {
         Self::new(text.to_owned(), true, masked)
     }
 
-    /// Creates a `SourceText` that shows an environment variable as `NAME=value`. Also returns the byte range of
-    /// the value.
+    /// Creates a `SourceText` that shows an environment variable as `NAME=value`. Also returns the
+    /// byte range of the value.
     pub(crate) fn variable(name: &str, value: &str, is_secret: bool) -> (Self, Range<usize>) {
         let rendered = if is_secret {
             MASK.to_owned()
@@ -181,7 +182,8 @@ fn opening_quotes(line: &str) -> Option<(usize, &'static str)> {
         .map(|quotes| (at, quotes))
 }
 
-/// Finds the first key on `line` whose name suggests a secret, and returns the offset of that key's value.
+/// Finds the first key on `line` whose name suggests a secret, and returns the offset of that key's
+/// value.
 fn find_secret(line: &str) -> Option<usize> {
     let mut from = 0;
     while let Some(equals) = line[from..].find('=').map(|at| from + at) {
@@ -234,8 +236,8 @@ pub(crate) struct SourceSpan {
 }
 
 impl SourceSpan {
-    /// Narrows the span to the last whole-word occurrence of `text` within the span. Returns the span
-    /// unchanged if `text` does not occur.
+    /// Narrows the span to the last whole-word occurrence of `text` within the span. Returns the
+    /// span unchanged if `text` does not occur.
     pub(crate) fn narrow_to(&self, text: &str) -> Self {
         let content = self.source.text.get(self.range.clone()).unwrap_or_default();
         let is_part_of_word =

@@ -10,8 +10,8 @@ use super::excerpt::{SourceSpan, SourceText};
 
 /// A configuration key and the place where it was set.
 ///
-/// The `Display` output is a single line. Error messages follow that line with an excerpt from the file or
-/// environment variable.
+/// The `Display` output is a single line. Error messages follow that line with an excerpt from the
+/// file or environment variable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location(Box<LocationInner>);
 
@@ -94,13 +94,14 @@ impl Location {
 /// The methods of [`Location`] that only Corriere's own crates call.
 #[ext(LocationInternals)]
 pub impl Location {
-    /// Creates a location for `key` that refers to code rather than to a file. Use it for a key that is set
-    /// in code, or that is missing from a configuration built in code.
+    /// Creates a location for `key` that refers to code rather than to a file. Use it for a key
+    /// that is set in code, or that is missing from a configuration built in code.
     fn in_code(key: impl Into<String>) -> Self {
         Self::new(key.into(), Origin::Code)
     }
 
-    /// Creates a `Location` for a setting that is specified in a Rust attribute such as `#[jms_listener]`.
+    /// Creates a `Location` for a setting that is specified in a Rust attribute such as
+    /// `#[jms_listener]`.
     fn in_attribute(key: impl Into<String>, location: &str) -> Self {
         Self::new(
             key.into(),
@@ -115,7 +116,8 @@ pub impl Location {
         &self.0.origin
     }
 
-    /// Returns the text to display in place of a secret value, or `None` if the value is not secret.
+    /// Returns the text to display in place of a secret value, or `None` if the value is not
+    /// secret.
     fn redaction(&self) -> Option<&str> {
         self.0.redaction.as_deref()
     }
@@ -132,8 +134,8 @@ pub impl Location {
         narrowed
     }
 
-    /// Returns the underlined source line to append to an error message. The excerpt is empty if the position
-    /// in the source is unknown.
+    /// Returns the underlined source line to append to an error message. The excerpt is empty if
+    /// the position in the source is unknown.
     fn excerpt(&self) -> impl fmt::Display {
         Excerpt(self.clone())
     }

@@ -1,8 +1,8 @@
 //! Tracks where each configuration value came from.
 //!
-//! A value can have several sources: the place where it was set, and the source of each placeholder in it.
-//! The `config` crate stores only one origin string per value, so this module encodes all sources in that
-//! string.
+//! A value can have several sources: the place where it was set, and the source of each placeholder
+//! in it. The `config` crate stores only one origin string per value, so this module encodes all
+//! sources in that string.
 
 use std::borrow::Cow;
 
@@ -12,8 +12,8 @@ const CODE: &str = "code";
 const VARIABLE: &str = "variable ";
 const DEFINITION: &str = "definition ";
 const FILE: &str = "file ";
-/// Separates the parts of an encoded origin string. NUL is used because it cannot occur in the name of a
-/// variable, key or file.
+/// Separates the parts of an encoded origin string. NUL is used because it cannot occur in the name
+/// of a variable, key or file.
 const SEPARATOR: char = '\0';
 
 #[derive(Debug, PartialEq, Eq)]
@@ -23,11 +23,13 @@ pub(crate) struct ValueOrigin<'a> {
     pub(crate) substitutions: Vec<Substitution<'a>>,
 }
 
-/// The source that set a configuration value: code, a listener definition, an environment variable or a file.
+/// The source that set a configuration value: code, a listener definition, an environment variable
+/// or a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Base<'a> {
     Code,
-    /// The value was set in a listener definition. The field holds the definition's source location.
+    /// The value was set in a listener definition. The field holds the definition's source
+    /// location.
     Definition(&'a str),
     Variable(&'a str),
     /// A configuration file, identified by its index in the list of loaded files.
@@ -66,8 +68,8 @@ pub(crate) fn file(number: usize) -> String {
     format!("{FILE}{number}")
 }
 
-/// Appends the source of each expanded placeholder to `before`, the string that records where a value was
-/// set. `None` means that the value was set in code.
+/// Appends the source of each expanded placeholder to `before`, the string that records where a
+/// value was set. `None` means that the value was set in code.
 pub(crate) fn with_substitutions(
     before: Option<&str>,
     substitutions: &[Substitution<'_>],

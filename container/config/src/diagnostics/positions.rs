@@ -1,6 +1,7 @@
 //! Byte positions of the keys and values in a TOML file.
 //!
-//! Error messages need these positions, but the `config` crate records only which file a value came from.
+//! Error messages need these positions, but the `config` crate records only which file a value came
+//! from.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -50,8 +51,8 @@ impl Positions {
         }
     }
 
-    /// Returns the position of the key at `path`, paired with `true`. If the key is absent, returns the
-    /// position of its nearest enclosing table, paired with `false`.
+    /// Returns the position of the key at `path`, paired with `true`. If the key is absent, returns
+    /// the position of its nearest enclosing table, paired with `false`.
     pub(crate) fn nearest(&self, path: &[&str]) -> Option<(&Position, bool)> {
         (1..=path.len()).rev().find_map(|length| {
             let part: Vec<String> = path[..length].iter().map(ToString::to_string).collect();
@@ -89,8 +90,8 @@ impl Collector {
         }
     }
 
-    /// Records the positions of a value and of any nested values. A list item uses its index as its path
-    /// segment.
+    /// Records the positions of a value and of any nested values. A list item uses its index as its
+    /// path segment.
     fn value(&mut self, key: &Range<usize>, value: &Spanned<DeValue<'_>>, path: &mut Vec<String>) {
         let is_table = matches!(value.get_ref(), DeValue::Table(_));
         self.positions.insert(

@@ -31,8 +31,8 @@ const WORDS: [&str; 6] = [
 /// Like [`WORDS`], but matched only as whole words.
 const SHORT_WORDS: [&str; 5] = ["pass", "pw", "pwd", "pin", "key"];
 
-/// Returns whether a key or variable name suggests that its value is secret. Also matches slight misspellings
-/// of words such as `password`.
+/// Returns whether a key or variable name suggests that its value is secret. Also matches slight
+/// misspellings of words such as `password`.
 pub(crate) fn is_secret_name(name: &str) -> bool {
     let lower = name.to_lowercase();
     if WORDS.iter().any(|word| lower.contains(word)) {
@@ -117,8 +117,8 @@ fn words(name: &str) -> Vec<String> {
     words
 }
 
-/// Returns the text to show in an error message instead of a secret value, or `None` if the value can be
-/// shown. Tables are never printed, so they need no redaction.
+/// Returns the text to show in an error message instead of a secret value, or `None` if the value
+/// can be shown. Tables are never printed, so they need no redaction.
 pub(crate) fn redaction(path: &[&str], value: &Value) -> Option<String> {
     if matches!(value.kind, ValueKind::Table(_)) {
         return None;
@@ -165,8 +165,8 @@ fn has_secret_item(path: &[&str], value: &Value) -> bool {
     }
 }
 
-/// Returns the text to show instead of a value that came, wholly or in part, from an environment variable or
-/// a `${file:…}` placeholder. Returns `None` for any other value.
+/// Returns the text to show instead of a value that came, wholly or in part, from an environment
+/// variable or a `${file:…}` placeholder. Returns `None` for any other value.
 ///
 /// This function does not consider the name of the key.
 #[must_use]
@@ -250,8 +250,8 @@ pub(crate) fn mask_default(path: &[String], placeholder: String) -> String {
     }
 }
 
-/// Returns whether `text` consists of one placeholder with no default value, such as `${PASSWORD}`. Such text
-/// is safe to show because it names a secret without containing it.
+/// Returns whether `text` consists of one placeholder with no default value, such as `${PASSWORD}`.
+/// Such text is safe to show because it names a secret without containing it.
 pub(crate) fn is_reference(text: &str) -> bool {
     let inner = text
         .strip_prefix("${")
@@ -276,8 +276,8 @@ fn external(value: &Value) -> Vec<External<'_>> {
 
 fn collect<'a>(value: &'a Value, sources: &mut Vec<External<'a>>) {
     if let ValueKind::Table(table) = &value.kind {
-        // Check only the table's entries. The table's own origin may be an environment variable that merely
-        // set one key inside it.
+        // Check only the table's entries. The table's own origin may be an environment variable
+        // that merely set one key inside it.
         for value in table.values() {
             collect(value, sources);
         }

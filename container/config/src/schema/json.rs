@@ -5,19 +5,20 @@ use serde_json::{Map, Value, json};
 use super::{KeyKind, KeySchema, Shape, TABLES};
 use crate::named_policy;
 
-/// A regular expression that matches any string containing a placeholder. The schema accepts such strings for
-/// non-string keys, because a placeholder may expand to a value of any type.
+/// A regular expression that matches any string containing a placeholder. The schema accepts such
+/// strings for non-string keys, because a placeholder may expand to a value of any type.
 const PLACEHOLDER: &str = r"\$\{";
 const DURATION: &str = r"^\s*([0-9]+\s*(ms|s|m|h|d)\s*)+$|\$\{";
 const DURATION_OR_MILLISECONDS: &str = r"^\s*-?[0-9]+\s*$|^\s*([0-9]+\s*(ms|s|m|h|d)\s*)+$|\$\{";
 const SIZE: &str = r"^\s*[0-9]+\s*(B|kB|KB|MB|GB|KiB|kb|MiB|mb|GiB|gb)?\s*$|\$\{";
 const CONCURRENCY: &str = r"^(0*[1-9][0-9]*-)?0*[1-9][0-9]*$|\$\{";
 
-/// Returns the JSON Schema (draft 2020-12) of the configuration. It includes descriptions and defaults for
-/// use by TOML editors.
+/// Returns the JSON Schema (draft 2020-12) of the configuration. It includes descriptions and
+/// defaults for use by TOML editors.
 ///
-/// No key is marked as required, because its value may come from a profile, the environment or code. The
-/// schema does not check references between components or constraints that involve several keys.
+/// No key is marked as required, because its value may come from a profile, the environment or
+/// code. The schema does not check references between components or constraints that involve
+/// several keys.
 #[must_use]
 pub fn json_schema() -> Value {
     let tables: Map<String, Value> = TABLES
@@ -129,8 +130,8 @@ fn value_schema(key: &KeySchema) -> Map<String, Value> {
     }
 }
 
-/// Returns a schema that accepts either a number between `min` and `max` or a string matching `pattern`.
-/// `number` is the name of the numeric JSON Schema type, such as `integer`.
+/// Returns a schema that accepts either a number between `min` and `max` or a string matching
+/// `pattern`. `number` is the name of the numeric JSON Schema type, such as `integer`.
 fn bounded(number: &str, min: Value, max: Option<Value>, pattern: &str) -> Value {
     let mut object = Map::new();
     object.insert("type".to_owned(), json!([number, "string"]));

@@ -10,8 +10,8 @@ pub struct KeySchema {
     pub kind: KeyKind,
     /// Description in Markdown.
     pub description: &'static str,
-    /// The default value in TOML syntax. `None` if the key has no default or if `description` explains the
-    /// default.
+    /// The default value in TOML syntax. `None` if the key has no default or if `description`
+    /// explains the default.
     pub default: Option<&'static str>,
     /// The default value under the `activemq` preset, if it differs from `default`.
     pub activemq: Option<&'static str>,
@@ -21,8 +21,8 @@ pub struct KeySchema {
     pub(crate) is_optional: bool,
     /// Whether an unset value comes from another table instead of from a default.
     pub is_inherited: bool,
-    /// A custom description of the valid values, for error messages. If `None`, the description is derived
-    /// from `kind`.
+    /// A custom description of the valid values, for error messages. If `None`, the description is
+    /// derived from `kind`.
     expects: Option<&'static str>,
     check: Option<fn(&str) -> bool>,
 }
@@ -143,7 +143,8 @@ impl KeySchema {
         !is_table && !self.is_optional && !self.is_inherited && self.default.is_none()
     }
 
-    /// Returns the keys of a nested table as they are documented: without defaults if the table is inherited.
+    /// Returns the keys of a nested table as they are documented: without defaults if the table is
+    /// inherited.
     #[must_use]
     pub fn nested_keys(&self) -> Vec<Self> {
         match self.kind {
@@ -197,7 +198,8 @@ pub enum KeyKind {
     Duration {
         may_be_zero: bool,
     },
-    /// A duration string, or an integer number of milliseconds. `min` is the lower bound in milliseconds.
+    /// A duration string, or an integer number of milliseconds. `min` is the lower bound in
+    /// milliseconds.
     DurationOrMilliseconds {
         min: i64,
     },
@@ -213,8 +215,8 @@ pub enum KeyKind {
     /// The name of another component. The field holds a description for error messages, such as "a
     /// destination".
     Name(&'static str),
-    /// A list of strings. The `&str` describes the list items in error messages. In an environment variable,
-    /// the list may be written as comma-separated values.
+    /// A list of strings. The `&str` describes the list items in error messages. In an environment
+    /// variable, the list may be written as comma-separated values.
     List(&'static str),
     /// A table with user-defined keys, whose values are strings, integers or booleans.
     Map,

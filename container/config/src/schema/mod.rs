@@ -1,9 +1,9 @@
 //! The configuration schema, with each key's type, default and description. `#[derive(Table)]`
 //! generates it.
 //!
-//! The schema is used to validate the configuration, and to generate `docs/configuration.schema.json` and the
-//! tables in `docs/configuration.md`. Regenerate both files with
-//! `CONFIG_DOCS=overwrite cargo test --test framework schema::`.
+//! The schema is used to validate the configuration, and to generate
+//! `docs/configuration.schema.json` and the tables in `docs/configuration.md`. Regenerate both
+//! files with `CONFIG_DOCS=overwrite cargo test --test framework schema::`.
 
 mod json;
 mod key;
@@ -82,7 +82,8 @@ pub const fn inherited<const N: usize>(keys: &[KeySchema]) -> [KeySchema; N] {
     keys
 }
 
-/// Returns the names of all top-level tables, sorted so that the result does not depend on link order.
+/// Returns the names of all top-level tables, sorted so that the result does not depend on link
+/// order.
 pub fn table_names() -> Vec<&'static str> {
     let mut names: Vec<_> = TABLES.iter().map(|table| table.name).collect();
     names.sort_unstable();

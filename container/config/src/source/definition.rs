@@ -1,8 +1,8 @@
 //! Supplies the settings of a `#[jms_listener]` attribute or a `ListenerDef` as defaults for the
 //! `[listeners.ID]` table.
 //!
-//! These settings are merged into the configuration tree, so they use the same parsers, placeholders and
-//! error messages as settings from a file.
+//! These settings are merged into the configuration tree, so they use the same parsers,
+//! placeholders and error messages as settings from a file.
 
 use std::borrow::Cow;
 
@@ -24,8 +24,8 @@ const REPLACEMENTS: [(&str, &str); 5] = [
     ("every", "zone"),
 ];
 
-/// The settings of one listener that are specified in source code. Every other configuration source overrides
-/// them.
+/// The settings of one listener that are specified in source code. Every other configuration source
+/// overrides them.
 #[derive(Clone, Debug)]
 pub struct ListenerDefaults {
     /// The listener id.

@@ -1,8 +1,8 @@
 //! Environment overrides such as `CORRIERE__TEMPLATES__ORDER_TEMPLATE__RECEIVE_TIMEOUT=5s`.
 //!
-//! Path segments are separated by double underscores, so that names can contain single underscores. Each
-//! segment is matched case-insensitively against the schema's keys and the user-defined table names. A
-//! `CORRIERE__` variable that matches no key is an error.
+//! Path segments are separated by double underscores, so that names can contain single underscores.
+//! Each segment is matched case-insensitively against the schema's keys and the user-defined table
+//! names. A `CORRIERE__` variable that matches no key is an error.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ pub(crate) const CONFIG: &str = "CORRIERE_CONFIG";
 const PREFIX: &str = "CORRIERE__";
 const CHECK: &str = "CORRIERE_CHECK";
 
-/// The environment variables that the command-line tools read. They cause no "ignoring environment variable"
-/// warning, because operators often set them in the shell that starts the broker.
+/// The environment variables that the command-line tools read. They cause no "ignoring environment
+/// variable" warning, because operators often set them in the shell that starts the broker.
 const CLI_VARIABLES: [&str; 4] = [
     "CORRIERE_ADMIN",
     "CORRIERE_CA",
@@ -34,8 +34,8 @@ const CLI_VARIABLES: [&str; 4] = [
     "CORRIERE_PASSWORD",
 ];
 
-/// Returns the name and value of the `CORRIERE_PROFILE` variable, if it is set and not empty. The name is
-/// matched case-insensitively.
+/// Returns the name and value of the `CORRIERE_PROFILE` variable, if it is set and not empty. The
+/// name is matched case-insensitively.
 pub(crate) fn profiles(environment: &HashMap<String, String>) -> Option<(&str, &str)> {
     let found = environment
         .iter()
@@ -82,8 +82,8 @@ pub(crate) fn is_check_requested(
 
 /// Applies all `CORRIERE__` environment variables to `tree` as overrides.
 ///
-/// `named` is the configuration merged from files and code. It supplies the user-defined table names that can
-/// appear in a variable's name.
+/// `named` is the configuration merged from files and code. It supplies the user-defined table
+/// names that can appear in a variable's name.
 pub(crate) fn overlay(
     tree: &mut Map<String, Value>,
     named: &Map<String, Value>,
@@ -198,8 +198,9 @@ fn with_two_underscores(
         .find(|known| collapse(known) == collapse(variable))
 }
 
-/// Appends the environment variable name of every known configuration key to `all`. The user-defined table
-/// names in these keys are taken from the configuration in `named` and from the listener ids in `listeners`.
+/// Appends the environment variable name of every known configuration key to `all`. The
+/// user-defined table names in these keys are taken from the configuration in `named` and from the
+/// listener ids in `listeners`.
 fn known_variables(named: &Map<String, Value>, listeners: &[&str], all: &mut Vec<String>) {
     for table in schema::table_names().into_iter().filter_map(schema::table) {
         let mut names: Vec<&str> = match named.get(table.name).map(|value| &value.kind) {
@@ -226,15 +227,17 @@ fn collect_variables(prefix: &str, keys: &[KeySchema], all: &mut Vec<String>) {
         let name = format!("{prefix}__{}", key.name);
         match key.kind {
             KeyKind::Table(keys) => collect_variables(&name, keys, all),
-            // Skip nested tables with user-defined names, because the schema does not list those names.
+            // Skip nested tables with user-defined names, because the schema does not list those
+            // names.
             KeyKind::Tables(_) => {}
             _ => all.push(name.to_uppercase()),
         }
     }
 }
 
-/// Returns the error location for an environment variable that matches no key. The location underlines the
-/// name segment `parts[at]`. The variable's value is masked because it may be secret.
+/// Returns the error location for an environment variable that matches no key. The location
+/// underlines the name segment `parts[at]`. The variable's value is masked because it may be
+/// secret.
 fn unknown_location(variable: &str, parts: &[&str], at: usize) -> Location {
     let (source, _) = SourceText::variable(variable, "", true);
     let start = PREFIX.len()
@@ -339,9 +342,9 @@ fn target(
     key(tree, path, table.keys, parts, 1 + length)
 }
 
-/// Finds the table name in `names` that matches the leading segments of an environment variable's name. The
-/// last segment is excluded because it must name a key. Returns the table name and the number of segments
-/// matched.
+/// Finds the table name in `names` that matches the leading segments of an environment variable's
+/// name. The last segment is excluded because it must name a key. Returns the table name and the
+/// number of segments matched.
 fn match_name<'a>(names: &[&'a str], parts: &[&str]) -> Option<(&'a str, usize)> {
     // Try the longest match first, because a name may itself contain a double underscore.
     (1..parts.len()).rev().find_map(|length| {
@@ -353,7 +356,8 @@ fn match_name<'a>(names: &[&'a str], parts: &[&str]) -> Option<(&'a str, usize)>
     })
 }
 
-/// Resolves the remaining segments of a variable name, `parts[at..]`, to a key in the table at `path`.
+/// Resolves the remaining segments of a variable name, `parts[at..]`, to a key in the table at
+/// `path`.
 fn key(
     tree: &Map<String, Value>,
     mut path: Vec<String>,
@@ -413,7 +417,8 @@ fn key(
                 });
             }
 
-            // The variable defines a new table, unless its name looks like a misspelling of an existing one.
+            // The variable defines a new table, unless its name looks like a misspelling of an
+            // existing one.
             let misspelling = mismatch(&format!("`{}`", path.join(".")), parts, at + 1, &names);
             if misspelling.nearest.is_some() {
                 return Err(misspelling);
@@ -434,8 +439,8 @@ fn key(
     }
 }
 
-/// Resolves the segments of a variable name to a user-defined key. A segment that matches an existing key
-/// refers to that key. Any other segment is lowercased to form a new key.
+/// Resolves the segments of a variable name to a user-defined key. A segment that matches an
+/// existing key refers to that key. Any other segment is lowercased to form a new key.
 fn user_defined_key(tree: &Map<String, Value>, mut path: Vec<String>, parts: &[&str]) -> Target {
     for part in parts {
         let existing = table_at(tree, &path)
@@ -459,8 +464,8 @@ fn table_at<'a>(tree: &'a Map<String, Value>, path: &[String]) -> Option<&'a Map
     Some(table)
 }
 
-/// Returns whether a key or table name matches a segment of an environment variable's name. The comparison
-/// ignores case and treats non-alphanumeric characters as underscores.
+/// Returns whether a key or table name matches a segment of an environment variable's name. The
+/// comparison ignores case and treats non-alphanumeric characters as underscores.
 fn segment_matches(name: &str, part: &str) -> bool {
     let normalize = |text: &str| {
         text.chars()

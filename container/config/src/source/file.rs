@@ -24,8 +24,8 @@ pub(crate) struct ConfigFile {
 }
 
 impl ConfigFile {
-    /// Parses the text of a TOML file. `number` is the file's index in the list of loaded configuration
-    /// files.
+    /// Parses the text of a TOML file. `number` is the file's index in the list of loaded
+    /// configuration files.
     pub(crate) fn from_text(number: usize, name: &str, text: &str) -> Result<Self, ConfigError> {
         // Strip the byte order mark that some editors write.
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -95,8 +95,8 @@ impl ConfigFile {
     }
 }
 
-/// Reads the main configuration file and the file of each active profile. Profile files are next to the main
-/// file: for `config.toml`, the `prod` profile is read from `config.prod.toml`.
+/// Reads the main configuration file and the file of each active profile. Profile files are next to
+/// the main file: for `config.toml`, the `prod` profile is read from `config.prod.toml`.
 pub(crate) fn read_all(
     path: &Path,
     environment: &HashMap<String, String>,

@@ -1,5 +1,5 @@
-//! Expands the placeholders `${env:NAME}`, `${file:PATH}` and `${table.key}`. Each accepts a `:-default`
-//! suffix. `$${` escapes a literal `${`.
+//! Expands the placeholders `${env:NAME}`, `${file:PATH}` and `${table.key}`. Each accepts a
+//! `:-default` suffix. `$${` escapes a literal `${`.
 //!
 //! Values from environment variables and referenced files are never expanded further.
 
@@ -19,8 +19,8 @@ use crate::schema::{self, Shape};
 pub(crate) struct PlaceholderError {
     pub(crate) placeholder: String,
     pub(crate) reason: String,
-    /// The path of the key that the placeholder refers to. Set only if expansion failed because that key is
-    /// undefined.
+    /// The path of the key that the placeholder refers to. Set only if expansion failed because
+    /// that key is undefined.
     pub(crate) undefined: Option<Vec<String>>,
 }
 
@@ -38,8 +38,8 @@ impl From<String> for LookupError {
     }
 }
 
-/// Expands all placeholders in `tree`. Returns the key path and error for each string that cannot be
-/// expanded. Such strings are left unchanged.
+/// Expands all placeholders in `tree`. Returns the key path and error for each string that cannot
+/// be expanded. Such strings are left unchanged.
 pub(crate) fn expand(
     tree: &mut Map<String, Value>,
     environment: &HashMap<String, String>,
@@ -55,7 +55,8 @@ pub(crate) fn expand(
     let mut errors = Vec::new();
     for (key, value) in tree.iter_mut() {
         expander.walk(value, &mut vec![key.clone()], &mut errors);
-        // Open tables, such as those of beans, keep their empty values, because a bean may require a key whose value is empty.
+        // Open tables, such as those of beans, keep their empty values, because a bean may require
+        // a key whose value is empty.
         if schema::table(key).is_some_and(|table| table.shape != Shape::Open) {
             unset_empty_defaults(value, &original[key]);
         }
@@ -64,7 +65,8 @@ pub(crate) fn expand(
     errors
 }
 
-/// Removes each key whose value is empty because it consists only of a placeholder with an empty default.
+/// Removes each key whose value is empty because it consists only of a placeholder with an empty
+/// default.
 fn unset_empty_defaults(expanded: &mut Value, original: &Value) {
     let (ValueKind::Table(expanded), ValueKind::Table(original)) =
         (&mut expanded.kind, &original.kind)
@@ -91,10 +93,12 @@ struct Expander<'a> {
 
 /// Maximum number of placeholders expanded for one value. Guards against exponential expansion.
 const MAX_EXPANSIONS: usize = 1_000;
-/// Maximum depth to which placeholders may be nested, through default values or references to other keys.
+/// Maximum depth to which placeholders may be nested, through default values or references to other
+/// keys.
 const MAX_DEPTH: usize = 32;
 
-/// The variables, files and keys that were substituted into one configuration value, without duplicates.
+/// The variables, files and keys that were substituted into one configuration value, without
+/// duplicates.
 #[derive(Default)]
 struct Substitutions {
     all: Vec<Substitution<'static>>,
@@ -158,8 +162,8 @@ impl Expander<'_> {
         }
     }
 
-    /// Expands the placeholders in `text`. `stack` lists the keys that are currently being expanded, and is
-    /// used to detect circular references.
+    /// Expands the placeholders in `text`. `stack` lists the keys that are currently being
+    /// expanded, and is used to detect circular references.
     fn expand_text(
         &self,
         text: &str,
@@ -236,8 +240,8 @@ impl Expander<'_> {
         }
     }
 
-    /// Returns the value of the variable, file or key that a placeholder refers to, or `None` if it does not
-    /// exist.
+    /// Returns the value of the variable, file or key that a placeholder refers to, or `None` if it
+    /// does not exist.
     fn lookup(
         &self,
         name: &str,

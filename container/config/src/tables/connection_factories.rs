@@ -26,11 +26,11 @@ const ALL_PREFETCH: &str = "jms.prefetchPolicy.all";
 #[table(name = "connection_factories", shape = Named, finish)]
 #[non_exhaustive]
 pub struct ConnectionFactoryConfig {
-    /// The broker URL, with optional query parameters: `vm://NAME` for an in-process broker, `tcp://HOST:PORT`
-    /// for Corriere or ActiveMQ, `rabbitmq://HOST:PORT` for RabbitMQ, `postgres://HOST/DATABASE`
-    /// for PostgreSQL, `kafka://HOST:PORT` for Kafka, `nats://HOST:PORT` for NATS,
-    /// `failover:(URL,URL)` for one of several
-    /// brokers, `discovery:(multicast://default)` for an announced broker, or `peer://GROUP/NAME`.
+    /// The broker URL, with optional query parameters: `vm://NAME` for an in-process broker,
+    /// `tcp://HOST:PORT` for Corriere or ActiveMQ, `rabbitmq://HOST:PORT` for RabbitMQ,
+    /// `postgres://HOST/DATABASE` for PostgreSQL, `kafka://HOST:PORT` for Kafka, `nats://HOST:PORT`
+    /// for NATS, `failover:(URL,URL)` for one of several brokers, `discovery:(multicast://default)`
+    /// for an announced broker, or `peer://GROUP/NAME`.
     #[key(
         expects = "a broker URL such as \"vm://local\"",
         equivalent = "`spring.activemq.broker-url`"
@@ -89,14 +89,15 @@ pub struct ConnectionFactoryConfig {
 #[derive(Clone, Debug, Table)]
 #[non_exhaustive]
 pub struct ClientTlsConfig {
-    /// The PEM file with the CAs that may issue the broker's certificate. If unset, the operating system's trust
-    /// store is used.
+    /// The PEM file with the CAs that may issue the broker's certificate. If unset, the operating
+    /// system's trust store is used.
     #[key(equivalent = "`trustStore`")]
     pub ca: Option<PathBuf>,
     /// The PEM file with the client's certificate chain, if the broker requires one.
     #[key(equivalent = "`keyStore`")]
     pub certificate: Option<PathBuf>,
-    /// The PEM file with the unencrypted private key. If unset, the key is read from the `certificate` file.
+    /// The PEM file with the unencrypted private key. If unset, the key is read from the
+    /// `certificate` file.
     pub private_key: Option<PathBuf>,
 }
 
@@ -104,8 +105,8 @@ pub struct ClientTlsConfig {
 #[derive(Clone, Debug, Table)]
 #[non_exhaustive]
 pub struct PrefetchConfig {
-    /// Number of messages prefetched by a queue consumer. With `0`, each message is pulled on demand. Listeners
-    /// use their own `prefetch` setting.
+    /// Number of messages prefetched by a queue consumer. With `0`, each message is pulled on
+    /// demand. Listeners use their own `prefetch` setting.
     #[key(default = 100, activemq = 1000, max = MAXIMUM_PREFETCH)]
     #[key(equivalent = "`jms.prefetchPolicy.queuePrefetch`")]
     pub queue: Option<u32>,
@@ -245,7 +246,8 @@ impl ConnectionFactoryConfig {
         .collect()
     }
 
-    /// Reports an error for each setting that is given both as a configuration key and as a URL option.
+    /// Reports an error for each setting that is given both as a configuration key and as a URL
+    /// option.
     fn finish(self, table: &TableReader<'_>) -> Option<Self> {
         let (_, query) = split_options(&self.url.value);
         let in_url: Vec<_> = query

@@ -22,8 +22,8 @@ pub struct DataSourceConfig {
     /// The keys that the table sets.
     #[key(computed = ExplicitKeys::of)]
     pub explicit: ExplicitKeys,
-    /// The database URL: `postgres://…`, `mysql://…`, `mariadb://…` or `sqlite:FILE`. Requires the Cargo feature
-    /// `postgres`, `mysql` or `sqlite`.
+    /// The database URL: `postgres://…`, `mysql://…`, `mariadb://…` or `sqlite:FILE`. Requires the
+    /// Cargo feature `postgres`, `mysql` or `sqlite`.
     #[key(expects = "a database URL such as \"postgres://user:password@host/shop\"")]
     #[key(equivalent = "`spring.datasource.url`")]
     pub url: Setting<Password>,

@@ -11,13 +11,14 @@ use super::ListenerOptions;
 use crate::table::Table;
 use crate::{AckMode, Concurrency, Setting};
 
-/// Settings shared by a group of listeners. A listener uses the `default` container unless it sets `container`.
+/// Settings shared by a group of listeners. A listener uses the `default` container unless it sets
+/// `container`.
 #[derive(Clone, Debug, Table)]
 #[table(name = "listener_containers", shape = Named, default)]
 #[non_exhaustive]
 pub struct ListenerContainerConfig {
-    /// Whether the listener is part of the application. The destinations and beans of a disabled listener need
-    /// not exist.
+    /// Whether the listener is part of the application. The destinations and beans of a disabled
+    /// listener need not exist.
     #[key(default = true, equivalent = "`spring.jms.listener.auto-startup`")]
     pub enabled: Setting<bool>,
     /// The connection factory to use. Optional if the application defines only one connection
@@ -27,8 +28,8 @@ pub struct ListenerContainerConfig {
         equivalent = "`DefaultJmsListenerContainerFactory`"
     )]
     pub connection_factory: Option<Setting<String>>,
-    /// Minimum and maximum number of workers per listener, such as `"2-8"`. A single number sets the maximum. A
-    /// topic listener that is not `shared` always has one worker.
+    /// Minimum and maximum number of workers per listener, such as `"2-8"`. A single number sets
+    /// the maximum. A topic listener that is not `shared` always has one worker.
     #[key(
         default = "1",
         equivalent = "`spring.jms.listener.min-concurrency`, `max-concurrency`"
@@ -44,7 +45,8 @@ pub struct ListenerContainerConfig {
         equivalent = "`consumer.prefetchSize`"
     )]
     pub prefetch: Option<u32>,
-    /// The converter for payloads and replies: a key of `[message_converters]` or a converter type name.
+    /// The converter for payloads and replies: a key of `[message_converters]` or a converter type
+    /// name.
     #[key(
         default = "json",
         refers_to = "a message converter",

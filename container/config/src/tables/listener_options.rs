@@ -29,8 +29,8 @@ pub struct ListenerOptions {
     /// if it is the reply to a request.
     #[key(default = true)]
     pub inherit_group: bool,
-    /// Number of consecutive failed reconnect attempts after which the listener stops. By default, it retries
-    /// indefinitely.
+    /// Number of consecutive failed reconnect attempts after which the listener stops. By default,
+    /// it retries indefinitely.
     #[key(positive, equivalent = "`FixedBackOff.maxAttempts`")]
     pub maximum_recovery_attempts: Option<u32>,
     /// How long a handler may run. After this timeout, the handler is cancelled and the delivery
@@ -41,8 +41,8 @@ pub struct ListenerOptions {
     /// considered stalled. A stalled listener logs a warning and reports its health as degraded.
     #[key(default = "60s", positive)]
     pub stall_threshold: Duration,
-    /// The bean that decides what happens to failed messages. By default, the bean named `error_handler` is used
-    /// if it exists.
+    /// The bean that decides what happens to failed messages. By default, the bean named
+    /// `error_handler` is used if it exists.
     #[key(
         refers_to = "an error handler bean",
         equivalent = "`errorHandler`, `exceptionListener`"
@@ -194,7 +194,8 @@ struct Switch {
 
 impl Switch {
     fn finish(self, table: &TableReader<'_>) -> Option<Self> {
-        // A listener that has the table itself does not inherit `enabled = false` from its container.
+        // A listener that has the table itself does not inherit `enabled = false` from its
+        // container.
         let is_off = self.enabled == Some(false) && table.get("enabled").is_some();
         if is_off { None } else { Some(self) }
     }

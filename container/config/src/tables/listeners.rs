@@ -46,16 +46,16 @@ pub struct ListenerConfig {
     /// not set, a durable subscription is named after the listener's id.
     #[key(equivalent = "`spring.jms.subscription-durable`")]
     pub durable: Option<Setting<bool>>,
-    /// Whether all workers and application instances that use the same `subscription` divide the topic's messages
-    /// among them. A shared subscription needs no client id.
+    /// Whether all workers and application instances that use the same `subscription` divide the
+    /// topic's messages among them. A shared subscription needs no client id.
     #[key(equivalent = "`DefaultJmsListenerContainerFactory.setSubscriptionShared`")]
     pub shared: Option<Setting<bool>>,
-    /// The name of the durable or shared subscription. A durable subscription retains messages while the
-    /// application is offline.
+    /// The name of the durable or shared subscription. A durable subscription retains messages
+    /// while the application is offline.
     #[key(expects = "a name", equivalent = "`@JmsListener(subscription)`")]
     pub subscription: Option<Setting<String>>,
-    /// The client id that owns the durable subscription. Overrides the connection factory's client id. Listeners
-    /// with the same client id share a connection.
+    /// The client id that owns the durable subscription. Overrides the connection factory's client
+    /// id. Listeners with the same client id share a connection.
     #[key(
         expects = "a name",
         equivalent = "`DefaultJmsListenerContainerFactory.setClientId`"
@@ -69,7 +69,8 @@ pub struct ListenerConfig {
     /// six fields if it starts with a field for the seconds. Replaces the attribute's `every`.
     #[key(expects = "a cron expression", equivalent = "`@Scheduled(cron)`")]
     pub cron: Option<Setting<String>>,
-    /// The time zone of `cron`: `UTC`, `system` or a name such as `Europe/Rome`. It is UTC by default.
+    /// The time zone of `cron`: `UTC`, `system` or a name such as `Europe/Rome`. It is UTC by
+    /// default.
     #[key(expects = "a time zone", equivalent = "`@Scheduled(zone)`")]
     pub zone: Option<Setting<String>>,
     /// The schedule of a recurring job, as a fixed interval. Intervals are counted from the start

@@ -60,7 +60,8 @@ pub struct Configuration {
     pub templates: Named<TemplateConfig>,
     /// The shared listener settings from the `[listener_containers.NAME]` tables.
     pub listener_containers: Named<ListenerContainerConfig>,
-    /// The settings of each listener, from its `[listeners.ID]` table, its attribute and its container.
+    /// The settings of each listener, from its `[listeners.ID]` table, its attribute and its
+    /// container.
     pub listeners: Named<ListenerConfig>,
     /// The beans defined in `[beans.NAME]` tables.
     pub beans: Named<BeanConfig>,

@@ -35,8 +35,8 @@ struct RedeliveryConfig {
     /// Maximum delay before a redelivery.
     #[key(equivalent = "`jms.redeliveryPolicy.maximumRedeliveryDelay`")]
     maximum_delay: Option<Duration>,
-    /// Maximum variation of each delay in either direction, in percent. Spreads out the redeliveries of messages
-    /// that failed together.
+    /// Maximum variation of each delay in either direction, in percent. Spreads out the
+    /// redeliveries of messages that failed together.
     #[key(default = 0, max = 100)]
     #[key(
         equivalent = "`jms.redeliveryPolicy.useCollisionAvoidance`, `collisionAvoidancePercent`"

@@ -37,14 +37,15 @@ pub struct TemplateConfig {
     /// How long a request/reply call may take, including connecting and sending.
     #[key(default = "30s", positive)]
     pub reply_timeout: Duration,
-    /// A fixed queue for replies, which application instances can share. If it is not set, the template uses a
-    /// temporary queue.
+    /// A fixed queue for replies, which application instances can share. If it is not set, the
+    /// template uses a temporary queue.
     #[key(refers_to = "a queue")]
     pub reply_destination: Option<Setting<String>>,
     /// Whether a receive from a topic skips messages published on this template's connection.
     #[key(default = false, equivalent = "`JmsTemplate.pubSubNoLocal`")]
     pub no_local: bool,
-    /// The converter between values and messages: a key of `[message_converters]` or a converter type name.
+    /// The converter between values and messages: a key of `[message_converters]` or a converter
+    /// type name.
     #[key(
         default = "json",
         refers_to = "a message converter",
@@ -73,7 +74,8 @@ pub struct TemplateConfig {
         equivalent = "`spring.jms.template.session.transacted`"
     )]
     pub transacted: bool,
-    /// Maximum number of pooled sessions, which also limits the number of concurrent sends outside handlers.
+    /// Maximum number of pooled sessions, which also limits the number of concurrent sends outside
+    /// handlers.
     #[key(default = 128, min = 1, max = 65_536)]
     #[key(
         equivalent = "`spring.jms.cache.session-cache-size`, `spring.activemq.pool.max-sessions-per-connection`"

@@ -1,5 +1,5 @@
-// The dead letters, grouped by listener and cause. The groups are counts that the service caches, so the timer refreshes
-// them. Letters are read only on request.
+// The dead letters, grouped by listener and cause. The groups are counts that the service caches,
+// so the timer refreshes them. Letters are read only on request.
 
 import { allInstances, amount, blank, errorText, listenerLink, listenerWithHold, pagedList, relativeTime, searchForm, sentence, sum } from "../parts.js";
 import { bulkButtons, deadPlace, messageTable, readPage } from "../selection.js";
@@ -11,7 +11,10 @@ import { announceChange, badge, button, card, empty, heading, link, notice, with
 
 const letters = (it) => `${amount(it)} dead ${it.count === 1 ? "letter" : "letters"}`;
 
-/** Returns the groups of a summary. A broker that cannot list the letters has one group without a cause. */
+/**
+ * Returns the groups of a summary. A broker that cannot list the letters has one group without a
+ * cause.
+ */
 export function causesOf({ listener, can_list, count, is_complete, is_shared, groups = [] }) {
   if (!can_list && count > 0) return [{ listener, count, is_complete, is_shared }];
   return groups.map((group) => ({ ...group, listener, is_complete }));
@@ -45,7 +48,10 @@ function listenerCard(summary, listeners) {
   );
 }
 
-/** Returns the dead-letter queues that have more letters than the listeners account for, as after one has been removed. */
+/**
+ * Returns the dead-letter queues that have more letters than the listeners account for, as after
+ * one has been removed.
+ */
 export function unclaimedQueues(queues, summaries) {
   const claimed = (name) => summaries.filter((it) => !it.is_collected && it.queues?.includes(name));
   const hasMore = ({ name, waiting }) => claimed(name).every((it) => it.is_complete) && waiting.amount?.count > sum(claimed(name), (it) => it.count);

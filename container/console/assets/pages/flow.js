@@ -41,7 +41,8 @@ function tiles(listeners, overview) {
   const total = (name) => sum(listeners, (it) => it[name]);
   // Listeners of one queue see the same messages, but each subscription has its own.
   const backlogs = new Map(listeners.map((it) => [it.destination.startsWith("topic:") ? it.id : it.destination, it.backlog]));
-  // The listeners' counts are as new as the diagram's, but only the overview counts a shared queue once.
+  // The listeners' counts are as new as the diagram's, but only the overview counts a shared queue
+  // once.
   const added = addAmounts(listeners.map((it) => it.dead_letters));
   const deadLetters = added && !added.is_shared ? added : overview.dead_letters;
   return [
@@ -68,7 +69,8 @@ function heldCard(listeners) {
 
 function errorCard(listeners) {
   const all = listeners.flatMap(({ id, errors }) => errors.map((it, rank) => ({ ...it, listener: id, rank })));
-  // Each listener's latest error is chosen first, so that one that fails all the time does not hide the others.
+  // Each listener's latest error is chosen first, so that one that fails all the time does not hide
+  // the others.
   const latest = all.sort((a, b) => a.rank - b.rank || b.at - a.at).slice(0, MAX_ROWS).sort((a, b) => b.at - a.at);
   const content = latest.length > 0 ? table(ERROR_COLUMNS, latest) : empty("No handler has failed.");
   return card(["Latest errors", serviceScope()], null, content);

@@ -153,7 +153,10 @@ function settingList({ destination, saga, settings, limits: { rate_limit, shared
   ]);
 }
 
-/** Charts the totals of all instances. No process has their history, so it begins when the page opens. */
+/**
+ * Charts the totals of all instances. No process has their history, so it begins when the page
+ * opens.
+ */
 function totalCharts(signal) {
   const charts = chartPair(RATES, BACKLOG, signal);
   let samples = [];

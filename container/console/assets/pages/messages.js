@@ -1,4 +1,5 @@
-// The queues and their messages by state. The timer refreshes the counts, but messages are read only on request.
+// The queues and their messages by state. The timer refreshes the counts, but messages are read
+// only on request.
 
 import { adviceOnNoMatch, conditionList, filterOf } from "../conditions.js";
 import { addAmounts, allInstances, amount, blank, capitalize, listenerLink, listenerWithHold, pagedList, searchForm, sentence, sum } from "../parts.js";
@@ -173,7 +174,10 @@ function searchPage(filter, signal) {
   const results = h("div.stack", empty("Searching…"));
   let current;
 
-  /** Searches the next part of each place, one at a time so that the database stays free for the listeners. */
+  /**
+   * Searches the next part of each place, one at a time so that the database stays free for the
+   * listeners.
+   */
   async function proceed(places, chosen = places) {
     for (const place of chosen.filter((it) => it.isOpen)) {
       if (signal.aborted || places !== current) return;

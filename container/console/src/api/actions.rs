@@ -1,4 +1,5 @@
-//! Runs, retries, deletes and dead-letters selected messages. An action continues after the request that started it has ended.
+//! Runs, retries, deletes and dead-letters selected messages. An action continues after the request
+//! that started it has ended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -155,8 +156,8 @@ async fn act(
     begin(&service, caller, action).await
 }
 
-/// Returns the message ids of a small selection, for the audit trail. The handlers' log names messages by these ids, whereas
-/// the id of a row means nothing once the row is deleted.
+/// Returns the message ids of a small selection, for the audit trail. The handlers' log names
+/// messages by these ids, whereas the id of a row means nothing once the row is deleted.
 async fn message_ids(filter: &Filter, selection: &Selection) -> String {
     if filter
         .ids
@@ -208,7 +209,8 @@ pub(super) async fn retry_edited(
         edit = edit.remove_property(name);
     }
     for (name, TypedValue(value)) in request.set_properties {
-        // An operator may set the message group, although its property has a reserved name. The console allows the same in a send, through a separate field.
+        // An operator may set the message group, although its property has a reserved name. The
+        // console allows the same in a send, through a separate field.
         if name != "JMSXGroupID" {
             check_property_name(&name)?;
         }
@@ -230,7 +232,8 @@ pub(super) async fn show(
     Ok(Json(find(&service, id).await?))
 }
 
-/// Stops an action after its current step, or when its running handlers have returned. The remaining messages stay as they are.
+/// Stops an action after its current step, or when its running handlers have returned. The
+/// remaining messages stay as they are.
 pub(super) async fn stop(
     Extension(service): WithService,
     Extension(caller): WithCaller,

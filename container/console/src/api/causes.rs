@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::{ListenerPath, WithService};
 use crate::error::ApiResult;
 
-/// Returns the latest count of each listener, which can be a minute old if the listener has very many dead letters.
+/// Returns the latest count of each listener, which can be a minute old if the listener has very
+/// many dead letters.
 pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
     let counts = service.counts().await;
     let describe = |listener: &str| match counts.of(listener).summary.as_deref() {

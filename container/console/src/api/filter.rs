@@ -1,6 +1,7 @@
 //! Turns the parameters of a request into a selection of messages.
 //!
-//! A queue's name and a message's id can contain any character, so they are passed as parameters instead of in the URL's path.
+//! A queue's name and a message's id can contain any character, so they are passed as parameters
+//! instead of in the URL's path.
 
 use std::fmt::{self, Write};
 use std::time::{Duration, Instant};
@@ -18,9 +19,11 @@ use crate::view::Viewer;
 
 /// The time limit for counting messages, if the search has to decode or redact each message.
 const MAX_VIEWING_TIME: Duration = Duration::from_secs(12);
-/// The number of messages that are examined for one page, if each message must first be decoded or redacted.
+/// The number of messages that are examined for one page, if each message must first be decoded or
+/// redacted.
 const SEARCHED_VIEWS: u64 = 1_000;
-/// The maximum number of conditions in a request. The number is limited because each condition may read every payload again.
+/// The maximum number of conditions in a request. The number is limited because each condition may
+/// read every payload again.
 const MAX_CONDITIONS: usize = 16;
 
 #[derive(Deserialize)]
@@ -28,13 +31,15 @@ pub(super) struct StatePath {
     state: String,
 }
 
-/// The parameters that select messages, in a query string or in a body. Each request uses some of them.
+/// The parameters that select messages, in a query string or in a body. Each request uses some of
+/// them.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Filter {
     pub(super) listener: Option<String>,
     pub(super) queue: Option<String>,
-    /// Whether every message is selected. An action that has no other condition must set this field, so that a script's mistake cannot delete everything.
+    /// Whether every message is selected. An action that has no other condition must set this
+    /// field, so that a script's mistake cannot delete everything.
     #[serde(default)]
     pub(super) all: bool,
     pub(super) search: Option<String>,
@@ -63,7 +68,8 @@ impl Filter {
     }
 }
 
-/// Deserializes the conditions from an array, or from a string that contains the array as JSON. The string form is needed because a query string cannot hold an array.
+/// Deserializes the conditions from an array, or from a string that contains the array as JSON. The
+/// string form is needed because a query string cannot hold an array.
 fn array_or_json_text<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<Condition>, D::Error> {
@@ -81,11 +87,13 @@ pub(super) struct Selected<'a> {
     pub(super) state: State,
     /// The listener whose converter shows the payloads.
     pub(super) listener: Option<String>,
-    /// The selection without `view_conditions`. If there are such conditions, the selection also lacks the limit, because the limit must be applied after them.
+    /// The selection without `view_conditions`. If there are such conditions, the selection also
+    /// lacks the limit, because the limit must be applied after them.
     pub(super) selection: Selection,
     /// The conditions that must be matched against the messages as the operator sees them.
     ///
-    /// Matching the stored bytes would miss decoded values. It would also let an operator discover a redacted value, by searching for guesses until one matches.
+    /// Matching the stored bytes would miss decoded values. It would also let an operator discover
+    /// a redacted value, by searching for guesses until one matches.
     view_conditions: Vec<Condition>,
 }
 
@@ -96,7 +104,8 @@ pub(super) struct ViewedPage {
     pub(super) views: Vec<Message>,
     pub(super) examined: u64,
     pub(super) next: Option<String>,
-    /// Whether the page is complete. This is `false` if the broker hides messages, or if a condition needed a schema that was unavailable.
+    /// Whether the page is complete. This is `false` if the broker hides messages, or if a
+    /// condition needed a schema that was unavailable.
     pub(super) is_complete: bool,
     /// The position of each of `messages` in the unfiltered listing, starting at 1.
     positions: Vec<u64>,
@@ -191,7 +200,8 @@ impl<'a> Selected<'a> {
             .clamp(1, SEARCHED_VIEWS) as usize;
         let page = self.read(cursor, SEARCHED_VIEWS).await?;
         match page.positions.get(limit) {
-            // There are more matches than fit on the page. Read again and stop just before the first extra match, so that the returned cursor continues with that match.
+            // There are more matches than fit on the page. Read again and stop just before the
+            // first extra match, so that the returned cursor continues with that match.
             Some(surplus) => self.read(cursor, surplus - 1).await,
             None => Ok(page),
         }
@@ -255,7 +265,9 @@ impl<'a> Selected<'a> {
             ids.extend(page.messages.into_iter().map(|message| message.id));
             cursor = page.next;
             if cursor.is_none() || started_at.elapsed() >= MAX_VIEWING_TIME {
-                // Always set a limit, because an action with a limit counts its messages first. Browsing a queue can also list retries and reminders, and the count leaves them out.
+                // Always set a limit, because an action with a limit counts its messages first.
+                // Browsing a queue can also list retries and reminders, and the count leaves them
+                // out.
                 let limit = self.filter.limit.unwrap_or(u64::MAX);
                 return Ok((
                     self.selection.clone().ids(ids).limit(limit),

@@ -95,7 +95,8 @@ pub(super) async fn run(
 }
 
 async fn send_trigger(settings: &ContainerSettings) -> Result<(), corriere_core::JmsError> {
-    // Only one connection at a time can use a client id, so this connection must not take the listener's id.
+    // Only one connection at a time can use a client id, so this connection must not take the
+    // listener's id.
     let connection = settings
         .factory
         .clone()

@@ -242,7 +242,8 @@ fn limits(container: &ListenerContainer) -> Value {
 
 /// Returns the reasons why the listener is held back.
 ///
-/// If the listener is paused, the pause is the only entry. Otherwise there is one entry for each instance in which the listener is held back.
+/// If the listener is paused, the pause is the only entry. Otherwise there is one entry for each
+/// instance in which the listener is held back.
 pub(super) fn holds(
     service: &Service,
     instances: &Instances,
@@ -278,7 +279,8 @@ pub(super) fn holds(
 
 /// Returns the number of a listener's retries.
 ///
-/// The `stored` count is used if it is complete or above zero. Otherwise the result is the number of retries that this process knows about.
+/// The `stored` count is used if it is complete or above zero. Otherwise the result is the number
+/// of retries that this process knows about.
 fn retrying(
     stored: Option<Amount>,
     instances: &Instances,

@@ -85,7 +85,8 @@ pub(super) async fn list(
 
 /// Counts the selected messages.
 ///
-/// The response includes their ids. A client can pass the ids to an action on any instance, and that action then affects only the counted messages.
+/// The response includes their ids. A client can pass the ids to an action on any instance, and
+/// that action then affects only the counted messages.
 pub(super) async fn count(
     Extension(service): WithService,
     Path(path): Path<StatePath>,

@@ -1,5 +1,6 @@
-//! The routes below `/api/v1`. The guide's chapter on the console lists them. A handler may touch only the console's `Service`
-//! and the `Caller` that `routes` has admitted, and shows payloads only through a `Viewer`.
+//! The routes below `/api/v1`. The guide's chapter on the console lists them. A handler may touch
+//! only the console's `Service` and the `Caller` that `routes` has admitted, and shows payloads
+//! only through a `Viewer`.
 //!
 //! Times are milliseconds since the Unix epoch, and durations name their unit.
 
@@ -25,12 +26,13 @@ use serde::Deserialize;
 
 use crate::error::ApiError;
 
-/// Extracts the console's `Service`, which `routes::guard` adds to each request together with the `Caller`.
+/// Extracts the console's `Service`, which `routes::guard` adds to each request together with the
+/// `Caller`.
 type WithService = axum::Extension<Arc<crate::service::Service>>;
 type WithCaller = axum::Extension<crate::access::Caller>;
 
-/// The listener's id in a path. Parameters are extracted by name, because the prefix under which the console is mounted can
-/// have parameters too.
+/// The listener's id in a path. Parameters are extracted by name, because the prefix under which
+/// the console is mounted can have parameters too.
 #[derive(Deserialize)]
 struct ListenerPath {
     listener: String,

@@ -23,7 +23,8 @@ pub(super) struct RowPath {
     row: i64,
 }
 
-/// Returns the name of each data source and its number of failing rows, without asking the database.
+/// Returns the name of each data source and its number of failing rows, without asking the
+/// database.
 pub(super) fn summary(service: &Service) -> Vec<Value> {
     let describe = |(name, outbox): (&str, Arc<Outbox>)| json!({ "name": name, "failing": outbox.last_status().failing });
     outboxes(service).into_iter().map(describe).collect()

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::{WithCaller, WithService};
 use crate::instances::Instances;
 
-/// The maximum number of listener problems that the overview describes. The number is limited because every listener has a problem during an outage.
+/// The maximum number of listener problems that the overview describes. The number is limited
+/// because every listener has a problem during an outage.
 const MAX_PROBLEMS: usize = 3;
 
 pub(super) async fn overview(

@@ -1,6 +1,7 @@
 //! Lists, retries and aborts the instances of sagas.
 //!
-//! A state is the name of the enum variant that an instance is in, or an empty string if the saga's type is not an enum.
+//! A state is the name of the enum variant that an instance is in, or an empty string if the saga's
+//! type is not an enum.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -22,7 +22,8 @@ use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
 
-/// The prefixes of the property names that an operator must not set. Such properties could repeat a message endlessly, replace another message, or forge the sender.
+/// The prefixes of the property names that an operator must not set. Such properties could repeat a
+/// message endlessly, replace another message, or forge the sender.
 const RESERVED_PREFIXES: [&str; 6] = ["JMS", "AMQ_", "_AMQ", "scheduledJobId", "corriere", "dlq"];
 
 #[derive(Deserialize)]
@@ -94,7 +95,8 @@ pub(super) async fn send(
 
     let converter: &dyn Any = &*container.settings().converter;
     let sent = if converter.is::<JsonConverter>() {
-        // The payload is not parsed, because parsing would round numbers that have more digits than an `f64` can hold.
+        // The payload is not parsed, because parsing would round numbers that have more digits than
+        // an `f64` can hold.
         send.convert_and_send(&request.payload).await
     } else {
         let payload: Value =
@@ -129,7 +131,8 @@ pub(super) fn check_property_name(name: &str) -> ApiResult<()> {
     Ok(())
 }
 
-/// Returns the listeners that take messages from senders. A job is left out, because it receives only the messages that trigger its runs.
+/// Returns the listeners that take messages from senders. A job is left out, because it receives
+/// only the messages that trigger its runs.
 fn receivers(service: &Service) -> impl Iterator<Item = ListenerContainer> {
     service
         .registry
@@ -138,7 +141,8 @@ fn receivers(service: &Service) -> impl Iterator<Item = ListenerContainer> {
         .filter(|container| container.settings().job.is_none())
 }
 
-/// Returns whether other services can also receive a message that is sent to this listener. They can if they subscribe to the same topic, or use another consumer group on Kafka.
+/// Returns whether other services can also receive a message that is sent to this listener. They
+/// can if they subscribe to the same topic, or use another consumer group on Kafka.
 fn reaches_others(settings: &ContainerSettings, destination: &Destination) -> bool {
     let ContainerSettings {
         factory,
@@ -153,7 +157,8 @@ fn reaches_others(settings: &ContainerSettings, destination: &Destination) -> bo
     destination.is_topic() || group.is_some()
 }
 
-/// Returns the application's template for the broker of a listener, with the converter that the listener reads with.
+/// Returns the application's template for the broker of a listener, with the converter that the
+/// listener reads with.
 fn template_for(
     service: &Service,
     listener: &ContainerSettings,
@@ -163,7 +168,8 @@ fn template_for(
         match templates.find(|template| template.connection_factory().is_same(&listener.factory)) {
             Some(template) => JmsTemplate::clone(&template),
             None => {
-                // Only one connection at a time can use a client id, so this connection must not take the listener's id.
+                // Only one connection at a time can use a client id, so this connection must not
+                // take the listener's id.
                 let factory = listener.factory.clone().without_client_id();
                 JmsTemplate::builder(factory)
                     .send_chain(listener.send_chain.clone())

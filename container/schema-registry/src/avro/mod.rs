@@ -1,8 +1,11 @@
 //! Maps between Avro and ordinary serde types, which have the same shape as in JSON.
 //!
-//! `apache-avro` parses the schemas and encodes the values. Its serde mapping is not used, because that mapping needs specially designed types. For example, it accepts neither a `u64` for a `long`, nor a newtype in place of the wrapped value.
+//! `apache-avro` parses the schemas and encodes the values. Its serde mapping is not used, because
+//! that mapping needs specially designed types. For example, it accepts neither a `u64` for a
+//! `long`, nor a newtype in place of the wrapped value.
 //!
-//! Its decoder is not used either, because the decoder allocates whatever length a payload claims. The `read` module decodes the bytes itself.
+//! Its decoder is not used either, because the decoder allocates whatever length a payload claims.
+//! The `read` module decodes the bytes itself.
 
 mod names;
 mod read;
@@ -15,14 +18,17 @@ use apache_avro::schema::{Name, ResolvedSchema};
 use corriere_core::panic::catch_panic_sync;
 use serde_json::Value as Json;
 
-/// The limit on a decimal's size and scale. Converting between its bytes and its digits takes quadratic time.
+/// The limit on a decimal's size and scale. Converting between its bytes and its digits takes
+/// quadratic time.
 const MAX_DECIMAL_DIGITS: usize = 1000;
-/// The attribute to which a field's default is moved, so that the parser does not check the default.
+/// The attribute to which a field's default is moved, so that the parser does not check the
+/// default.
 const DEFAULT_ATTRIBUTE: &str = "corriere.default";
 
 pub(crate) struct AvroSchema {
     root: Schema,
-    /// The schemas of other subjects that `root` refers to. Each schema comes after the schemas that it depends on.
+    /// The schemas of other subjects that `root` refers to. Each schema comes after the schemas
+    /// that it depends on.
     referenced: Vec<Schema>,
     definitions: HashMap<Name, Schema>,
 }
@@ -56,7 +62,8 @@ impl AvroSchema {
         Ok(parsed)
     }
 
-    /// Returns `true` if the payload is the value itself. Confluent's serializers omit the length of top-level `bytes`.
+    /// Returns `true` if the payload is the value itself. Confluent's serializers omit the length
+    /// of top-level `bytes`.
     fn is_raw(&self) -> bool {
         matches!(self.root, Schema::Bytes)
     }
@@ -65,7 +72,8 @@ impl AvroSchema {
         self.referenced.iter().chain([&self.root]).collect()
     }
 
-    /// Resolves `schema` to its definition if it is a reference by name. Returns any other schema unchanged.
+    /// Resolves `schema` to its definition if it is a reference by name. Returns any other schema
+    /// unchanged.
     fn definition<'a>(&'a self, schema: &'a Schema) -> Result<&'a Schema, String> {
         let Schema::Ref { name } = schema else {
             return Ok(schema);
@@ -76,7 +84,9 @@ impl AvroSchema {
     }
 }
 
-/// Hides the defaults of a schema from the parser, which rejects a default of the wrong type. Registries accept such schemas, and a default matters only when the application sends a value without that field.
+/// Hides the defaults of a schema from the parser, which rejects a default of the wrong type.
+/// Registries accept such schemas, and a default matters only when the application sends a value
+/// without that field.
 fn with_unchecked_defaults(text: &str) -> String {
     // Invalid JSON is passed on unchanged, so that the Avro parser explains what is wrong with it.
     let Ok(mut schema) = serde_json::from_str(text) else {

@@ -1,7 +1,8 @@
-//! Accepts the same names as Confluent's clients, such as Debezium's namespace `shop-db.public.orders`.
+//! Accepts the same names as Confluent's clients, such as Debezium's namespace
+//! `shop-db.public.orders`.
 //!
-//! Avro's specification allows only identifiers as names. But a name never appears in a payload, and registries hold many
-//! names that are not identifiers.
+//! Avro's specification allows only identifiers as names. But a name never appears in a payload,
+//! and registries hold many names that are not identifiers.
 
 use apache_avro::AvroResult;
 use apache_avro::validator::{
@@ -12,8 +13,8 @@ use apache_avro::validator::{
 
 struct AnyName;
 
-/// Makes `apache-avro` accept any name. Its validators are global to the process, so if the application has already used
-/// `apache-avro` itself, the earlier rules stay.
+/// Makes `apache-avro` accept any name. Its validators are global to the process, so if the
+/// application has already used `apache-avro` itself, the earlier rules stay.
 pub(super) fn accept_any() {
     _ = set_schema_name_validator(Box::new(AnyName));
     _ = set_schema_namespace_validator(Box::new(AnyName));

@@ -1,7 +1,7 @@
 //! Reads Avro with its writer's schema.
 //!
-//! The target type takes the place of a reader's schema: serde matches fields and symbols by name, skips unknown fields,
-//! applies defaults and widens numbers.
+//! The target type takes the place of a reader's schema: serde matches fields and symbols by name,
+//! skips unknown fields, applies defaults and widens numbers.
 
 use apache_avro::schema::{InnerDecimalSchema, RecordField, UuidSchema};
 use apache_avro::{BigDecimal, Decimal, Schema, Uuid};
@@ -17,16 +17,20 @@ use serde::forward_to_deserialize_any;
 use super::{AvroSchema, MAX_DECIMAL_DIGITS};
 use crate::frame::take_long;
 
-/// The limit on nested records, arrays and maps. A recursive schema would otherwise let a payload overflow the stack.
+/// The limit on nested records, arrays and maps. A recursive schema would otherwise let a payload
+/// overflow the stack.
 const MAX_DEPTH: usize = 64;
-/// The number of values that any payload may contain. Each byte of the payload allows `VALUES_PER_BYTE` more.
+/// The number of values that any payload may contain. Each byte of the payload allows
+/// `VALUES_PER_BYTE` more.
 ///
-/// The limit is needed because a null or an empty record takes no bytes, so a few bytes could claim billions of values.
+/// The limit is needed because a null or an empty record takes no bytes, so a few bytes could claim
+/// billions of values.
 const FREE_VALUES: usize = 10_000;
 const VALUES_PER_BYTE: usize = 4;
 
 impl AvroSchema {
-    /// Calls `visit` with a deserializer for `payload`. An error has the path of the field, and the reason.
+    /// Calls `visit` with a deserializer for `payload`. An error has the path of the field, and the
+    /// reason.
     pub(crate) fn read(&self, payload: &[u8], visit: Visit<'_>) -> Result<(), (String, String)> {
         let without_path = |error: Error| (String::new(), error.to_string());
         let mut input = Input::new(self, payload);
@@ -34,7 +38,8 @@ impl AvroSchema {
         let outcome = visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(datum));
 
         if let Err(error) = outcome {
-            // Tracking the path of the current field is slow. The path is only needed for an error, so it is tracked in a second pass after the first pass has failed.
+            // Tracking the path of the current field is slow. The path is only needed for an error,
+            // so it is tracked in a second pass after the first pass has failed.
             let mut input = Input::new(self, payload);
             let mut track = serde_path_to_error::Track::new();
             let datum = input.datum(&self.root, 0).map_err(without_path)?;
@@ -218,7 +223,8 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
             Schema::Array(array) => {
                 let mut items = Items::new(self.input, &array.items, depth);
                 let value = visitor.visit_seq(&mut items)?;
-                // Deserializing a tuple stops after its last element, so check whether the array has more items.
+                // Deserializing a tuple stops after its last element, so check whether the array
+                // has more items.
                 if items.advance()? {
                     return Err(Error::custom("the array has too many items"));
                 }
@@ -238,7 +244,8 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
         }
     }
 
-    /// Reads a record as a Rust type without data, such as a unit struct. All fields of the record are skipped, just as unknown fields are skipped for any other type.
+    /// Reads a record as a Rust type without data, such as a unit struct. All fields of the record
+    /// are skipped, just as unknown fields are skipped for any other type.
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if !matches!(self.schema, Schema::Record(_)) {
             return self.deserialize_any(visitor);
@@ -263,7 +270,8 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
         visitor.visit_newtype_struct(self)
     }
 
-    /// Reads a Rust enum. The variant's name comes from an Avro symbol, a string, or the name of a record.
+    /// Reads a Rust enum. The variant's name comes from an Avro symbol, a string, or the name of a
+    /// record.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         _name: &'static str,

@@ -104,7 +104,8 @@ impl AvroSchema {
         }
     }
 
-    /// Selects the first branch of the union that takes the value unchanged, or else the branch that rounds the value least.
+    /// Selects the first branch of the union that takes the value unchanged, or else the branch
+    /// that rounds the value least.
     fn convert_union(&self, json: &Json, union: &UnionSchema) -> Result<Value, Mismatch> {
         let mut mismatches = Vec::new();
         let mut rounded = None;
@@ -183,7 +184,8 @@ impl AvroSchema {
     }
 }
 
-/// Converts `json` to a scalar of `schema`. Returns `None` if the value has another type or is out of range.
+/// Converts `json` to a scalar of `schema`. Returns `None` if the value has another type or is out
+/// of range.
 fn convert_scalar(json: &Json, schema: &Schema) -> Option<Value> {
     Some(match schema {
         Schema::Null if json.is_null() => Value::Null,

@@ -8,8 +8,8 @@ use sqlx::any::AnyRow;
 
 const MAX_KEY_BYTES: usize = 255;
 
-/// Returns `text` unchanged if it can be stored in a key column. Returns its SHA-256 hash if it is too long
-/// or contains a NUL character. The SQL function `send_bounded` does the same.
+/// Returns `text` unchanged if it can be stored in a key column. Returns its SHA-256 hash if it is
+/// too long or contains a NUL character. The SQL function `send_bounded` does the same.
 pub(crate) fn bounded(text: String) -> String {
     if text.len() <= MAX_KEY_BYTES && !text.contains('\0') {
         return text;
@@ -23,7 +23,8 @@ pub(crate) fn text(row: &AnyRow, index: usize) -> sqlx::Result<String> {
         .or_else(|_| Ok(String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>(index)?).into_owned()))
 }
 
-/// Reads a binary column. In SQLite, it holds text after someone has edited it with a string literal.
+/// Reads a binary column. In SQLite, it holds text after someone has edited it with a string
+/// literal.
 pub(crate) fn blob(row: &AnyRow, index: usize) -> sqlx::Result<Vec<u8>> {
     row.try_get::<Vec<u8>, _>(index)
         .or_else(|_| row.try_get::<String, _>(index).map(String::into_bytes))

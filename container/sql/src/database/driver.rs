@@ -22,7 +22,8 @@ pub trait Driver: Database {
         blob: Option<&[u8]>,
     ) -> BoxFuture<'a, sqlx::Result<u64>>;
 
-    /// Runs statements in one round trip, without preparing them, and returns the sum of their affected rows.
+    /// Runs statements in one round trip, without preparing them, and returns the sum of their
+    /// affected rows.
     #[doc(hidden)]
     fn execute_script(
         connection: &mut Self::Connection,

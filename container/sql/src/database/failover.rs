@@ -1,8 +1,10 @@
 //! Replaces the connections that lead to a former primary, and ends the work that waits on them.
 //!
-//! After a failover, the former primary may be a read-only standby. A connection to the standby stays open and answers every ping, so a pool would keep handing out that connection forever.
+//! After a failover, the former primary may be a read-only standby. A connection to the standby
+//! stays open and answers every ping, so a pool would keep handing out that connection forever.
 //!
-//! The former primary may also have vanished without closing its sockets. The renewer of the [leases](super::leases) detects and reports this case.
+//! The former primary may also have vanished without closing its sockets. The renewer of the
+//! [leases](super::leases) detects and reports this case.
 
 use std::io;
 use std::sync::Arc;
@@ -17,15 +19,19 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// The maximum age of a reused connection while the database refuses writes. Connections are still reused briefly, because reads may work.
+/// The maximum age of a reused connection while the database refuses writes. Connections are still
+/// reused briefly, because reads may work.
 const MAX_SUSPECT_AGE: Duration = Duration::from_secs(1);
-/// The timeout for a statement or a broker that does not respond. It applies even if there is no other sign of a failure.
+/// The timeout for a statement or a broker that does not respond. It applies even if there is no
+/// other sign of a failure.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for a ping. It is short, because a ping never waits for a lock.
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a released connection can be reused without another ping. The connection was already pinged when it was released.
+/// How long a released connection can be reused without another ping. The connection was already
+/// pinged when it was released.
 const PING_VALIDITY: Duration = Duration::from_millis(5);
-/// How long a released connection can be given to a handler without a ping. If the connection turns out to be dead, the handler's message is only delayed.
+/// How long a released connection can be given to a handler without a ping. If the connection turns
+/// out to be dead, the handler's message is only delayed.
 const HANDLER_PING_VALIDITY: Duration = Duration::from_millis(250);
 pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -34,7 +40,8 @@ pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Failover {
     activity: Arc<ServerActivity>,
     state: Mutex<State>,
-    /// The connections that were open at this time are dead. The time is set once a new connection works.
+    /// The connections that were open at this time are dead. The time is set once a new connection
+    /// works.
     lost_at: watch::Sender<Option<Instant>>,
     /// A reference count, with one clone for each [`Self::begin_recovery`] that has not ended.
     recoveries: Arc<()>,
@@ -46,7 +53,8 @@ enum State {
     Undisturbed,
     /// A server was read-only or unreachable, and no write has succeeded since.
     Suspected,
-    /// A write has succeeded again at this time. An older connection may still lead to the wrong server.
+    /// A write has succeeded again at this time. An older connection may still lead to the wrong
+    /// server.
     Recovered(Instant),
 }
 
@@ -71,9 +79,11 @@ impl Failover {
 
     /// Adds hooks to a pool that protect it against a failover.
     ///
-    /// The hooks report a read-only server. They also close connections that may lead to a read-only server or that do not answer.
+    /// The hooks report a read-only server. They also close connections that may lead to a
+    /// read-only server or that do not answer.
     ///
-    /// The pool's sockets belong to the runtime on which this method is called. The runtime of a task that uses the pool, such as an actix-web worker, may end before the pool does.
+    /// The pool's sockets belong to the runtime on which this method is called. The runtime of a
+    /// task that uses the pool, such as an actix-web worker, may end before the pool does.
     pub(crate) fn guard<DB: Database>(
         self: &Arc<Self>,
         source: &DataSource,
@@ -97,8 +107,8 @@ impl Failover {
             let source = source.clone();
             let runtime = runtime.clone();
             Box::pin(async move {
-                // A pool cannot choose the runtime on which it connects, so a connection that was opened on the caller's
-                // runtime is replaced.
+                // A pool cannot choose the runtime on which it connects, so a connection that was
+                // opened on the caller's runtime is replaced.
                 if runtime.id() != Handle::current().id()
                     && let Ok(own) = runtime
                         .spawn(async move { source.connect_with::<DB>().await })
@@ -113,8 +123,8 @@ impl Failover {
             })
         });
 
-        // The pool's own pings have no time limit. A connection whose ping hangs at its release would keep its place in the
-        // pool forever.
+        // The pool's own pings have no time limit. A connection whose ping hangs at its release
+        // would keep its place in the pool forever.
         let options =
             options
                 .test_before_acquire(false)
@@ -141,17 +151,22 @@ impl Failover {
         })
     }
 
-    /// Waits until `connection` has finished any statement that a cancelled caller left running. `open_at` is a time at which the connection was open. Returns whether the connection can be used again.
+    /// Waits until `connection` has finished any statement that a cancelled caller left running.
+    /// `open_at` is a time at which the connection was open. Returns whether the connection can be
+    /// used again.
     pub(super) async fn drain(&self, connection: &mut impl Connection, open_at: Instant) -> bool {
         let asked_at = Instant::now();
         let answer = self.activity.wait_for(open_at, connection.ping()).await;
-        // The MySQL driver can mistake the late answer to an abandoned request for the answer to the ping. A slow answer therefore does not count as success.
+        // The MySQL driver can mistake the late answer to an abandoned request for the answer to
+        // the ping. A slow answer therefore does not count as success.
         matches!(answer, Some(Ok(()))) && asked_at.elapsed() < PING_TIMEOUT
     }
 
-    /// Runs `release`, which returns a handler's connection to its pool, and gives up if the connection is dead.
+    /// Runs `release`, which returns a handler's connection to its pool, and gives up if the
+    /// connection is dead.
     ///
-    /// This replaces the extra ping that [`Self::guard`] otherwise sends before the pool's own ping.
+    /// This replaces the extra ping that [`Self::guard`] otherwise sends before the pool's own
+    /// ping.
     pub(super) async fn release_for_handler(
         &self,
         open_at: Instant,
@@ -162,7 +177,8 @@ impl Failover {
             .await;
     }
 
-    /// Checks whether a new connection leads to a read-only server, and if so, records that a failover is suspected.
+    /// Checks whether a new connection leads to a read-only server, and if so, records that a
+    /// failover is suspected.
     pub(super) fn examine<'c>(
         &'c self,
         dialect: Dialect,
@@ -179,7 +195,8 @@ impl Failover {
         })
     }
 
-    /// Records that a new connection works, and that the connections that were open at `lost_at` will never work again.
+    /// Records that a new connection works, and that the connections that were open at `lost_at`
+    /// will never work again.
     pub(crate) fn replace_connections(&self, lost_at: Instant) {
         let mut state = self.state.lock();
         if !matches!(*state, State::Suspected) {
@@ -189,7 +206,8 @@ impl Failover {
         self.lost_at.send_replace(Some(lost_at));
     }
 
-    /// Runs `work`, but fails as soon as the connections that were open at `since` turn out to be dead.
+    /// Runs `work`, but fails as soon as the connections that were open at `since` turn out to be
+    /// dead.
     pub(crate) async fn unless_lost<T>(
         &self,
         since: Instant,
@@ -205,9 +223,11 @@ impl Failover {
         }
     }
 
-    /// Runs `request` with a [timeout](in_time), and restarts it whenever the connections are replaced.
+    /// Runs `request` with a [timeout](in_time), and restarts it whenever the connections are
+    /// replaced.
     ///
-    /// The restart is needed because the request may be waiting on a dead connection, or on an attempt to connect to the former server.
+    /// The restart is needed because the request may be waiting on a dead connection, or on an
+    /// attempt to connect to the former server.
     pub(crate) async fn repeating<T, F>(&self, request: impl Fn() -> F) -> sqlx::Result<T>
     where
         F: Future<Output = sqlx::Result<T>>,
@@ -231,8 +251,8 @@ impl Failover {
         Arc::strong_count(&self.recoveries) > 1
     }
 
-    /// Closes the idle connections of `pool` whenever the connections are replaced. The data source counts as recovering
-    /// until the pool hands out a connection again.
+    /// Closes the idle connections of `pool` whenever the connections are replaced. The data source
+    /// counts as recovering until the pool hands out a connection again.
     pub(super) async fn restore<DB: Database>(self: Arc<Self>, pool: Pool<DB>) {
         let mut lost_at = self.lost_at.subscribe();
         while lost_at.changed().await.is_ok() {
@@ -258,7 +278,8 @@ impl Failover {
         }
     }
 
-    /// Returns whether a connection of this `age` may be reused. A connection that could lead to a former primary must not be reused.
+    /// Returns whether a connection of this `age` may be reused. A connection that could lead to a
+    /// former primary must not be reused.
     pub(crate) fn trusts(&self, age: Duration) -> bool {
         match *self.state.lock() {
             State::Undisturbed => true,
@@ -269,7 +290,8 @@ impl Failover {
 }
 
 tokio::task_local! {
-    /// Marks a task while it acquires or releases a handler's connection. A task-local value is used because a caller cannot pass an argument to the pool's hooks.
+    /// Marks a task while it acquires or releases a handler's connection. A task-local value is
+    /// used because a caller cannot pass an argument to the pool's hooks.
     static FOR_HANDLER: ();
 }
 

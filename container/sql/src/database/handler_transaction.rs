@@ -20,7 +20,8 @@ use tokio::time::timeout;
 use super::driver::Driver;
 use super::failover::{Failover, PING_TIMEOUT, acquire_for_handler, in_time};
 
-/// Determines how many connections handlers must leave to the rest of the application. This reserve is the pool's size divided by this number.
+/// Determines how many connections handlers must leave to the rest of the application. This reserve
+/// is the pool's size divided by this number.
 const RESERVE_DIVISOR: u32 = 5;
 const IN_USE: &str = "only dropping the transaction takes its connection";
 
@@ -29,7 +30,8 @@ const IN_USE: &str = "only dropping the transaction takes its connection";
 pub(crate) struct HandlerShares(Mutex<HashMap<TypeId, Arc<Semaphore>>>);
 
 impl HandlerShares {
-    /// Waits until handlers may hold another connection of `pool`. Fails after the pool's acquire timeout.
+    /// Waits until handlers may hold another connection of `pool`. Fails after the pool's acquire
+    /// timeout.
     pub(crate) async fn acquire<DB: Driver>(
         &self,
         pool: &Pool<DB>,
@@ -55,7 +57,9 @@ impl HandlerShares {
 
 /// The database transaction of a handler.
 ///
-/// Unlike a [`sqlx::Transaction`], it frees its place in the pool when it is dropped, even if the connection is dead. This matters for a pool that the application has built itself, because such a pool lacks the hooks that would otherwise free the place.
+/// Unlike a [`sqlx::Transaction`], it frees its place in the pool when it is dropped, even if the
+/// connection is dead. This matters for a pool that the application has built itself, because such
+/// a pool lacks the hooks that would otherwise free the place.
 pub(crate) struct HandlerTransaction<DB: Driver> {
     /// The connection, until the transaction is dropped.
     connection: Option<PoolConnection<DB>>,
@@ -73,8 +77,8 @@ enum Stage {
 }
 
 impl<DB: Driver> HandlerTransaction<DB> {
-    /// Begins a transaction with `statement`, or else with the driver's default. The transaction holds `permit` until its
-    /// connection is free again. Cancel safe.
+    /// Begins a transaction with `statement`, or else with the driver's default. The transaction
+    /// holds `permit` until its connection is free again. Cancel safe.
     pub(crate) async fn begin(
         pool: &Pool<DB>,
         failover: &Arc<Failover>,
@@ -115,10 +119,12 @@ impl<DB: Driver> HandlerTransaction<DB> {
     /// Each statement must end with a semicolon. Returns the total number of affected rows.
     pub(crate) async fn commit_after(mut self, statements: &str) -> sqlx::Result<u64> {
         debug_assert_eq!(DB::dialect(&self), Dialect::Postgres);
-        // The driver does not notice this commit, so the script begins an empty transaction for the driver to end.
+        // The driver does not notice this commit, so the script begins an empty transaction for the
+        // driver to end.
         let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
         let rows = DB::execute_script(&mut self, script).await?;
-        // Rolling the empty transaction back would save a round trip. However, the server would count the rollback, and monitoring systems alert on a high share of rollbacks.
+        // Rolling the empty transaction back would save a round trip. However, the server would
+        // count the rollback, and monitoring systems alert on a high share of rollbacks.
         tokio::spawn(timeout(PING_TIMEOUT, self.commit()));
         Ok(rows)
     }
@@ -137,7 +143,8 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
 
         let release = match stage {
             Stage::Beginning => {
-                // The driver does not know whether the server has begun the transaction, so the connection must not be reused.
+                // The driver does not know whether the server has begun the transaction, so the
+                // connection must not be reused.
                 connection.close_on_drop();
                 Either::Left(async move { _ = failover.drain(&mut *connection, acquired_at).await })
             }
@@ -147,7 +154,8 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
                 let release = connection.return_to_pool();
                 Either::Right(async move {
                     if may_have_unread_answer {
-                        // The connection may have an unread answer. Use the ordinary release, because every MySQL pool has a hook that waits for such an answer.
+                        // The connection may have an unread answer. Use the ordinary release,
+                        // because every MySQL pool has a hook that waits for such an answer.
                         release.await;
                     } else {
                         failover.release_for_handler(acquired_at, release).await;

@@ -1,12 +1,17 @@
-//! The handle through which the outbox, sagas, jobs, stored retries, dead letters and shared controls use a data source.
+//! The handle through which the outbox, sagas, jobs, stored retries, dead letters and shared
+//! controls use a data source.
 //!
-//! This module may access the data source's connections and the table `corriere_service`. It never contacts the broker. The other tables belong to the features that use them.
+//! This module may access the data source's connections and the table `corriere_service`. It never
+//! contacts the broker. The other tables belong to the features that use them.
 //!
 //! A data source has three kinds of connections:
 //!
-//! - This handle has a small pool for all of Corriere's own statements. It is separate from the application's pools, because handlers can exhaust those pools.
-//! - One connection renews the `leases`, so that a renewal never waits for other work. It also detects connections that have died silently.
-//! - The application's pools run the transactions of handlers. The `failover` module guards these pools.
+//! - This handle has a small pool for all of Corriere's own statements. It is separate from the
+//!   application's pools, because handlers can exhaust those pools.
+//! - One connection renews the `leases`, so that a renewal never waits for other work. It also
+//!   detects connections that have died silently.
+//! - The application's pools run the transactions of handlers. The `failover` module guards these
+//!   pools.
 
 pub(crate) mod begin;
 pub(crate) mod columns;
@@ -43,8 +48,8 @@ pub(crate) use self::leases::LEASE_ROWS;
 
 /// How long a statement waits for a busy connection before the pool opens another connection.
 const WAIT_BEFORE_CONNECTING: Duration = Duration::from_millis(100);
-/// A connection that has been unused for longer than this is pinged before its use, so that a dead connection delays a
-/// statement by two seconds instead of a minute.
+/// A connection that has been unused for longer than this is pinged before its use, so that a dead
+/// connection delays a statement by two seconds instead of a minute.
 const MAX_UNTESTED_IDLE: Duration = Duration::from_millis(100);
 
 /// A statement with its arguments.
@@ -68,10 +73,12 @@ struct DatabaseInner {
 }
 
 impl Database {
-    /// Creates the handle without connecting. Its background tasks end when the returned guard is dropped.
+    /// Creates the handle without connecting. Its background tasks end when the returned guard is
+    /// dropped.
     pub(crate) fn new(source: DataSource, lease: Duration, has_queues: bool) -> (Self, DropGuard) {
         let size = match source.dialect() {
-            // SQLite gets a larger pool. Its connections are cheap, and readers must still find a free connection while others wait for the write lock.
+            // SQLite gets a larger pool. Its connections are cheap, and readers must still find a
+            // free connection while others wait for the write lock.
             Dialect::Sqlite => 16,
             // The queues have their own connections, and leave little work for this pool.
             _ if has_queues => 2,
@@ -163,7 +170,8 @@ impl Database {
             .ok_or(sqlx::Error::RowNotFound)
     }
 
-    /// Decodes the rows of a statement until they add up to `max_bytes`. `decode` returns a value with its size.
+    /// Decodes the rows of a statement until they add up to `max_bytes`. `decode` returns a value
+    /// with its size.
     pub(crate) async fn fetch_page<T>(
         &self,
         statement: Statement<'_>,
@@ -209,7 +217,8 @@ impl Database {
         .await
     }
 
-    /// Creates or upgrades the tables of a component. It may wait for the migration of another process.
+    /// Creates or upgrades the tables of a component. It may wait for the migration of another
+    /// process.
     pub(crate) async fn migrate(&self, schema: &Schema<'_>) -> Result<(), SqlError> {
         let mut connection = self
             .connection()
@@ -232,7 +241,9 @@ impl Database {
                 .connection(WAIT_BEFORE_CONNECTING, async move { this.connect().await })
                 .await?;
 
-            // The pool has replaced a connection that did not answer. If no renewer is running, no handler has a transaction that could be ended by mistake. It is then safe to declare the other connections dead too.
+            // The pool has replaced a connection that did not answer. If no renewer is running, no
+            // handler has a transaction that could be ended by mistake. It is then safe to declare
+            // the other connections dead too.
             if let Some(asked_at) = connection.replaces_silent()
                 && !self.0.leases.has_renewer()
             {
@@ -292,9 +303,11 @@ impl Database {
         self.0.pool.close_idle().await;
     }
 
-    /// Ends every lease. Only the test kit may do this, because it knows that the holders of the leases have crashed.
+    /// Ends every lease. Only the test kit may do this, because it knows that the holders of the
+    /// leases have crashed.
     pub(crate) async fn end_all_leases(&self) -> sqlx::Result<()> {
-        // Wait for the running statements first. A job that was aborted may still be inserting its lease.
+        // Wait for the running statements first. A job that was aborted may still be inserting its
+        // lease.
         let is_quiet = async {
             while !self.0.pool.is_idle() {
                 sleep(Duration::from_millis(1)).await;
@@ -307,8 +320,8 @@ impl Database {
     }
 }
 
-/// A transaction on a connection of Corriere's own pool. Dropping the value closes the connection, which rolls the
-/// transaction back.
+/// A transaction on a connection of Corriere's own pool. Dropping the value closes the connection,
+/// which rolls the transaction back.
 #[derive(Debug)]
 pub(crate) struct OwnTransaction<'a>(PooledConnection<'a, AnyConnection>);
 
@@ -342,7 +355,8 @@ impl DerefMut for OwnTransaction<'_> {
     }
 }
 
-/// Builds an `INSERT` that skips a row whose key already exists. A skipped row does not count as affected.
+/// Builds an `INSERT` that skips a row whose key already exists. A skipped row does not count as
+/// affected.
 ///
 /// `rest` is the text of the statement from `INTO` onwards.
 pub(crate) fn insert_if_new(dialect: Dialect, rest: &str) -> String {

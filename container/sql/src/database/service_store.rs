@@ -1,6 +1,7 @@
 //! Stores the state that the instances of a service share, in the table `corriere_service`.
 //!
-//! The contents are stored as bytes, because a database's encoding may lack the characters of an error or a group.
+//! The contents are stored as bytes, because a database's encoding may lack the characters of an
+//! error or a group.
 
 use std::time::Duration;
 
@@ -83,7 +84,8 @@ impl ServiceStore for Database {
             .write_entry(update, content, lifetime, kind, name)
             .await?
         {
-            // If another instance inserts the entry first, this insert does nothing. The result is the same as if that instance had overwritten this write.
+            // If another instance inserts the entry first, this insert does nothing. The result is
+            // the same as if that instance had overwritten this write.
             self.write_entry(
                 &insert_if_new(self.dialect(), NEW_ROW),
                 content,
@@ -136,7 +138,8 @@ impl ServiceStore for Database {
 }
 
 impl Database {
-    /// Runs `statement` with the parameters `content`, `number`, `kind` and `name`. Returns whether it has written a row.
+    /// Runs `statement` with the parameters `content`, `number`, `kind` and `name`. Returns whether
+    /// it has written a row.
     async fn write_entry(
         &self,
         statement: &str,

@@ -1,4 +1,5 @@
-//! Waits for a database that starts later than the application, has no free connection yet, or is still read-only.
+//! Waits for a database that starts later than the application, has no free connection yet, or is
+//! still read-only.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const ATTEMPTS_PER_WARNING: u64 = 10;
 
 impl Database {
-    /// Waits until the pool has a connection that can write. If the server refuses the login, the wait ends, and the first
-    /// real use of the database reports the refusal.
+    /// Waits until the pool has a connection that can write. If the server refuses the login, the
+    /// wait ends, and the first real use of the database reports the refusal.
     pub(crate) async fn wait_until_available(&self) {
         for attempt in 0_u64.. {
             let Some(obstacle) = self.reason_to_wait().await else {

@@ -1,6 +1,8 @@
-//! Passes a rotated PostgreSQL login on to all connections of a data source, and to the queues in its database.
+//! Passes a rotated PostgreSQL login on to all connections of a data source, and to the queues in
+//! its database.
 //!
-//! A `sqlx` pool does not ask for a password before it connects, and does not announce changes to its options. This module therefore polls the source of the credentials.
+//! A `sqlx` pool does not ask for a password before it connects, and does not announce changes to
+//! its options. This module therefore polls the source of the credentials.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -24,7 +26,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Keeps the credentials of `source` up to date until the returned task is dropped.
 ///
-/// If the application has provided its own pool, the credentials come from that pool. Otherwise, they come from the password file or password source of the queues in the same database.
+/// If the application has provided its own pool, the credentials come from that pool. Otherwise,
+/// they come from the password file or password source of the queues in the same database.
 pub(super) async fn follow(
     source: &DataSource,
     own_pool: Option<&OwnPool>,

@@ -1,5 +1,5 @@
-//! Defines the bean for a `[data_sources.NAME]` table, which provides connection pools, an outbox and the store of
-//! its sagas.
+//! Defines the bean for a `[data_sources.NAME]` table, which provides connection pools, an outbox
+//! and the store of its sagas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,8 @@ use crate::saga::SagaStore;
 
 /// The default of `outbox_poll_interval` if sends do not pass through the relay.
 const DIRECT_POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// The default of `outbox_poll_interval` for sagas, and for a relay that has had no work for a while.
+/// The default of `outbox_poll_interval` for sagas, and for a relay that has had no work for a
+/// while.
 const RESTING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time for which an unused connection of the application's pools stays open.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -68,8 +69,9 @@ impl PoolType {
         }
     }
 
-    /// Returns the `sqlx::Any` pool type, plus the pool type specific to `dialect` if that dialect's Cargo
-    /// feature is enabled. Providing both is cheap, because an unused pool opens no connections.
+    /// Returns the `sqlx::Any` pool type, plus the pool type specific to `dialect` if that
+    /// dialect's Cargo feature is enabled. Providing both is cheap, because an unused pool opens no
+    /// connections.
     fn all(dialect: Dialect) -> Vec<Self> {
         let types = [
             (dialect, Self::of::<Any>()),
@@ -88,8 +90,8 @@ impl PoolType {
     }
 }
 
-/// Returns every type that a data source can be injected as. A misconfigured data source is assumed to
-/// provide all of these types, so that the beans that depend on it do not cause further errors.
+/// Returns every type that a data source can be injected as. A misconfigured data source is assumed
+/// to provide all of these types, so that the beans that depend on it do not cause further errors.
 fn possible_types() -> Vec<BeanRequest> {
     let pools = [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite]
         .into_iter()
@@ -100,7 +102,8 @@ fn possible_types() -> Vec<BeanRequest> {
         .collect()
 }
 
-/// Returns the names of the sagas that either select the data source `name` or select no data source.
+/// Returns the names of the sagas that either select the data source `name` or select no data
+/// source.
 fn sagas_in(name: &str, listeners: &[ListenerDef]) -> Vec<&'static str> {
     let mut sagas = Vec::new();
     for listener in listeners {
@@ -166,7 +169,8 @@ fn define_valid(
 
     #[cfg(feature = "postgres")]
     let own_pool = OwnPool::of(plan);
-    // In a test, the relay would publish the outbox rows of the pool's database to the test broker, and then delete them.
+    // In a test, the relay would publish the outbox rows of the pool's database to the test broker,
+    // and then delete them.
     #[cfg(feature = "postgres")]
     if own_pool.is_some() && plan.is_test {
         let reason = "a test cannot use an existing pool; set the data source's `url`, and it gets a schema of its own";
@@ -215,7 +219,8 @@ fn define_valid(
         });
         let mut bean = BeanInstance::new(outbox.clone())
             .and_interface::<_, dyn JobStores>(&jobs, Some(|it| it));
-        // A test gets no shared store. It runs only one instance, and its listeners' limits must follow the test's manual clock.
+        // A test gets no shared store. It runs only one instance, and its listeners' limits must
+        // follow the test's manual clock.
         if !is_test {
             bean = bean
                 .and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it));
@@ -277,7 +282,8 @@ fn define_valid(
     Ok((types, Box::new(|_| Box::pin(build))))
 }
 
-/// The components that stop when a data source's bean is closed. Dropping the value ends the database's background tasks at once.
+/// The components that stop when a data source's bean is closed. Dropping the value ends the
+/// database's background tasks at once.
 struct Running {
     outbox: Bean<Outbox>,
     store: Option<Bean<SagaStore>>,
@@ -305,7 +311,8 @@ fn outbox_options(table: &DataSourceConfig, is_direct: bool, is_test: bool) -> O
     } else {
         table.outbox_poll_interval
     };
-    // In a test, the relay never slows its polling, because advancing the test's clock can make a row due at any moment.
+    // In a test, the relay never slows its polling, because advancing the test's clock can make a
+    // row due at any moment.
     let may_rest = is_default && !is_test;
 
     OutboxOptions {

@@ -1,4 +1,5 @@
-//! The default data source and the default queues, for an application that does not configure its own.
+//! The default data source and the default queues, for an application that does not configure its
+//! own.
 
 use std::path::Path;
 
@@ -26,7 +27,8 @@ pub(super) fn add(draft: &mut Draft<'_>) {
     }
 }
 
-/// Reports an error if several data sources collect dead letters. An application has only one collector, so a second table would stay empty.
+/// Reports an error if several data sources collect dead letters. An application has only one
+/// collector, so a second table would stay empty.
 fn check_dead_letter_tables(draft: &mut Draft<'_>) {
     let (configuration, _) = draft.document.read_partial(draft.listener_ids);
     let collecting = configuration
@@ -46,7 +48,8 @@ fn has_factory(draft: &Draft<'_>) -> bool {
 }
 
 fn add_data_source(draft: &mut Draft<'_>) {
-    // `DATABASE_URL` alone does not imply a data source. A service that uses another broker may set the variable only for its own tables, and a broker process may set it for its message store.
+    // `DATABASE_URL` alone does not imply a data source. A service that uses another broker may set
+    // the variable only for its own tables, and a broker process may set it for its message store.
     let has_transactions = draft
         .listeners
         .iter()
@@ -75,7 +78,8 @@ fn add_data_source(draft: &mut Draft<'_>) {
         draft
             .document
             .set_default(&["data_sources", "sagas", "url"], &url);
-        // Show the notice only if the default is really used, because an environment variable may override it.
+        // Show the notice only if the default is really used, because an environment variable may
+        // override it.
         if draft
             .document
             .text_in_each("data_sources", "url")
@@ -87,7 +91,8 @@ fn add_data_source(draft: &mut Draft<'_>) {
     }
 }
 
-/// Puts the queues into the only data source, if that is PostgreSQL and the application names no broker.
+/// Puts the queues into the only data source, if that is PostgreSQL and the application names no
+/// broker.
 fn add_queues(draft: &mut Draft<'_>) {
     if draft.is_test {
         return;

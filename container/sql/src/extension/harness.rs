@@ -23,7 +23,8 @@ use crate::inbox::{UnitOfWork, transaction_arguments};
 use crate::outbox::Outbox;
 use crate::saga::{SagaStore, assume_caught_up, forget_instance};
 
-/// A PostgreSQL schema that belongs to one test. Dropping the value drops the schema, and blocks until it is gone.
+/// A PostgreSQL schema that belongs to one test. Dropping the value drops the schema, and blocks
+/// until it is gone.
 #[derive(Debug)]
 pub struct TestSchema {
     source: DataSource,
@@ -33,7 +34,9 @@ pub struct TestSchema {
 impl TestSchema {
     /// Creates the test's own schemas for each PostgreSQL data source of `document`.
     ///
-    /// Each data source gets one new schema for the application's tables, and another for Corriere's tables. No schemas are created for a data source whose URL sets `postgres.schema`. A `search_path` in the URL is kept.
+    /// Each data source gets one new schema for the application's tables, and another for
+    /// Corriere's tables. No schemas are created for a data source whose URL sets
+    /// `postgres.schema`. A `search_path` in the URL is kept.
     ///
     /// # Errors
     /// Fails if a database is unreachable, or its user may not create a schema.
@@ -105,7 +108,8 @@ impl TestSchema {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        // Try twice, because the first attempt can deadlock with a task of the test that has reconnected.
+        // Try twice, because the first attempt can deadlock with a task of the test that has
+        // reconnected.
         if runtime.block_on(run(&self.source, &drop)).is_err() {
             runtime.block_on(run(&self.source, &drop))?;
         }
@@ -115,15 +119,17 @@ impl TestSchema {
 
 impl Drop for TestSchema {
     fn drop(&mut self) {
-        // Use a separate thread with its own runtime. The test's runtime is about to end, and Tokio does not allow `block_on` inside a runtime.
+        // Use a separate thread with its own runtime. The test's runtime is about to end, and Tokio
+        // does not allow `block_on` inside a runtime.
         if let Ok(Err(error)) = std::thread::scope(|scope| scope.spawn(|| self.remove()).join()) {
             tracing::warn!(schema = self.name, %error, "cannot drop the test's schema");
         }
     }
 }
 
-/// Makes sure that the application's triggers find the function `send` in `schema`. That function passes a test's messages
-/// on to the test's own schema. Queues that exist are left alone, because a running service may use them.
+/// Makes sure that the application's triggers find the function `send` in `schema`. That function
+/// passes a test's messages on to the test's own schema. Queues that exist are left alone, because
+/// a running service may use them.
 async fn install_send(url: &str, schema: &str) -> Result<(), SqlError> {
     let source =
         DataSource::of_application(&with_options(url, &format!("postgres.schema={schema}")))?;
@@ -157,7 +163,8 @@ async fn run(source: &DataSource, statements: &str) -> Result<(), SqlError> {
         .map_err(source.error("manage the test's schema in"))
 }
 
-/// If the application has sagas but no data source, puts their database into the directory that `directory` returns.
+/// If the application has sagas but no data source, puts their database into the directory that
+/// `directory` returns.
 pub fn place_saga_database(
     builder: ApplicationBuilder,
     directory: impl FnOnce() -> PathBuf,
@@ -170,21 +177,24 @@ pub fn place_saga_database(
 
 /// Lets the sagas fire their due timeouts immediately.
 ///
-/// The caller must make sure that the listeners are idle. Without this call, the application would wait for a while before it concludes that they are idle.
+/// The caller must make sure that the listeners are idle. Without this call, the application would
+/// wait for a while before it concludes that they are idle.
 pub fn assume_sagas_caught_up(application: &Application) {
     for store in application.beans().all::<SagaStore>() {
         assume_caught_up(&store, &application.listener_registry());
     }
 }
 
-/// Makes the templates of `factory` write their transactional sends to the tables of `application`, instead of the tables of another test.
+/// Makes the templates of `factory` write their transactional sends to the tables of `application`,
+/// instead of the tables of another test.
 pub fn adopt_factory(application: &Application, factory: &ConnectionFactory) {
     for outbox in application.beans().all::<Outbox>() {
         outbox.route().test_factory.get_or_init(|| factory.clone());
     }
 }
 
-/// Returns a factory for the queues that an application with this configuration would keep in its PostgreSQL database.
+/// Returns a factory for the queues that an application with this configuration would keep in its
+/// PostgreSQL database.
 #[must_use]
 pub fn default_queues(document: &Document) -> Option<ConnectionFactory> {
     if !document.contains(&["data_sources"])
@@ -197,7 +207,9 @@ pub fn default_queues(document: &Document) -> Option<ConnectionFactory> {
     ConnectionFactory::from_url(&only_postgres_source(&configuration)?.url.value.0).ok()
 }
 
-/// Ends the leases of a crashed application, because the restarted application would otherwise have to wait in real time until they expire. The relay finishes its batch first, and the pools stay open.
+/// Ends the leases of a crashed application, because the restarted application would otherwise have
+/// to wait in real time until they expire. The relay finishes its batch first, and the pools stay
+/// open.
 ///
 /// # Errors
 /// Fails if the database is unavailable.
@@ -206,8 +218,8 @@ pub async fn release_leases(outbox: &Outbox) -> sqlx::Result<()> {
     outbox.database().end_all_leases().await
 }
 
-/// Makes the pools of a crashed application connect again, because the test may still use them. The pools' sockets were
-/// closed together with the application's runtime.
+/// Makes the pools of a crashed application connect again, because the test may still use them. The
+/// pools' sockets were closed together with the application's runtime.
 pub fn replace_connections(outbox: &Outbox) {
     outbox
         .database()
@@ -226,7 +238,8 @@ pub fn has_transaction(invocation: &mut Invocation) -> bool {
     UnitOfWork::of(invocation).is_some_and(|work| work.has_transaction())
 }
 
-/// Prevents a saga from storing the message if this call is postponed. The message stays with the broker instead, as it would if the saga's database were unreachable.
+/// Prevents a saga from storing the message if this call is postponed. The message stays with the
+/// broker instead, as it would if the saga's database were unreachable.
 pub fn leave_to_broker(invocation: &mut Invocation) {
     forget_instance(invocation);
 }

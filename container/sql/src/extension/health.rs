@@ -49,7 +49,8 @@ impl DataSources {
 }
 
 impl HealthIndicator for DataSources {
-    /// Reports nothing. Restarting the application would not end a database outage, so only the readiness check queries the database.
+    /// Reports nothing. Restarting the application would not end a database outage, so only the
+    /// readiness check queries the database.
     fn check(&self, _: HealthProbe<'_>, _: bool) -> Vec<(String, ComponentHealth)> {
         Vec::new()
     }

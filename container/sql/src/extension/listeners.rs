@@ -1,4 +1,5 @@
-//! Adds the settings and middleware that listeners with a saga or an inbox need, and checks that their messages can reach them.
+//! Adds the settings and middleware that listeners with a saga or an inbox need, and checks that
+//! their messages can reach them.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInte
 use crate::inbox::{WatchTransaction, transaction_arguments};
 use crate::saga::{SagaInput, SagaLayer};
 
-/// A configuration conflict: a description of what was found, and a description of what was expected.
+/// A configuration conflict: a description of what was found, and a description of what was
+/// expected.
 type Conflict = (&'static str, &'static str);
 
 pub(super) fn plan(plan: &mut ListenerPlans<'_>) {
@@ -41,7 +43,8 @@ fn add_layers(plan: &mut ListenerPlans<'_>) {
     {
         if listener.saga.is_some() {
             settings.options.redelivery = saga_redelivery(settings, plan.configuration);
-            // The outbox keeps the sends of each saga instance in order. A reply that inherited a message group would be ordered with that group instead.
+            // The outbox keeps the sends of each saga instance in order. A reply that inherited a
+            // message group would be ordered with that group instead.
             settings.options.inherit_group = false;
         }
 
@@ -56,7 +59,8 @@ fn add_layers(plan: &mut ListenerPlans<'_>) {
 
 /// Returns the redelivery policy of a saga's listener.
 ///
-/// A saga performs its own retries, so it needs the complete policy, including the settings from the URL and the broker.
+/// A saga performs its own retries, so it needs the complete policy, including the settings from
+/// the URL and the broker.
 fn saga_redelivery(
     settings: &ContainerSettings,
     configuration: &Configuration,
@@ -97,7 +101,8 @@ fn argument_conflict(
             "an `Inbox` listener with `ack = \"manual\"`",
             "another `ack` mode",
         ),
-        // A saga stores a message that arrives early, and later delivers a copy. `idempotent` would record the key when the message is stored, and would then skip the copy.
+        // A saga stores a message that arrives early, and later delivers a copy. `idempotent` would
+        // record the key when the message is stored, and would then skip the copy.
         1 if listener.saga.is_some() && settings.options.idempotent.is_some() => (
             "a saga's method with `idempotent`",
             "no `idempotent`, because a saga already skips messages with the same `corriereMessageKey`",
@@ -114,8 +119,8 @@ fn argument_conflict(
     })
 }
 
-/// Detects a listener whose connection factory differs from the factory of the data source behind its `Inbox` argument.
-/// The outbox could then publish the handler's messages to the wrong broker.
+/// Detects a listener whose connection factory differs from the factory of the data source behind
+/// its `Inbox` argument. The outbox could then publish the handler's messages to the wrong broker.
 fn factory_conflict(planned: &PlannedListener, plan: &ListenerPlans<'_>) -> Option<Conflict> {
     let argument = transaction_arguments(&planned.listener).next()?;
     let sources = &plan.configuration.data_sources;
@@ -139,7 +144,8 @@ fn factory_conflict(planned: &PlannedListener, plan: &ListenerPlans<'_>) -> Opti
     ))
 }
 
-/// Detects a saga that could use any of several data sources, or that would share its instances with another saga.
+/// Detects a saga that could use any of several data sources, or that would share its instances
+/// with another saga.
 fn saga_conflict(
     PlannedListener { listener, .. }: &PlannedListener,
     plan: &ListenerPlans<'_>,
@@ -154,7 +160,8 @@ fn saga_conflict(
         ));
     }
 
-    // All listeners of one saga have the source location of its `#[corriere::saga]` attribute, so a different location means a different saga.
+    // All listeners of one saga have the source location of its `#[corriere::saga]` attribute, so a
+    // different location means a different saga.
     let mut others = plan.listeners.iter().map(|other| &other.listener);
     if others.any(|other| other.saga == Some(saga) && other.location != listener.location) {
         return Some((
@@ -199,7 +206,8 @@ fn check_saga_inputs(plan: &mut ListenerPlans<'_>) {
     }
 }
 
-/// Warns about each listener that keeps durable state, but misses what is published while it is down.
+/// Warns about each listener that keeps durable state, but misses what is published while it is
+/// down.
 fn check_inbox_subscriptions(plan: &mut ListenerPlans<'_>) {
     let has_store = plan
         .configuration
@@ -221,7 +229,8 @@ fn check_inbox_subscriptions(plan: &mut ListenerPlans<'_>) {
     }
 }
 
-/// Checks that the messages that a saga sends to itself can reach the listener. If they cannot, returns a description of what the listener must consume instead.
+/// Checks that the messages that a saga sends to itself can reach the listener. If they cannot,
+/// returns a description of what the listener must consume instead.
 fn required_source(input: SagaInput, planned: &PlannedListener) -> Option<&'static str> {
     let ContainerSettings {
         destination,

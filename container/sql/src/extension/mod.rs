@@ -1,6 +1,8 @@
 //! Integrates the SQL features into an application.
 //!
-//! This module may access the configuration, the beans and the listeners' plans. It starts and stops the components of the other modules, and leaves the handling of messages to those components.
+//! This module may access the configuration, the beans and the listeners' plans. It starts and
+//! stops the components of the other modules, and leaves the handling of messages to those
+//! components.
 
 #[cfg(feature = "postgres")]
 mod credentials;

@@ -16,7 +16,8 @@ use crate::database::Database;
 use crate::database::failover::{Failover, read_only_query};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the pool's connections keep being checked after a suspected failover. A busy connection can only be checked once it has become idle.
+/// How long the pool's connections keep being checked after a suspected failover. A busy connection
+/// can only be checked once it has become idle.
 const SWEEP_DURATION: Duration = Duration::from_secs(60);
 
 /// Lets an [`ApplicationBuilder`] use an existing `PgPool` as a data source.
@@ -25,9 +26,12 @@ const SWEEP_DURATION: Duration = Duration::from_secs(60);
 pub trait UsePgPool {
     /// Defines a data source called `name` for the database that `pool` connects to.
     ///
-    /// `Bean<PgPool>` and `Inbox<Postgres>` then use `pool`. For everything else, Corriere opens its own connections. These connections use the pool's connect options, but do not run the pool's callbacks.
+    /// `Bean<PgPool>` and `Inbox<Postgres>` then use `pool`. For everything else, Corriere opens
+    /// its own connections. These connections use the pool's connect options, but do not run the
+    /// pool's callbacks.
     ///
-    /// To rotate a password, call `set_connect_options` on the pool. Corriere's own connections pick up the new options too. TLS certificates and keys must be given as files.
+    /// To rotate a password, call `set_connect_options` on the pool. Corriere's own connections
+    /// pick up the new options too. TLS certificates and keys must be given as files.
     #[must_use]
     fn data_source(self, name: &str, pool: PgPool) -> Self;
 }
@@ -59,7 +63,8 @@ impl OwnPool {
             .cloned()
     }
 
-    /// Adds the pool to the data source's bean. Fails if a callback has given the pool a role that cannot use Corriere's tables.
+    /// Adds the pool to the data source's bean. Fails if a callback has given the pool a role that
+    /// cannot use Corriere's tables.
     pub(super) async fn add_to(
         self,
         bean: BeanInstance,
@@ -83,7 +88,8 @@ impl OwnPool {
     }
 }
 
-/// Closes the pool's connections to a former primary. [`Failover::guard`] normally does this, but it cannot add its hooks to a pool that the application has already built.
+/// Closes the pool's connections to a former primary. [`Failover::guard`] normally does this, but
+/// it cannot add its hooks to a pool that the application has already built.
 async fn sweep(pool: PgPool, failover: Weak<Failover>) {
     let Some(query) = read_only_query(Dialect::Postgres) else {
         return;
@@ -108,7 +114,8 @@ async fn sweep(pool: PgPool, failover: Weak<Failover>) {
 
 /// Returns a URL for `options`.
 ///
-/// The URL that the driver builds needs corrections, because it lacks the session options and misspells certificate paths.
+/// The URL that the driver builds needs corrections, because it lacks the session options and
+/// misspells certificate paths.
 pub(super) fn url(options: &PgConnectOptions) -> String {
     // The driver panics if the host is a directory of sockets, or an IPv6 address without brackets.
     let host = options.get_host();

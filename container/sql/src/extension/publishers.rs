@@ -55,7 +55,8 @@ impl RunningExtension for Publishers {
             .add_indicator(Arc::new(DataSources::of(beans)));
     }
 
-    /// Stops firing saga timeouts. An outbox that is still waiting for subscriptions does not start to publish.
+    /// Stops firing saga timeouts. An outbox that is still waiting for subscriptions does not start
+    /// to publish.
     fn application_stopping(&self) {
         self.tasks.lock().iter().for_each(AbortOnDropHandle::abort);
         for store in self.stores.lock().drain(..) {
@@ -71,7 +72,8 @@ impl RunningExtension for Publishers {
 
 /// Lets the outbox publish once the broker has answered the application's subscription requests.
 ///
-/// A row that is published before a new subscription exists would reach nobody. However, the broker may refuse a subscription forever, so a refusal holds back only the rows for that subscription.
+/// A row that is published before a new subscription exists would reach nobody. However, the broker
+/// may refuse a subscription forever, so a refusal holds back only the rows for that subscription.
 async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) {
     let mut refused = Vec::new();
     for container in registry.all() {
@@ -111,7 +113,8 @@ async fn open_when_subscribed(outbox: Bean<Outbox>, registry: ListenerRegistry) 
     .await;
 }
 
-/// Waits for the broker's answer to the subscription of `container`, and returns whether it is a refusal. Returns `false` if the container is paused or stopped first.
+/// Waits for the broker's answer to the subscription of `container`, and returns whether it is a
+/// refusal. Returns `false` if the container is paused or stopped first.
 async fn is_refused(container: &ListenerContainer) -> bool {
     tokio::select! {
         biased;

@@ -15,8 +15,8 @@ pub(super) fn is_in_url(url: &str) -> bool {
         .any(|option| option.starts_with("postgres.schema="))
 }
 
-/// Returns the URL of `table`. If the table has a valid `schema` and its PostgreSQL URL names none, the schema is added as
-/// an option.
+/// Returns the URL of `table`. If the table has a valid `schema` and its PostgreSQL URL names none,
+/// the schema is added as an option.
 pub(super) fn url_of(table: &DataSourceConfig) -> String {
     let url = &table.url.value.0;
     match &table.schema {
@@ -63,7 +63,8 @@ pub(super) fn check(
     if let Some(schema) = &plan.table.schema {
         let chosen =
             Namespace::postgres(&schema.value).map_err(|error| format!("`{key}`: {error}"))?;
-        // A mismatch is expected in a test, because the test kit replaces the database or the schema.
+        // A mismatch is expected in a test, because the test kit replaces the database or the
+        // schema.
         if chosen != *source.namespace() && !plan.is_test {
             return Err(format!(
                 "`{key}` needs a PostgreSQL URL that has no other `postgres.schema`"
@@ -88,7 +89,9 @@ pub(super) fn check(
         ));
     }
 
-    // The data source's tables do not default to the queues' schema. If they did, switching to another broker would change their schema, and the application would no longer find its sagas and inbox keys.
+    // The data source's tables do not default to the queues' schema. If they did, switching to
+    // another broker would change their schema, and the application would no longer find its sagas
+    // and inbox keys.
     if let Some(queues) = DatabaseQueues::in_database(factory, source.driver_url())
         && Some(queues.schema()) != source.namespace().schema()
         && !is_in_url(&url)

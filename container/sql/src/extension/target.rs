@@ -13,7 +13,8 @@ use super::schema::postgres_sources;
 use crate::outbox::relay::broker_record::{BrokerName, EMBEDDED};
 use crate::outbox::{DatabaseQueues, Target};
 
-/// The file in an embedded broker's data directory by which the broker is recognised after a restart.
+/// The file in an embedded broker's data directory by which the broker is recognised after a
+/// restart.
 const ID_FILE: &str = "broker-id";
 
 /// Returns a function that builds the `Target` at startup.
@@ -28,7 +29,8 @@ pub(super) fn describe(
     let is_test = plan.is_test;
     let data_source = plan.name.to_owned();
     let provider = plan.configuration.local_provider.clone();
-    // With two PostgreSQL data sources, a send could not tell which database the application's transaction belongs to.
+    // With two PostgreSQL data sources, a send could not tell which database the application's
+    // transaction belongs to.
     let is_unambiguous = postgres_sources(plan.configuration).count() == 1;
 
     move || {
@@ -40,7 +42,8 @@ pub(super) fn describe(
         };
         let name = || match (table.broker_id, &queues, vm_name(factory.url())) {
             (Some(id), ..) => id.value,
-            // The name leaves out the database's address, which can change after a failover or when a connection pooler is added.
+            // The name leaves out the database's address, which can change after a failover or when
+            // a connection pooler is added.
             (None, Some(queues), _) => format!("postgres:{}", queues.schema()),
             (None, None, Some(name)) => {
                 let directory = provider
@@ -70,7 +73,8 @@ pub(super) fn describe(
     }
 }
 
-/// Returns the id of an embedded broker. The id identifies the data directory if possible, and otherwise this process.
+/// Returns the id of an embedded broker. The id identifies the data directory if possible, and
+/// otherwise this process.
 fn embedded_id(directory: Option<&Path>) -> String {
     static PROCESS: LazyLock<String> = LazyLock::new(|| ConnectionId::unique().to_string());
     let Some(file) = directory.map(|directory| directory.join(ID_FILE)) else {
@@ -80,7 +84,8 @@ fn embedded_id(directory: Option<&Path>) -> String {
         Ok(id) if !id.is_empty() => id,
         _ => {
             let id = ConnectionId::unique().to_string();
-            // A failure to write the file does little harm. After a crash, the broker gets a new id, so startup has to wait until the old name in the database has expired.
+            // A failure to write the file does little harm. After a crash, the broker gets a new
+            // id, so startup has to wait until the old name in the database has expired.
             if fs::write(&file, &id).is_ok() {
                 id
             } else {

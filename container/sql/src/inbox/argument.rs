@@ -19,7 +19,8 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
         let outbox = invocation.bean::<Outbox>()?;
 
         if let Some(work) = UnitOfWork::of(invocation) {
-            // A transaction is already open. In a saga's method, the `Inbox` argument shares the transaction that the saga has begun.
+            // A transaction is already open. In a saga's method, the `Inbox` argument shares the
+            // transaction that the saga has begun.
             let reason = "a handler can have only one `Inbox` argument, and in a saga it must use the saga's data source";
             return work
                 .take_inbox(&outbox)
@@ -46,8 +47,9 @@ pub(crate) fn begin_error(error: InboxError) -> ListenerError {
     }
 }
 
-/// Returns the arguments that each need a database transaction, which are identified by their dependency on an
-/// `Outbox` bean. A saga's step is such an argument, and a plain `Inbox` shares its transaction.
+/// Returns the arguments that each need a database transaction, which are identified by their
+/// dependency on an `Outbox` bean. A saga's step is such an argument, and a plain `Inbox` shares
+/// its transaction.
 pub(crate) fn transaction_arguments(
     listener: &ListenerDef,
 ) -> impl Iterator<Item = &'static BeanArgument> {

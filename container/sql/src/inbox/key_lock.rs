@@ -1,12 +1,21 @@
-//! Begins a handler's transaction, and prevents duplicates of its messages from being processed until the transaction ends.
+//! Begins a handler's transaction, and prevents duplicates of its messages from being processed
+//! until the transaction ends.
 //!
-//! On MySQL and SQLite, the transaction starts by inserting the message's deduplication key, which blocks any duplicate.
+//! On MySQL and SQLite, the transaction starts by inserting the message's deduplication key, which
+//! blocks any duplicate.
 //!
-//! On PostgreSQL, an early insert would slow down every queue, because an open transaction that has written prevents the whole database from removing dead rows. The transaction therefore takes an advisory lock instead, and inserts the key only when it commits. The table's primary key remains the final check.
+//! On PostgreSQL, an early insert would slow down every queue, because an open transaction that has
+//! written prevents the whole database from removing dead rows. The transaction therefore takes an
+//! advisory lock instead, and inserts the key only when it commits. The table's primary key remains
+//! the final check.
 //!
-//! On PostgreSQL, the key is also looked up in a separate, short transaction before the handler's transaction begins. As a result, the handler's transaction does not block a migration of the table. Nor does it conflict with other handlers at a higher isolation level.
+//! On PostgreSQL, the key is also looked up in a separate, short transaction before the handler's
+//! transaction begins. As a result, the handler's transaction does not block a migration of the
+//! table. Nor does it conflict with other handlers at a higher isolation level.
 //!
-//! If the queues are in the same database, the commit also deletes the messages, and fails if they are already gone. One row of a queue therefore cannot be processed twice. A key is then needed only if the same message could also arrive in a second row.
+//! If the queues are in the same database, the commit also deletes the messages, and fails if they
+//! are already gone. One row of a queue therefore cannot be processed twice. A key is then needed
+//! only if the same message could also arrive in a second row.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -31,26 +40,34 @@ use crate::database::{Driver, HandlerTransaction};
 use crate::internal::OutboxInternals;
 use crate::outbox::{Claimed, Outbox, Refusal, keys};
 
-/// The maximum number of a batch's keys that are locked. The server's lock table has room for 64 locks per connection.
+/// The maximum number of a batch's keys that are locked. The server's lock table has room for 64
+/// locks per connection.
 const MAX_LOCKS: usize = 50;
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// How long a redelivered message waits for the lock on its key. After that, the lock's holder is assumed to be the message's former consumer, and is *evicted*, which means that its idle transaction is ended.
+/// How long a redelivered message waits for the lock on its key. After that, the lock's holder is
+/// assumed to be the message's former consumer, and is *evicted*, which means that its idle
+/// transaction is ended.
 const FIRST_EVICTION_DELAY: Duration = Duration::from_secs(5);
 const REMEMBERED_EVICTIONS: usize = 1_000;
-/// How much longer the server's timeouts are than the listener's timeout. The listener's timeout must expire first.
+/// How much longer the server's timeouts are than the listener's timeout. The listener's timeout
+/// must expire first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 const BEGIN_LOOKUP: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
-/// The row count with which the lookup script reports that a key is locked. The script encodes its result as a row count, because the drivers return only the total number of rows for a script.
+/// The row count with which the lookup script reports that a key is locked. The script encodes its
+/// result as a row count, because the drivers return only the total number of rows for a script.
 const LOCKED_ROWS: u64 = 2;
 const DUPLICATE_ROWS: u64 = 3;
-/// The text that the commit script casts to a boolean in order to report a rollback. The cast fails on purpose, because plain SQL has no other way to stop a script before its `COMMIT`.
+/// The text that the commit script casts to a boolean in order to report a rollback. The cast fails
+/// on purpose, because plain SQL has no other way to stop a script before its `COMMIT`.
 const ROLLED_BACK: &str = "the handler has rolled back its inbox transaction";
 
 /// The locks whose holders this process has evicted most recently.
 ///
-/// A holder may be a live handler that is processing a duplicate, and that will evict this process in turn. Each eviction therefore increases the wait before the next eviction, until one of the two handlers has enough time to finish.
+/// A holder may be a live handler that is processing a duplicate, and that will evict this process
+/// in turn. Each eviction therefore increases the wait before the next eviction, until one of the
+/// two handlers has enough time to finish.
 static EVICTIONS: Mutex<VecDeque<i64>> = Mutex::new(VecDeque::new());
 
 /// The inbox keys of one handler call.
@@ -58,14 +75,16 @@ static EVICTIONS: Mutex<VecDeque<i64>> = Mutex::new(VecDeque::new());
 pub(crate) struct KeyLock {
     namespace: Namespace,
     listener: String,
-    /// The keys, which are sorted, because a common lock order prevents deadlocks between overlapping batches.
+    /// The keys, which are sorted, because a common lock order prevents deadlocks between
+    /// overlapping batches.
     keys: Vec<String>,
-    /// A unique value that the transaction stores in the PostgreSQL setting `corriere.inbox` when it begins. A rollback
-    /// undoes the setting, which is how the commit detects the rollback.
+    /// A unique value that the transaction stores in the PostgreSQL setting `corriere.inbox` when
+    /// it begins. A rollback undoes the setting, which is how the commit detects the rollback.
     token: ConnectionId,
     /// The rows of the messages, if the queues are in this database.
     claimed: Option<Claimed>,
-    /// Whether the commit stores no keys, because deleting the `claimed` rows already keeps duplicates out.
+    /// Whether the commit stores no keys, because deleting the `claimed` rows already keeps
+    /// duplicates out.
     is_keyless: bool,
 }
 
@@ -73,7 +92,8 @@ enum Attempt<DB: Driver> {
     Locked(HandlerTransaction<DB>),
     Busy(HandlerTransaction<DB>),
     Refused(InboxError),
-    /// The transaction cannot delete the messages' rows, so it must start over and use deduplication keys instead.
+    /// The transaction cannot delete the messages' rows, so it must start over and use
+    /// deduplication keys instead.
     NeedsKeys,
 }
 
@@ -102,7 +122,8 @@ impl KeyLock {
         })
     }
 
-    /// Skips storing the keys if deleting the rows of `deliveries` already prevents every duplicate that the keys would prevent.
+    /// Skips storing the keys if deleting the rows of `deliveries` already prevents every duplicate
+    /// that the keys would prevent.
     pub(crate) fn omit_needless_keys(&mut self, outbox: &Outbox, deliveries: &[Delivery]) {
         self.is_keyless = self.claimed.as_ref().is_some_and(Claimed::is_complete)
             && !outbox.route().has_strict_isolation.load(Ordering::Relaxed)
@@ -116,7 +137,8 @@ impl KeyLock {
         self.claimed = None;
     }
 
-    /// Begins the transaction for the messages of `invocation`, as soon as no other transaction has one of the keys. Cancel safe.
+    /// Begins the transaction for the messages of `invocation`, as soon as no other transaction has
+    /// one of the keys. Cancel safe.
     pub(crate) async fn begin<DB: Driver>(
         &mut self,
         outbox: &Outbox,
@@ -156,7 +178,8 @@ impl KeyLock {
                 busy_since = None;
             }
 
-            // Give up the transaction while waiting. Waiting for the lock inside the database would occupy a connection for as long as the other handler runs.
+            // Give up the transaction while waiting. Waiting for the lock inside the database would
+            // occupy a connection for as long as the other handler runs.
             drop(transaction);
             BlockedTime::exclude(tokio::time::sleep(waited.clamp(MIN_PAUSE, MAX_PAUSE))).await;
         }
@@ -169,7 +192,9 @@ impl KeyLock {
         statement: BeginStatement,
         invocation: &Invocation,
     ) -> sqlx::Result<Attempt<DB>> {
-        // In request/reply, all connections for handlers may be held by the handlers that are waiting for this reply. To avoid a deadlock, the handler of a request may use the pool's reserve.
+        // In request/reply, all connections for handlers may be held by the handlers that are
+        // waiting for this reply. To avoid a deadlock, the handler of a request may use the pool's
+        // reserve.
         let is_request = invocation
             .deliveries()
             .iter()
@@ -202,7 +227,8 @@ impl KeyLock {
         let insert =
             "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
         for key in &self.keys {
-            // The insert may have to wait. An earlier attempt that has timed out keeps its lock on the key until its running statement ends.
+            // The insert may have to wait. An earlier attempt that has timed out keeps its lock on
+            // the key until its running statement ends.
             let arguments = [self.listener.as_str(), key];
             let inserted = DB::execute(
                 &mut transaction,
@@ -218,7 +244,8 @@ impl KeyLock {
         Ok(Attempt::Locked(transaction))
     }
 
-    /// Begins the handler's transaction with the statement `begin`. This takes one round trip if no keys are stored, and two round trips otherwise.
+    /// Begins the handler's transaction with the statement `begin`. This takes one round trip if no
+    /// keys are stored, and two round trips otherwise.
     async fn begin_on_postgres<DB: Driver>(
         &self,
         pool: &Pool<DB>,
@@ -227,7 +254,8 @@ impl KeyLock {
         permit: Option<OwnedSemaphorePermit>,
         timeout: Option<Duration>,
     ) -> sqlx::Result<Attempt<DB>> {
-        // Enlisting marks this transaction as the handler of the message. It also ends any abandoned transaction for the same message, which would still hold the lock on the key.
+        // Enlisting marks this transaction as the handler of the message. It also ends any
+        // abandoned transaction for the same message, which would still hold the lock on the key.
         let enlist = match &self.claimed {
             Some(claimed) => claimed.enlist_sql(self.is_keyless),
             None => "true".to_owned(),
@@ -255,7 +283,10 @@ impl KeyLock {
         .join(" AND ");
         let keys = Vec::from_iter(self.keys.iter().map(|key| literal(key))).join(", ");
         let listener = literal(&self.listener);
-        // The `DELETE` fails on a standby, so that the handler does not run in vain. The lookup is a separate statement, because it needs a snapshot that is taken after the lock. If the lookup were a prepared statement, it could keep using a sequential scan that was planned for an empty table.
+        // The `DELETE` fails on a standby, so that the handler does not run in vain. The lookup is
+        // a separate statement, because it needs a snapshot that is taken after the lock. If the
+        // lookup were a prepared statement, it could keep using a sequential scan that was planned
+        // for an empty table.
         let lookup = self.namespace.sql(&format!(
             "DELETE FROM corriere_inbox WHERE false; \
              SELECT 1 WHERE {locks}; \
@@ -280,7 +311,9 @@ impl KeyLock {
 
     /// Makes sure that the keys are stored when the transaction commits.
     ///
-    /// Fails if the transaction has been rolled back. This check is needed because `COMMIT` would still report success. The method succeeds if the handler has committed the transaction itself.
+    /// Fails if the transaction has been rolled back. This check is needed because `COMMIT` would
+    /// still report success. The method succeeds if the handler has committed the transaction
+    /// itself.
     pub(crate) async fn record<DB: Driver>(
         &self,
         connection: &mut DB::Connection,
@@ -308,7 +341,8 @@ impl KeyLock {
         }
     }
 
-    /// Returns the statements of [`Self::record`] on PostgreSQL. They affect one row for each recorded key.
+    /// Returns the statements of [`Self::record`] on PostgreSQL. They affect one row for each
+    /// recorded key.
     fn record_script(&self) -> String {
         let token = literal(self.token.as_str());
         let verify = format!(
@@ -331,7 +365,8 @@ impl KeyLock {
         verify + self.namespace.sql(&insert).as_str()
     }
 
-    /// Commits a transaction whose keys have been [recorded](Self::record). If the queues are in this database, the same commit removes the messages from their queues.
+    /// Commits a transaction whose keys have been [recorded](Self::record). If the queues are in
+    /// this database, the same commit removes the messages from their queues.
     pub(crate) async fn commit<DB: Driver>(
         &self,
         transaction: HandlerTransaction<DB>,
@@ -343,7 +378,8 @@ impl KeyLock {
         }
     }
 
-    /// Records the keys as [`Self::record`] does, and commits as [`Self::commit`] does. On PostgreSQL, both take one round trip.
+    /// Records the keys as [`Self::record`] does, and commits as [`Self::commit`] does. On
+    /// PostgreSQL, both take one round trip.
     pub(crate) async fn record_and_commit<DB: Driver>(
         &self,
         mut transaction: HandlerTransaction<DB>,
@@ -362,7 +398,8 @@ impl KeyLock {
             .await
     }
 
-    /// Runs `script`, deletes the messages' rows and commits. `script_rows` is the number of rows that `script` affects.
+    /// Runs `script`, deletes the messages' rows and commits. `script_rows` is the number of rows
+    /// that `script` affects.
     async fn commit_after<DB: Driver>(
         &self,
         transaction: HandlerTransaction<DB>,
@@ -395,7 +432,9 @@ impl KeyLock {
 
     /// Converts an error of the commit on PostgreSQL.
     ///
-    /// A failure of the inbox's own statements becomes a specific variant, such as `RolledBack`. Any other failure, such as a deferred constraint on the handler's tables, becomes `Database`.
+    /// A failure of the inbox's own statements becomes a specific variant, such as `RolledBack`.
+    /// Any other failure, such as a deferred constraint on the handler's tables, becomes
+    /// `Database`.
     fn explain(&self, error: sqlx::Error) -> InboxError {
         if matches!(self.refusal(&error), Some(Refusal::LeaseLost)) {
             return InboxError::LeaseLost;
@@ -407,7 +446,8 @@ impl KeyLock {
         }
     }
 
-    /// Deletes the recorded keys before the commit, so that their messages are not skipped as duplicates when they are delivered again.
+    /// Deletes the recorded keys before the commit, so that their messages are not skipped as
+    /// duplicates when they are delivered again.
     pub(crate) async fn forget<DB: Driver>(
         &self,
         connection: &mut DB::Connection,
@@ -425,7 +465,8 @@ impl KeyLock {
         Ok(())
     }
 
-    /// Ends the idle transactions that hold the locks. The server may not notice a vanished client for hours.
+    /// Ends the idle transactions that hold the locks. The server may not notice a vanished client
+    /// for hours.
     async fn evict_holders<DB: Driver>(&self, connection: &mut DB::Connection) -> sqlx::Result<()> {
         let terminate = format!(
             "SELECT pg_terminate_backend(pid)::text FROM pg_stat_activity \
@@ -460,7 +501,8 @@ impl KeyLock {
         keys.map(|key| self.hash(key).to_string())
     }
 
-    /// Returns the id of the advisory lock for `key`. Instances of different releases must compute the same id.
+    /// Returns the id of the advisory lock for `key`. Instances of different releases must compute
+    /// the same id.
     fn hash(&self, key: &str) -> i64 {
         let schema = self.namespace.schema().unwrap_or_default();
         let digest = Sha256::digest(format!("{schema}\0{}\0{key}", self.listener));
@@ -468,9 +510,13 @@ impl KeyLock {
     }
 }
 
-/// Returns additional `SELECT` columns that adapt the server's timeouts to the listener's `timeout`.
+/// Returns additional `SELECT` columns that adapt the server's timeouts to the listener's
+/// `timeout`.
 ///
-/// The first column extends `idle_in_transaction_session_timeout` if the user has set a shorter value. The second column sets `statement_timeout`, unless the user has set a shorter value. Without that timeout, a statement that outlasted its handler would keep its locks and its place in the pool.
+/// The first column extends `idle_in_transaction_session_timeout` if the user has set a shorter
+/// value. The second column sets `statement_timeout`, unless the user has set a shorter value.
+/// Without that timeout, a statement that outlasted its handler would keep its locks and its place
+/// in the pool.
 fn adapt_server_timeouts(timeout: Duration) -> String {
     const IDLE: &str = "'idle_in_transaction_session_timeout'";
     const STATEMENT: &str = "'statement_timeout'";
@@ -493,8 +539,8 @@ fn insert_error(error: sqlx::Error) -> InboxError {
     }
 }
 
-/// Quotes untrusted `text` for PostgreSQL. All punctuation is escaped, so the text can contain neither a quote nor a
-/// placeholder of a portable statement.
+/// Quotes untrusted `text` for PostgreSQL. All punctuation is escaped, so the text can contain
+/// neither a quote nor a placeholder of a portable statement.
 fn literal(text: &str) -> String {
     let mut literal = "E'".to_owned();
     for character in text.chars() {

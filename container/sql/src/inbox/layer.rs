@@ -1,4 +1,5 @@
-//! Cancels a handler whose transaction can never commit. Such a handler may be waiting for a statement on a dead connection.
+//! Cancels a handler whose transaction can never commit. Such a handler may be waiting for a
+//! statement on a dead connection.
 
 use std::error::Error as StdError;
 use std::time::Instant;
@@ -13,7 +14,8 @@ use super::InboxError;
 use super::unit_of_work::is_idle_timeout;
 use crate::outbox::Outbox;
 
-/// The middleware of a listener whose handler opens a transaction. The field is the argument that opens it.
+/// The middleware of a listener whose handler opens a transaction. The field is the argument that
+/// opens it.
 pub(crate) struct WatchTransaction(pub(crate) &'static BeanArgument);
 
 #[async_trait]
@@ -29,7 +31,8 @@ impl Middleware for WatchTransaction {
             return next.run(invocation).await;
         };
 
-        // The renewer detects dead connections. It is pinned here, because a listener can be registered at any time.
+        // The renewer detects dead connections. It is pinned here, because a listener can be
+        // registered at any time.
         outbox.database().pin_renewer();
 
         match outbox

@@ -1,6 +1,8 @@
-//! The `Inbox` handler argument, which runs each handler call in a database transaction and skips duplicate messages.
+//! The `Inbox` handler argument, which runs each handler call in a database transaction and skips
+//! duplicate messages.
 //!
-//! This module may access the handler's transaction and the keys in `corriere_inbox`. It always goes through `outbox` to send messages, and to delete messages from queues in the same database.
+//! This module may access the handler's transaction and the keys in `corriere_inbox`. It always
+//! goes through `outbox` to send messages, and to delete messages from queues in the same database.
 
 mod argument;
 mod key_lock;
@@ -28,7 +30,10 @@ use crate::outbox::{Outbox, Route, keys};
 
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///
-/// A broker can deliver the same message twice. The inbox makes your database changes idempotent: it records each message's deduplication key in the same transaction as your changes, and so recognises a duplicate. Keys are kept for seven days by default (`inbox_retention`). The inbox uses the database that is configured in a `[data_sources.NAME]` table.
+/// A broker can deliver the same message twice. The inbox makes your database changes idempotent:
+/// it records each message's deduplication key in the same transaction as your changes, and so
+/// recognises a duplicate. Keys are kept for seven days by default (`inbox_retention`). The inbox
+/// uses the database that is configured in a `[data_sources.NAME]` table.
 ///
 /// ```rust,standalone_crate
 /// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
@@ -42,17 +47,24 @@ use crate::outbox::{Outbox, Route, keys};
 /// }
 /// ```
 ///
-/// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to `sqlx`. When the handler starts, the transaction has already locked the message. Corriere ends the transaction for you:
+/// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to
+/// `sqlx`. When the handler starts, the transaction has already locked the message. Corriere ends
+/// the transaction for you:
 ///
-/// - If the handler returns `Ok`, Corriere writes the handler's reply and the messages that it has sent to the outbox. Corriere then commits the transaction, and finally acknowledges the received message.
+/// - If the handler returns `Ok`, Corriere writes the handler's reply and the messages that it has
+///   sent to the outbox. Corriere then commits the transaction, and finally acknowledges the
+///   received message.
 /// - Otherwise, Corriere rolls the transaction back.
 ///
 /// A message that has been handled before is acknowledged without calling the handler.
 ///
-/// If the queues are in the same PostgreSQL database, the commit itself also sends the outgoing messages and acknowledges the received message. A committed message then cannot be redelivered. A key is therefore stored only if the queues could contain a second copy of the message, for example because its sender may repeat the send.
+/// If the queues are in the same PostgreSQL database, the commit itself also sends the outgoing
+/// messages and acknowledges the received message. A committed message then cannot be redelivered.
+/// A key is therefore stored only if the queues could contain a second copy of the message, for
+/// example because its sender may repeat the send.
 ///
-/// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
-/// only basic column types.
+/// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but
+/// supports only basic column types.
 #[derive(Debug)]
 pub struct Inbox<DB: Driver = Any>(pub(crate) OwnedMutexGuard<HandlerTransaction<DB>>);
 
@@ -82,7 +94,8 @@ pub enum InboxError {
         "the inbox requires a `JMSMessageID` or a `corriereMessageKey` property, but the message has neither"
     )]
     MissingKey,
-    /// The handler moved its `Inbox` argument into a task that was still running when the handler returned.
+    /// The handler moved its `Inbox` argument into a task that was still running when the handler
+    /// returned.
     #[error("the `Inbox` argument is still in use after the handler returned")]
     StillInUse,
     /// The transaction ended while the handler was running, for example because of a deadlock.
@@ -90,10 +103,12 @@ pub enum InboxError {
         "the database rolled back the inbox transaction after a failed statement; the handler must not ignore SQL errors"
     )]
     RolledBack,
-    /// The connection to the queues has ended while the handler was running, so the message will be delivered again.
+    /// The connection to the queues has ended while the handler was running, so the message will be
+    /// delivered again.
     #[error("the lease on the message has ended, so the inbox transaction was rolled back")]
     LeaseLost,
-    /// PostgreSQL ended the transaction, because the handler went too long without running a statement.
+    /// PostgreSQL ended the transaction, because the handler went too long without running a
+    /// statement.
     #[error(
         "PostgreSQL ended the inbox transaction after its `idle_in_transaction_session_timeout`; give the listener a \
          `timeout` that covers the handler, which extends that limit"
@@ -104,7 +119,8 @@ pub enum InboxError {
     Database(#[from] sqlx::Error),
 }
 
-/// The transaction of an [`Inbox`], as its [`UnitOfWork`] holds it. Dropping the handle rolls the transaction back.
+/// The transaction of an [`Inbox`], as its [`UnitOfWork`] holds it. Dropping the handle rolls the
+/// transaction back.
 pub(crate) trait InboxTransaction: Debug + Send + Sync {
     /// Writes the handler's `sends` and commits.
     fn commit(
@@ -114,8 +130,8 @@ pub(crate) trait InboxTransaction: Debug + Send + Sync {
 }
 
 impl<DB: Driver> Inbox<DB> {
-    /// Begins the transaction for the messages of `invocation`. Waits while another transaction is processing one of their
-    /// duplicates.
+    /// Begins the transaction for the messages of `invocation`. Waits while another transaction is
+    /// processing one of their duplicates.
     async fn begin(
         pool: &Pool<DB>,
         outbox: &Outbox,
@@ -175,7 +191,8 @@ impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
                 return lock.record_and_commit(transaction).await;
             }
 
-            // Check for a rollback before sending. If the handler has run `ROLLBACK` itself, each send would commit immediately.
+            // Check for a rollback before sending. If the handler has run `ROLLBACK` itself, each
+            // send would commit immediately.
             lock.record::<DB>(&mut transaction).await?;
             for message in sends {
                 route

@@ -18,30 +18,32 @@ use super::{Inbox, InboxError, InboxTransaction};
 use crate::database::Driver;
 use crate::outbox::Outbox;
 
-/// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
-/// not count towards the redelivery limit, so an outage cannot dead-letter messages.
+/// The disposition for errors that are not the message's fault, such as a database outage. The
+/// attempt does not count towards the redelivery limit, so an outage cannot dead-letter messages.
 pub(super) const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone {
     delay: Duration::from_secs(1),
 };
 
-/// A handler's open database transaction and the messages that it has sent so far. Dropping this value rolls
-/// back the transaction and discards the messages.
+/// A handler's open database transaction and the messages that it has sent so far. Dropping this
+/// value rolls back the transaction and discards the messages.
 #[derive(Debug)]
 pub(crate) struct UnitOfWork {
-    /// A saga's handle to the transaction, until its method takes it as an argument. The mutex is never locked. It exists
-    /// only to make this type `Sync`.
+    /// A saga's handle to the transaction, until its method takes it as an argument. The mutex is
+    /// never locked. It exists only to make this type `Sync`.
     inbox: Mutex<Option<Inbox>>,
-    /// The transaction to commit. It is `None` while a saga's method runs, because the `SagaCall` still needs to change the transaction.
+    /// The transaction to commit. It is `None` while a saga's method runs, because the `SagaCall`
+    /// still needs to change the transaction.
     transaction: Option<Box<dyn InboxTransaction>>,
     sends: SendCapture,
     outbox: Bean<Outbox>,
-    /// The value of `Session::redelivery_requests` when the transaction began. A change means that the
-    /// handler has released a message, so the transaction must not commit.
+    /// The value of `Session::redelivery_requests` when the transaction began. A change means that
+    /// the handler has released a message, so the transaction must not commit.
     redelivery_requests: u64,
     begun_at: Instant,
 }
 
-/// Holds the unit of work as a `Participant` of the handler call. The slot is empty after a commit or a rollback.
+/// Holds the unit of work as a `Participant` of the handler call. The slot is empty after a commit
+/// or a rollback.
 #[derive(Debug)]
 struct Slot(Option<UnitOfWork>);
 
@@ -58,7 +60,8 @@ impl UnitOfWork {
         Ok(())
     }
 
-    /// Starts to collect the handler's sends for `outbox`. Call this once the transaction has begun.
+    /// Starts to collect the handler's sends for `outbox`. Call this once the transaction has
+    /// begun.
     pub(crate) fn new(invocation: &Invocation, outbox: Bean<Outbox>) -> Self {
         let session = invocation.session();
         Self {
@@ -102,7 +105,8 @@ impl UnitOfWork {
         }
     }
 
-    /// Takes the `Inbox` that `with_inbox` has stored, if it has the driver `DB` and belongs to the database of `outbox`.
+    /// Takes the `Inbox` that `with_inbox` has stored, if it has the driver `DB` and belongs to the
+    /// database of `outbox`.
     pub(super) fn take_inbox<DB: Driver>(&mut self, outbox: &Outbox) -> Option<Inbox<DB>> {
         if !std::ptr::eq(&*self.outbox, outbox) {
             return None;
@@ -146,7 +150,8 @@ impl Participant for Slot {
         let Some(transaction) = transaction else {
             return Ok(());
         };
-        // A handler can release a message back to the broker and still return `Ok`. The transaction is then rolled back, so the other messages of the batch must not be acknowledged either.
+        // A handler can release a message back to the broker and still return `Ok`. The transaction
+        // is then rolled back, so the other messages of the batch must not be acknowledged either.
         if invocation.session().redelivery_requests() != redelivery_requests {
             return Err(ListenerError::redeliver(
                 "the handler released a message, so its inbox transaction was rolled back",
@@ -173,12 +178,15 @@ impl Participant for Slot {
     }
 }
 
-/// Converts a failed commit into a listener error, and decides whether the failure counts as a delivery attempt.
+/// Converts a failed commit into a listener error, and decides whether the failure counts as a
+/// delivery attempt.
 ///
-/// An outage does not count. A connection that breaks for no known reason does count, because a slow handler can be the cause.
+/// An outage does not count. A connection that breaks for no known reason does count, because a
+/// slow handler can be the cause.
 fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
-        // A duplicate is treated like an outage, so it does not use up an attempt. It cannot loop, because the inbox skips it at its next delivery.
+        // A duplicate is treated like an outage, so it does not use up an attempt. It cannot loop,
+        // because the inbox skips it at its next delivery.
         InboxError::LeaseLost | InboxError::Duplicate => true,
         InboxError::Database(error) if is_idle_timeout(error) => {
             return InboxError::IdleTimeout.into();
@@ -195,7 +203,8 @@ fn commit_error(error: InboxError) -> ListenerError {
     }
 }
 
-/// Returns whether an inbox statement has failed with a serialization failure, a deadlock, or a statement timeout or lock timeout that the user has configured.
+/// Returns whether an inbox statement has failed with a serialization failure, a deadlock, or a
+/// statement timeout or lock timeout that the user has configured.
 fn is_contention(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else {
         return false;

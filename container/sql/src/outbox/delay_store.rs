@@ -44,13 +44,15 @@ impl DelayStore for Relay {
         };
         let transaction = match begun {
             Ok(transaction) => transaction,
-            // On SQLite, the sender's own transaction may hold the write lock. Waiting would not help, so this error is not reported as back pressure.
+            // On SQLite, the sender's own transaction may hold the write lock. Waiting would not
+            // help, so this error is not reported as back pressure.
             Err(error @ sqlx::Error::Database(_)) if self.database.dialect() == Dialect::Sqlite => {
                 return Err(ProviderError::Store {
                     reason: reason(error),
                 });
             }
-            // A database outage must be treated as back pressure. `ResourceExhausted` is the only kind of error that still counts as back pressure when it surfaces at a commit.
+            // A database outage must be treated as back pressure. `ResourceExhausted` is the only
+            // kind of error that still counts as back pressure when it surfaces at a commit.
             Err(error) => {
                 return Err(ProviderError::ResourceExhausted {
                     message_id,

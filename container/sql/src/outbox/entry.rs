@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 
-/// The JSON form of PostgreSQL's type `send_entry`, whose definition explains the fields. The other databases read only the
-/// fields that an outbox needs.
+/// The JSON form of PostgreSQL's type `send_entry`, whose definition explains the fields. The other
+/// databases read only the fields that an outbox needs.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Entry {
     pub(super) destination: String,

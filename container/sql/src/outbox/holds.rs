@@ -1,4 +1,5 @@
-//! Keeps the relay from publishing messages that would be lost because a subscription does not exist yet.
+//! Keeps the relay from publishing messages that would be lost because a subscription does not
+//! exist yet.
 
 use corriere_core::Destination;
 use corriere_core::internal::DestinationRoutingInternals;

@@ -32,7 +32,8 @@ pub(super) async fn tables(
 }
 
 async fn migrate(database: &Database) -> Result<(), SqlError> {
-    // The SQL functions that send messages are in the queues' schema, so that schema is needed with every broker.
+    // The SQL functions that send messages are in the queues' schema, so that schema is needed with
+    // every broker.
     #[cfg(feature = "postgres")]
     if database.dialect() == corriere_database::Dialect::Postgres {
         database.migrate(&corriere_postgres::SCHEMA).await?;
@@ -57,7 +58,9 @@ async fn reason_not_to_install(
     queue_schema: Option<&str>,
 ) -> sqlx::Result<Option<String>> {
     let source = database.source();
-    // PostgreSQL's default `search_path` puts a schema with the name of the user before `public`. Creating such a schema would therefore change where the application's unqualified table names lead.
+    // PostgreSQL's default `search_path` puts a schema with the name of the user before `public`.
+    // Creating such a schema would therefore change where the application's unqualified table names
+    // lead.
     let hides = "SELECT 1 WHERE current_user::text = $1 AND current_setting('search_path') LIKE '%$user%' \
                  AND NOT EXISTS (SELECT 1 FROM pg_namespace WHERE nspname = current_user)";
 

@@ -11,11 +11,15 @@ pub(crate) fn inbox_key(message: &Message) -> Option<String> {
     identity::of(message).map(bounded)
 }
 
-/// Returns whether `message` is certain to have no duplicate in another row of the PostgreSQL queues.
+/// Returns whether `message` is certain to have no duplicate in another row of the PostgreSQL
+/// queues.
 ///
-/// Each send has a new id and inserts one row into a queue. Several rows can have the same identity in these cases:
+/// Each send has a new id and inserts one row into a queue. Several rows can have the same identity
+/// in these cases:
 ///
-/// - The message may be sent twice, and therefore has a key that differs from its id. This applies to messages from the outbox, bridged messages, messages sent on a `failover:` connection, and messages whose sender has set a key.
+/// - The message may be sent twice, and therefore has a key that differs from its id. This applies
+///   to messages from the outbox, bridged messages, messages sent on a `failover:` connection, and
+///   messages whose sender has set a key.
 /// - The message was sent to a topic, and has a row for each subscription.
 /// - The message is a dead letter, and has a row for each listener.
 pub(crate) fn has_only_one_row(message: &Message) -> bool {
@@ -30,7 +34,8 @@ pub(crate) fn has_only_one_row(message: &Message) -> bool {
 
 /// Returns the key that `message` shares with the rows that must be published in order with it.
 ///
-/// The key is based on the message's group, or on `sender` if the message has no group. The key is empty if there is neither a group nor a sender.
+/// The key is based on the message's group, or on `sender` if the message has no group. The key is
+/// empty if there is neither a group nor a sender.
 pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {
     property(message, GROUP_ID)
         .as_deref()
@@ -48,8 +53,8 @@ pub(crate) fn destination(message: &Message) -> String {
         .unwrap_or_default()
 }
 
-/// Prefixes `key` with the message's destination, so that copies of a message on different destinations get
-/// distinct keys.
+/// Prefixes `key` with the message's destination, so that copies of a message on different
+/// destinations get distinct keys.
 fn scoped(message: &Message, key: &str) -> String {
     bounded(format!("{} {key}", destination(message)))
 }

@@ -1,6 +1,8 @@
 //! The transactional outbox.
 //!
-//! This module may access the outbox's tables, the queues in the same database, and the broker. It also creates the tables of the inbox, the jobs and the service, and deletes expired inbox keys. It never calls a handler.
+//! This module may access the outbox's tables, the queues in the same database, and the broker. It
+//! also creates the tables of the inbox, the jobs and the service, and deletes expired inbox keys.
+//! It never calls a handler.
 
 mod delay;
 mod delay_store;
@@ -64,7 +66,11 @@ pub(crate) struct Target {
 
 /// Publishes the messages that committed transactions have written to a database.
 ///
-/// A database and a broker commit separately. If a service crashes between the two commits, a database change can be saved while its message is never sent. The transactional outbox prevents this. [`SendInTransaction`](crate::SendInTransaction) stores the message as a row in your own transaction. After the commit, a background task called the *relay* sends the message to the broker.
+/// A database and a broker commit separately. If a service crashes between the two commits, a
+/// database change can be saved while its message is never sent. The transactional outbox prevents
+/// this. [`SendInTransaction`](crate::SendInTransaction) stores the message as a row in your own
+/// transaction. After the commit, a background task called the *relay* sends the message to the
+/// broker.
 ///
 /// You need this type only to monitor or stop the relay:
 ///
@@ -85,9 +91,12 @@ pub(crate) struct Target {
 /// }
 /// ```
 ///
-/// An application creates an `Outbox` bean for each `[data_sources.NAME]` table in its configuration. Every row is published at least once, and the rows of a message group are published in order. Any number of processes can share the database.
+/// An application creates an `Outbox` bean for each `[data_sources.NAME]` table in its
+/// configuration. Every row is published at least once, and the rows of a message group are
+/// published in order. Any number of processes can share the database.
 ///
-/// If the queues are in the same PostgreSQL database, transactions normally insert their messages directly into the queues. These messages still go through the outbox:
+/// If the queues are in the same PostgreSQL database, transactions normally insert their messages
+/// directly into the queues. These messages still go through the outbox:
 ///
 /// - A message for a composite destination.
 /// - A message for a topic, if the application's listeners have not subscribed yet.
@@ -101,11 +110,13 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Creates or upgrades the outbox and inbox tables, and starts the relay, a background task that
-    /// publishes the outbox's messages to `target`. It publishes nothing until [`Outbox::open`].
+    /// Creates or upgrades the outbox and inbox tables, and starts the relay, a background task
+    /// that publishes the outbox's messages to `target`. It publishes nothing until
+    /// [`Outbox::open`].
     ///
     /// # Errors
-    /// Fails if the database is unreachable or its outbox already publishes to another broker, a privilege is missing, or the schema was created by a newer version of Corriere.
+    /// Fails if the database is unreachable or its outbox already publishes to another broker, a
+    /// privilege is missing, or the schema was created by a newer version of Corriere.
     pub(crate) async fn start(
         database: Database,
         target: Target,
@@ -169,7 +180,8 @@ impl Outbox {
         })
     }
 
-    /// Returns the database that has the outbox. The transactions of handlers run in the same database.
+    /// Returns the database that has the outbox. The transactions of handlers run in the same
+    /// database.
     pub(crate) fn database(&self) -> &Database {
         &self.relay.database
     }
@@ -179,7 +191,9 @@ impl Outbox {
         self.relay.route.opened.cancel();
     }
 
-    /// Holds back the rows that `listener` would receive from `source`, until [`Outbox::release_rows_for`] is called. The relay treats these rows as if the broker had rejected them.
+    /// Holds back the rows that `listener` would receive from `source`, until
+    /// [`Outbox::release_rows_for`] is called. The relay treats these rows as if the broker had
+    /// rejected them.
     pub(crate) fn hold_rows_for(&self, listener: &'static str, source: &Destination) {
         self.relay.route.holds.add(listener, source);
     }
@@ -201,7 +215,8 @@ impl Outbox {
             .map_err(self.database().source().error("write to"))
     }
 
-    /// Returns the name of the new broker, if another application has switched this database's outbox to a different broker.
+    /// Returns the name of the new broker, if another application has switched this database's
+    /// outbox to a different broker.
     pub(crate) fn succeeding_broker(&self) -> Option<String> {
         self.relay.broker.as_ref()?.successor()
     }
@@ -230,7 +245,8 @@ impl Outbox {
 
     /// Stops the relay after it has finished its current batch.
     ///
-    /// The remaining rows stay in the database. They are published by another instance of the service, or after the next start.
+    /// The remaining rows stay in the database. They are published by another instance of the
+    /// service, or after the next start.
     pub async fn stop(&self) {
         self.stop_relay().await;
         if let Some(broker) = &self.relay.broker {
@@ -239,7 +255,8 @@ impl Outbox {
         self.relay.is_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Gives the relay a moment to publish the rows that are due. A short-lived program would otherwise exit before the relay's next poll.
+    /// Gives the relay a moment to publish the rows that are due. A short-lived program would
+    /// otherwise exit before the relay's next poll.
     pub(crate) async fn flush(&self) {
         self.open();
         let flushed = async {
@@ -261,7 +278,8 @@ impl Outbox {
 
     /// Returns whether the relay has nothing to publish at the moment.
     ///
-    /// This is the case if every committed row has been published, is waiting for its due time, or is waiting for a retry.
+    /// This is the case if every committed row has been published, is waiting for its due time, or
+    /// is waiting for a retry.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
@@ -283,12 +301,14 @@ pub impl Outbox {
         self.database().source().dialect()
     }
 
-    /// Makes the relay check for rows now. Call this method after a commit to avoid waiting for the next poll.
+    /// Makes the relay check for rows now. Call this method after a commit to avoid waiting for the
+    /// next poll.
     fn wake(&self) {
         self.relay.route.wakeup.notify_one();
     }
 
-    /// Returns the backlog as of the relay's last successful measurement. The relay measures it every 5 s.
+    /// Returns the backlog as of the relay's last successful measurement. The relay measures it
+    /// every 5 s.
     fn last_status(&self) -> OutboxStatus {
         *self.relay.last_status.lock()
     }

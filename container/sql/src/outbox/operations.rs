@@ -22,7 +22,8 @@ pub struct FailingRow {
     pub id: i64,
     /// The destination, such as `queue://orders`.
     pub destination: String,
-    /// Whether the row belongs to a group of rows that are published in order, because they share a message group or a sender. If so, the later rows of the group wait for this row.
+    /// Whether the row belongs to a group of rows that are published in order, because they share a
+    /// message group or a sender. If so, the later rows of the group wait for this row.
     pub is_grouped: bool,
     /// The number of failed attempts.
     pub attempts: u64,
@@ -84,7 +85,8 @@ pub impl Outbox {
         Ok(is_found)
     }
 
-    /// Deletes a failing row, which unblocks the rest of its group. Returns `false` if there is no such row.
+    /// Deletes a failing row, which unblocks the rest of its group. Returns `false` if there is no
+    /// such row.
     ///
     /// A relay that is sending the row at this moment may still publish it.
     async fn discard_row(&self, id: i64) -> Result<bool, SqlError> {

@@ -1,4 +1,5 @@
-//! Chooses where a transaction puts its messages: into the outbox, or into queues in the same database.
+//! Chooses where a transaction puts its messages: into the outbox, or into queues in the same
+//! database.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -26,13 +27,15 @@ pub(crate) struct Route {
     pub(super) factory: ConnectionFactory,
     /// The queues of `factory`, if they are in this database.
     pub(crate) queues: Option<DatabaseQueues>,
-    /// Whether a handler's transaction has turned out to have a stricter isolation level than read committed. Such a
-    /// transaction cannot delete its message.
+    /// Whether a handler's transaction has turned out to have a stricter isolation level than read
+    /// committed. Such a transaction cannot delete its message.
     pub(crate) has_strict_isolation: AtomicBool,
-    /// Cancelled when the application's subscriptions exist, so that the relay may begin to publish.
+    /// Cancelled when the application's subscriptions exist, so that the relay may begin to
+    /// publish.
     pub(super) opened: CancellationToken,
     pub(super) holds: Holds,
-    /// Notified when this process is about to write a message, so that a relay that polls slowly returns to its normal interval.
+    /// Notified when this process is about to write a message, so that a relay that polls slowly
+    /// returns to its normal interval.
     pub(super) sending: Notify,
     /// Notified when rows have been committed, which ends the relay's wait for its next poll.
     pub(super) wakeup: Notify,
@@ -89,14 +92,16 @@ impl Route {
         self.queues.is_some()
     }
 
-    /// Wakes the relay after a transaction has committed. Does nothing if the queues are in this database, because sends then normally bypass the relay.
+    /// Wakes the relay after a transaction has committed. Does nothing if the queues are in this
+    /// database, because sends then normally bypass the relay.
     pub(crate) fn announce_sends(&self) {
         if !self.is_direct() {
             self.wakeup.notify_one();
         }
     }
 
-    /// Returns the queues if `message` can be inserted into them, and `None` if it belongs in the outbox.
+    /// Returns the queues if `message` can be inserted into them, and `None` if it belongs in the
+    /// outbox.
     pub(crate) fn queues_for(&self, message: &Message) -> Option<&DatabaseQueues> {
         let queues = self.queues.as_ref()?;
         let destination = message.headers().destination.as_ref()?;
@@ -112,7 +117,8 @@ impl Route {
 
     /// Writes `message` so that it is sent if the transaction of `connection` commits.
     ///
-    /// The message's headers must already be set. Messages without a group stay in order if they have the same destination and `sender`.
+    /// The message's headers must already be set. Messages without a group stay in order if they
+    /// have the same destination and `sender`.
     pub(crate) async fn send<DB: Driver>(
         &self,
         connection: &mut DB::Connection,
@@ -152,7 +158,8 @@ impl Route {
     }
 }
 
-/// Returns whether `message` is for a topic, and must stay behind an earlier message that is waiting in the outbox.
+/// Returns whether `message` is for a topic, and must stay behind an earlier message that is
+/// waiting in the outbox.
 async fn follows_outbox_row<DB: Driver>(
     connection: &mut DB::Connection,
     namespace: &Namespace,

@@ -18,19 +18,23 @@ use sqlx::any::AnyRow;
 use super::keys::{self, MESSAGE_KEY};
 use crate::database::{Driver, columns};
 
-/// The limit on a row's headers and properties. It leaves room for the message id and the `JMSXUserID` that the
-/// message gets when it is published.
+/// The limit on a row's headers and properties. It leaves room for the message id and the
+/// `JMSXUserID` that the message gets when it is published.
 const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
 
 /// The name of a property that turns a handler's message into a request to delete an outbox row.
 ///
-/// A message with this property is not stored. Instead, the row whose key equals the property's value is deleted. The name never leaves the process, so a forwarded message cannot have the property.
+/// A message with this property is not stored. Instead, the row whose key equals the property's
+/// value is deleted. The name never leaves the process, so a forwarded message cannot have the
+/// property.
 pub(super) static WITHDRAWAL: LazyLock<String> =
     LazyLock::new(|| ConnectionId::unique().to_string());
 
-/// The property that marks a row whose destination is the `JMSReplyTo` of a request. The relay must not create such a destination.
+/// The property that marks a row whose destination is the `JMSReplyTo` of a request. The relay must
+/// not create such a destination.
 const ANSWER: &str = "corriereAnswer";
-/// The property that marks a row whose `duplicate_id` was set by a previous sender of the message. Such a row can be published even if the broker does not support `duplicate_id`.
+/// The property that marks a row whose `duplicate_id` was set by a previous sender of the message.
+/// Such a row can be published even if the broker does not support `duplicate_id`.
 const INHERITED_ID: &str = "corriereInheritedId";
 
 /// The columns of an outbox row whose values come from the message.
@@ -42,8 +46,8 @@ pub(super) struct NewRow {
 }
 
 impl NewRow {
-    /// Encodes a message that has been through [`prepare`]. Messages without a group are published in order if they have
-    /// the same destination and `sender`.
+    /// Encodes a message that has been through [`prepare`]. Messages without a group are published
+    /// in order if they have the same destination and `sender`.
     pub(super) fn of(message: &Message, sender: Option<&str>) -> Self {
         Self::unmarked(&with_marks(message), sender)
     }
@@ -107,8 +111,9 @@ fn with_marks(message: &Message) -> Cow<'_, Message> {
     message
 }
 
-/// Removes the properties that `with_marks` has added for the relay. The destination of a stored reply becomes a reply
-/// address again, and an inherited `duplicate_id` is dropped if the `broker` would refuse it.
+/// Removes the properties that `with_marks` has added for the relay. The destination of a stored
+/// reply becomes a reply address again, and an inherited `duplicate_id` is dropped if the `broker`
+/// would refuse it.
 pub(super) fn take_marks(message: &mut Message, broker: Capabilities) {
     if message
         .properties_mut_unchecked()
@@ -139,17 +144,21 @@ pub(super) fn prepare(message: &mut Message) -> sqlx::Result<()> {
     let schedule = Schedule::of(message).map_err(|error| sqlx::Error::Encode(error.into()))?;
     let key = row_key(message);
     if schedule.is_some() && !key.is_empty() {
-        // The relay sends the message under a new id, but the application cancels it with the original id, so that id is stored in a property. The unchecked setter is needed because the properties are read-only if a handler forwards the message that it received.
+        // The relay sends the message under a new id, but the application cancels it with the
+        // original id, so that id is stored in a property. The unchecked setter is needed because
+        // the properties are read-only if a handler forwards the message that it received.
         message
             .properties_mut_unchecked()
             .set_unchecked(ORIGINAL_JOB_ID, key.as_str().into());
     }
 
-    // If the message is being forwarded, the previous sender's key has already been removed. Any key that is present was therefore set by the current sender, and is kept.
+    // If the message is being forwarded, the previous sender's key has already been removed. Any
+    // key that is present was therefore set by the current sender, and is kept.
     if let Some(own_key) = keys::property(message, MESSAGE_KEY) {
         return set_key(message, &own_key);
     }
-    // A recurring message gets an empty key. Otherwise all of its deliveries would share one key, and an inbox would process only the first.
+    // A recurring message gets an empty key. Otherwise all of its deliveries would share one key,
+    // and an inbox would process only the first.
     set_key(
         message,
         if schedule.is_some_and(|schedule| schedule.is_recurring()) {
@@ -173,7 +182,8 @@ pub(crate) fn set_key(message: &mut Message, key: &str) -> sqlx::Result<()> {
     Ok(())
 }
 
-/// Reads a stored message from the column `headers`, which is at `index`, and the column `body`, which follows it.
+/// Reads a stored message from the column `headers`, which is at `index`, and the column `body`,
+/// which follows it.
 pub(crate) fn stored(row: &AnyRow, index: usize) -> sqlx::Result<Stored> {
     Ok(Stored {
         headers: columns::text(row, index)?,

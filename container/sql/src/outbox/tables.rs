@@ -1,12 +1,17 @@
 //! The outbox and inbox tables, and the statements that the background tasks run on them.
 //!
-//! [`Tables`] describes how a relay publishes a batch, and which invariants the statements must keep.
+//! [`Tables`] describes how a relay publishes a batch, and which invariants the statements must
+//! keep.
 //!
 //! # Placeholders and clocks
 //!
-//! The statements are portable SQL, which `Database::statement` translates for each database. `{serial}`, `{key}`, `{text}` and `{blob}` become column types. `{now}` becomes the database's current time, and is written `{{now}}` inside `format!`.
+//! The statements are portable SQL, which `Database::statement` translates for each database.
+//! `{serial}`, `{key}`, `{text}` and `{blob}` become column types. `{now}` becomes the database's
+//! current time, and is written `{{now}}` inside `format!`.
 //!
-//! Times are stored as milliseconds since the Unix epoch, and come from two clocks. The column `due_at` uses the application's clock, so the time to compare it with is bound as a parameter. The other times of the outbox, the relay lease and the inbox use the database's clock.
+//! Times are stored as milliseconds since the Unix epoch, and come from two clocks. The column
+//! `due_at` uses the application's clock, so the time to compare it with is bound as a parameter.
+//! The other times of the outbox, the relay lease and the inbox use the database's clock.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,8 +35,10 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
         // One row for each message that has not been published yet.
         //
         // - `message_key` identifies the message when the application cancels it.
-        // - `message_group` is the same for all rows that must be published in order. It is empty if the row needs no order.
-        // - `due_at` is 0 unless the outbox delays the message. In that case, it is the time on the application's clock at which the message is due.
+        // - `message_group` is the same for all rows that must be published in order. It is empty
+        //   if the row needs no order.
+        // - `due_at` is 0 unless the outbox delays the message. In that case, it is the time on the
+        //   application's clock at which the message is due.
         // - `attempts`, `retry_at` and `last_error` record the failed attempts to publish the row.
         "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
          message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
@@ -43,7 +50,9 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
         "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
         // Provides the order in which the relay reads the rows.
         "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
-        // This table has a single row. `holder` and `expires_at` are the relay lease. `broker` and `broker_renewed_at` record which broker the outbox publishes to (see `relay::broker_record`).
+        // This table has a single row. `holder` and `expires_at` are the relay lease. `broker` and
+        // `broker_renewed_at` record which broker the outbox publishes to (see
+        // `relay::broker_record`).
         "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
          expires_at BIGINT NOT NULL, broker {key} NOT NULL, broker_renewed_at BIGINT NOT NULL)",
         // The deduplication keys of processed messages. The primary key rejects a duplicate.
@@ -51,7 +60,8 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
          processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
         // Finds the keys that are older than the retention time.
         "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
-        // The state that the instances of a service share (see `database::service_store` and `database::leases`).
+        // The state that the instances of a service share (see `database::service_store` and
+        // `database::leases`).
         "CREATE TABLE IF NOT EXISTS corriere_service (kind {key} NOT NULL, name {key} NOT NULL, version BIGINT NOT NULL, \
          content {blob} NOT NULL, expires_at BIGINT NOT NULL, PRIMARY KEY (kind, name))",
         // The progress of each recurring job (see `jobs`).
@@ -69,13 +79,17 @@ const MAX_BATCH_BYTES: usize = 16 << 20;
 
 /// The `FROM` and `WHERE` clauses that select the rows that can be published now.
 ///
-/// The only parameter is the application's time. Callers may append conditions with `AND`. A row is selected if all of the following are true:
+/// The only parameter is the application's time. Callers may append conditions with `AND`. A row is
+/// selected if all of the following are true:
 ///
 /// 1. The row is not delayed, or its due time has come.
 /// 2. The row is not waiting for a retry.
-/// 3. The row has no message group, or no row of its group is waiting for a retry. A failed row therefore blocks only its own group.
+/// 3. The row has no message group, or no row of its group is waiting for a retry. A failed row
+///    therefore blocks only its own group.
 ///
-/// A row counts as waiting only if its `retry_at` is within the next minute. No retry is delayed for longer, so a later `retry_at` must have been written before the database's clock was set back.
+/// A row counts as waiting only if its `retry_at` is within the next minute. No retry is delayed
+/// for longer, so a later `retry_at` must have been written before the database's clock was set
+/// back.
 const DUE_ROWS: &str = "FROM corriere_outbox o WHERE due_at <= ? AND retry_at NOT BETWEEN {now} + 1 AND {now} + 60000 \
     AND (message_group = '' OR NOT EXISTS (SELECT 1 FROM corriere_outbox b \
     WHERE b.message_group = o.message_group AND b.retry_at BETWEEN {now} + 1 AND {now} + 60000))";
@@ -94,7 +108,8 @@ pub struct OutboxStatus {
 
 /// Identifies an outbox row by its id and its creation time.
 ///
-/// The id alone is not enough. After a database failover, the promoted replica can give the same id to another message.
+/// The id alone is not enough. After a database failover, the promoted replica can give the same id
+/// to another message.
 #[derive(Clone, Copy)]
 pub(super) struct RowIdentity {
     pub(super) id: i64,
@@ -118,7 +133,8 @@ pub(super) struct OutboxRow {
 pub(super) struct BatchResult {
     /// The rows that the relay has finished with, and that can be deleted.
     pub(super) published: Vec<RowIdentity>,
-    /// The rows that must wait in the outbox because the broker cannot delay them, with their due times.
+    /// The rows that must wait in the outbox because the broker cannot delay them, with their due
+    /// times.
     pub(super) delayed: Vec<(RowIdentity, Timestamp)>,
     /// The identity and the error text of each failed row.
     pub(super) failed: Vec<(RowIdentity, String)>,
@@ -130,21 +146,33 @@ pub(super) struct BatchResult {
 ///
 /// # Publishing a batch
 ///
-/// Every process that shares the database runs a relay. The relays take turns through the *relay lease*, which gives its holder the right to publish for a limited time. For each batch, a relay takes these steps:
+/// Every process that shares the database runs a relay. The relays take turns through the *relay
+/// lease*, which gives its holder the right to publish for a limited time. For each batch, a relay
+/// takes these steps:
 ///
 /// 1. [`Self::has_due_rows`] checks for work without taking the lease.
-/// 2. [`Self::claim`] takes the lease and reads a batch. It neither locks nor marks the outbox rows.
-/// 3. The relay sends the messages to the broker, and collects the outcomes in a [`BatchResult`]. The lease is not renewed during this step.
-/// 4. [`Self::complete`] writes the outcomes and releases the lease. This step is needed even if the batch was empty.
+/// 2. [`Self::claim`] takes the lease and reads a batch. It neither locks nor marks the outbox
+///    rows.
+/// 3. The relay sends the messages to the broker, and collects the outcomes in a [`BatchResult`].
+///    The lease is not renewed during this step.
+/// 4. [`Self::complete`] writes the outcomes and releases the lease. This step is needed even if
+///    the batch was empty.
 ///
 /// # Invariants
 ///
-/// - The relay deletes a row only after the broker has confirmed its message, or has reported that its temporary destination no longer exists. If a relay crashes before step 4, its lease expires and the rows are published again. Delivery is therefore at least once.
-/// - While a row waits for a retry, no row of its message group is claimed. Otherwise, later messages would overtake the failed message.
-/// - The retry backoff in `complete` must not exceed the 60,000 ms in [`DUE_ROWS`]. A row with a longer backoff would count as due immediately.
-/// - `complete` matches rows by both parts of their [`RowIdentity`], so that it does not delete an unpublished message after a failover.
-/// - Unless it expires, the lease is held from before the rows are read until after they are sent. The cancellation of a scheduled message relies on this (see [`Self::current_lease`]).
-/// - `claim` and `complete` must be safe to repeat, because the relay calls them again when the database connections are replaced.
+/// - The relay deletes a row only after the broker has confirmed its message, or has reported that
+///   its temporary destination no longer exists. If a relay crashes before step 4, its lease
+///   expires and the rows are published again. Delivery is therefore at least once.
+/// - While a row waits for a retry, no row of its message group is claimed. Otherwise, later
+///   messages would overtake the failed message.
+/// - The retry backoff in `complete` must not exceed the 60,000 ms in [`DUE_ROWS`]. A row with a
+///   longer backoff would count as due immediately.
+/// - `complete` matches rows by both parts of their [`RowIdentity`], so that it does not delete an
+///   unpublished message after a failover.
+/// - Unless it expires, the lease is held from before the rows are read until after they are sent.
+///   The cancellation of a scheduled message relies on this (see [`Self::current_lease`]).
+/// - `claim` and `complete` must be safe to repeat, because the relay calls them again when the
+///   database connections are replaced.
 #[derive(Debug)]
 pub(super) struct Tables {
     pub(super) database: Database,
@@ -152,7 +180,8 @@ pub(super) struct Tables {
     pub(super) clock: Clock,
     /// The name under which this process holds the relay lease.
     pub(super) holder: String,
-    /// The average size of the messages in the previous batch, in bytes. It determines the [`row_limit`] of the next batch.
+    /// The average size of the messages in the previous batch, in bytes. It determines the
+    /// [`row_limit`] of the next batch.
     pub(super) average_size: AtomicUsize,
 }
 
@@ -196,16 +225,21 @@ impl Tables {
 
     /// Acquires the relay lease for the duration `lease`, and returns the next batch.
     ///
-    /// The batch starts with the delayed rows that have become due, ordered by due time. The rows without a delay follow in insertion order. Rows for the `skipped` destinations are left out.
+    /// The batch starts with the delayed rows that have become due, ordered by due time. The rows
+    /// without a delay follow in insertion order. Rows for the `skipped` destinations are left out.
     ///
-    /// Returns `None` if another relay holds the lease, or if `broker` is given and the database has recorded a different broker.
+    /// Returns `None` if another relay holds the lease, or if `broker` is given and the database
+    /// has recorded a different broker.
     pub(super) async fn claim(
         &self,
         lease: Duration,
         broker: Option<String>,
         skipped: Vec<String>,
     ) -> sqlx::Result<Option<Vec<OutboxRow>>> {
-        // A single `UPDATE` checks and takes the lease, so only one of several competing relays succeeds. The lease is available in three cases: this relay already holds it, it has expired or been released, or its expiry is too far ahead to be valid (see `max_lease_millis`).
+        // A single `UPDATE` checks and takes the lease, so only one of several competing relays
+        // succeeds. The lease is available in three cases: this relay already holds it, it has
+        // expired or been released, or its expiry is too far ahead to be valid (see
+        // `max_lease_millis`).
         let acquire = format!(
             "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {{now}} + ? \
              WHERE (holder = ? OR expires_at NOT BETWEEN {{now}} AND {{now}} + ?) {}",
@@ -230,9 +264,11 @@ impl Tables {
         let limit = row_limit(self.average_size.load(Ordering::Relaxed));
         let mut batch = Vec::new();
         let mut bytes = 0;
-        // Delayed rows and rows without a delay are read separately, each with their own row limit, so that a backlog of one kind cannot starve the other kind. The byte limit is shared.
+        // Delayed rows and rows without a delay are read separately, each with their own row limit,
+        // so that a backlog of one kind cannot starve the other kind. The byte limit is shared.
         for delay_condition in ["due_at > 0", "due_at = 0"] {
-            // `read_batch_row` reads these columns by position. The parameters are the application's time, followed by the skipped destinations.
+            // `read_batch_row` reads these columns by position. The parameters are the
+            // application's time, followed by the skipped destinations.
             let select = format!(
                 "SELECT id, message_group, {{now}} - created_at, due_at, headers, body, created_at \
                  {DUE_ROWS} AND {delay_condition} {} ORDER BY due_at, id LIMIT {limit}",
@@ -261,12 +297,15 @@ impl Tables {
 
     /// Records the result of a batch, and releases the relay lease.
     ///
-    /// Published rows are deleted, delayed rows get their due time, and failed rows are scheduled for a retry. Rows that were not attempted stay unchanged for a later batch.
+    /// Published rows are deleted, delayed rows get their due time, and failed rows are scheduled
+    /// for a retry. Rows that were not attempted stay unchanged for a later batch.
     ///
-    /// Each statement commits by itself, so that a process that stalls here holds no database locks.
+    /// Each statement commits by itself, so that a process that stalls here holds no database
+    /// locks.
     pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
         if !result.published.is_empty() {
-            // The statement contains the ids of this batch, so it is never used again. Caching it would push a useful prepared statement out of the cache.
+            // The statement contains the ids of this batch, so it is never used again. Caching it
+            // would push a useful prepared statement out of the cache.
             let delete = self
                 .database
                 .statement(&self.delete_statement(&result.published))
@@ -274,7 +313,8 @@ impl Tables {
             self.database.execute(delete).await?;
         }
 
-        // Setting `due_at` hides a row from `DUE_ROWS` until that time. When the row is claimed again, the nonzero value tells the relay that the delay is already over.
+        // Setting `due_at` hides a row from `DUE_ROWS` until that time. When the row is claimed
+        // again, the nonzero value tells the relay that the delay is already over.
         for (row, due) in &result.delayed {
             let delay = self
                 .database
@@ -285,11 +325,15 @@ impl Tables {
         }
 
         for (row, error) in &result.failed {
-            // The backoff grows from 1 s to about 1 min. It is a base of 1,000 to 1,499 ms, multiplied by 1, 2, 5, 10, 17, 26, 37, and from then on by 40.
+            // The backoff grows from 1 s to about 1 min. It is a base of 1,000 to 1,499 ms,
+            // multiplied by 1, 2, 5, 10, 17, 26, 37, and from then on by 40.
             //
-            // The base varies with the row's id and attempt, which provides jitter. If one row breaks the connection to the broker, other rows of its batch fail with it. The jitter gives those rows different retry times from the row that caused the failure.
+            // The base varies with the row's id and attempt, which provides jitter. If one row
+            // breaks the connection to the broker, other rows of its batch fail with it. The jitter
+            // gives those rows different retry times from the row that caused the failure.
             //
-            // `attempts` is assigned last, because MySQL would use its new value in any later assignment.
+            // `attempts` is assigned last, because MySQL would use its new value in any later
+            // assignment.
             let postpone = "UPDATE corriere_outbox SET last_error = ?, \
                 retry_at = {now} + (1000 + id * (attempts + 1) * 131 % 500) \
                     * CASE WHEN attempts < 7 THEN 1 + attempts * attempts ELSE 40 END, \
@@ -304,7 +348,8 @@ impl Tables {
                 .await?;
         }
 
-        // The condition on `holder` leaves the lease alone if it has expired and another relay has taken it.
+        // The condition on `holder` leaves the lease alone if it has expired and another relay has
+        // taken it.
         let release = self
             .database
             .statement("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
@@ -316,7 +361,8 @@ impl Tables {
 
     /// Returns the id and the encoded message of each row that has the given key and destination.
     ///
-    /// A delayed row that has become due (its `due_at` is between 1 and now) is left out, because a relay may be delivering it.
+    /// A delayed row that has become due (its `due_at` is between 1 and now) is left out, because a
+    /// relay may be delivering it.
     pub(super) async fn find(
         &self,
         key: &str,
@@ -338,7 +384,8 @@ impl Tables {
             .collect()
     }
 
-    /// Returns the due time and the encoded message of up to `limit` rows for `destination` that are not due yet, earliest first.
+    /// Returns the due time and the encoded message of up to `limit` rows for `destination` that
+    /// are not due yet, earliest first.
     pub(super) async fn delayed(
         &self,
         destination: &str,
@@ -370,7 +417,9 @@ impl Tables {
 
     /// Returns the expiry time of the relay lease, or `None` if no relay is publishing.
     ///
-    /// The expiry time changes with each batch. A caller that has deleted a row can therefore wait for the value to change. By then, any relay that had already read the row has released or lost its lease.
+    /// The expiry time changes with each batch. A caller that has deleted a row can therefore wait
+    /// for the value to change. By then, any relay that had already read the row has released or
+    /// lost its lease.
     pub(super) async fn current_lease(&self) -> sqlx::Result<Option<i64>> {
         let select = "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
         let select = self
@@ -386,7 +435,8 @@ impl Tables {
 
     /// Builds the statement that deletes the published `rows`. The slice must not be empty.
     ///
-    /// The statement deletes a row if both its id and its creation time occur in `rows`. These values are integers, so it is safe to write them into the SQL text.
+    /// The statement deletes a row if both its id and its creation time occur in `rows`. These
+    /// values are integers, so it is safe to write them into the SQL text.
     fn delete_statement(&self, rows: &[RowIdentity]) -> String {
         let ids: Vec<_> = rows.iter().map(|row| row.id.to_string()).collect();
         let mut times: Vec<_> = rows.iter().map(|row| row.created_at.to_string()).collect();
@@ -399,7 +449,9 @@ impl Tables {
                 ids.join(",")
             );
         }
-        // MySQL can execute an `IN` list as a table scan, which would wait for every uncommitted outbox row. The ids are therefore turned into a derived table. `STRAIGHT_JOIN` makes MySQL read that table first, and `FORCE INDEX` makes it look up each id by primary key.
+        // MySQL can execute an `IN` list as a table scan, which would wait for every uncommitted
+        // outbox row. The ids are therefore turned into a derived table. `STRAIGHT_JOIN` makes
+        // MySQL read that table first, and `FORCE INDEX` makes it look up each id by primary key.
         format!(
             "DELETE o FROM (SELECT {} AS id) published \
              STRAIGHT_JOIN corriere_outbox o FORCE INDEX (PRIMARY) ON o.id = published.id \
@@ -408,9 +460,12 @@ impl Tables {
         )
     }
 
-    /// Measures the backlog. Rows that wait for a retry are included, but rows that are not due yet are not.
+    /// Measures the backlog. Rows that wait for a retry are included, but rows that are not due yet
+    /// are not.
     pub(super) async fn status(&self) -> sqlx::Result<OutboxStatus> {
-        // `NULLIF` keeps the rows without a failed attempt out of the second count. The lag of a delayed row is measured from its due time, so that an intended delay does not count as lag.
+        // `NULLIF` keeps the rows without a failed attempt out of the second count. The lag of a
+        // delayed row is measured from its due time, so that an intended delay does not count as
+        // lag.
         let select = "SELECT COUNT(*), COUNT(NULLIF(attempts, 0)), \
             COALESCE({now} - MIN(CASE WHEN due_at > created_at THEN due_at ELSE created_at END), 0) \
             FROM corriere_outbox WHERE due_at <= ?";
@@ -428,11 +483,14 @@ impl Tables {
         })
     }
 
-    /// Deletes up to about 100,000 inbox keys that are older than `retention`, and returns whether there were any.
+    /// Deletes up to about 100,000 inbox keys that are older than `retention`, and returns whether
+    /// there were any.
     ///
     /// The limit keeps the transaction short.
     pub(super) async fn delete_expired_keys(&self, retention: Duration) -> sqlx::Result<bool> {
-        // `DELETE` has no portable `LIMIT`. This query finds the time of the newest key among the 100,000 oldest expired keys, or 0 if no key has expired. All keys up to that time are then deleted. Keys can share a time, which is why the limit is approximate.
+        // `DELETE` has no portable `LIMIT`. This query finds the time of the newest key among the
+        // 100,000 oldest expired keys, or 0 if no key has expired. All keys up to that time are
+        // then deleted. Keys can share a time, which is why the limit is approximate.
         let select = "SELECT COALESCE(MAX(processed_at), 0) FROM (SELECT processed_at FROM corriere_inbox \
                       WHERE processed_at < {now} - ? ORDER BY processed_at LIMIT 100000) expired";
         let select = self.database.statement(select).bind(millis(retention));
@@ -448,14 +506,16 @@ impl Tables {
         Ok(newest > 0)
     }
 
-    /// Fails if the database user lacks a privilege that the outbox or the inbox needs. Changes no rows.
+    /// Fails if the database user lacks a privilege that the outbox or the inbox needs. Changes no
+    /// rows.
     pub(super) async fn check_privileges(&self) -> sqlx::Result<()> {
         // SQLite has only the permissions of its file, so one statement checks them all.
         if self.database.dialect() == Dialect::Sqlite {
             return self.run("DELETE FROM corriere_outbox WHERE 1 = 0").await;
         }
 
-        // The database checks the privileges for each statement, although `WHERE 1 = 0` matches no row.
+        // The database checks the privileges for each statement, although `WHERE 1 = 0` matches no
+        // row.
         for statement in [
             "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
              SELECT created_at, message_key, destination, message_group, headers, body FROM corriere_outbox WHERE 1 = 0",
@@ -480,7 +540,8 @@ impl Tables {
 
 /// Inserts the single row of `corriere_outbox_lease` if it is missing.
 ///
-/// The row is missing in a new database, and in a database that was copied without its data. Without the row, no relay can take the lease.
+/// The row is missing in a new database, and in a database that was copied without its data.
+/// Without the row, no relay can take the lease.
 pub(super) async fn add_lease_row(database: &Database) -> sqlx::Result<()> {
     let row = "INTO corriere_outbox_lease (id, holder, expires_at, broker, broker_renewed_at) VALUES (1, '', 0, '', 0)";
     database
@@ -489,7 +550,8 @@ pub(super) async fn add_lease_row(database: &Database) -> sqlx::Result<()> {
         .map(drop)
 }
 
-/// Decodes a row that [`Tables::claim`] has selected. Also returns the size of its message in bytes.
+/// Decodes a row that [`Tables::claim`] has selected. Also returns the size of its message in
+/// bytes.
 fn read_batch_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
     // Key columns are binary in MySQL and text in the other databases.
     let group = row
@@ -522,7 +584,8 @@ fn read_integer_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {
 
 /// Returns the SQL `LIMIT` for selecting a batch, given the average message size in bytes.
 ///
-/// With a fixed limit, the relay would repeatedly fetch large rows, only to discard the rows that do not fit in the batch.
+/// With a fixed limit, the relay would repeatedly fetch large rows, only to discard the rows that
+/// do not fit in the batch.
 fn row_limit(average_size: usize) -> usize {
     // Rounding keeps the number of distinct prepared statements small.
     (MAX_BATCH_BYTES / average_size.max(1))
@@ -532,7 +595,9 @@ fn row_limit(average_size: usize) -> usize {
 
 /// Returns the longest time that a valid relay lease can have left, in milliseconds.
 ///
-/// A lease with more time left was taken before the database's clock was set back, and counts as expired. The margin of one minute allows for a slow statement, and for a holder that is configured with a longer `lease`.
+/// A lease with more time left was taken before the database's clock was set back, and counts as
+/// expired. The margin of one minute allows for a slow statement, and for a holder that is
+/// configured with a longer `lease`.
 fn max_lease_millis(lease: Duration) -> i64 {
     millis(lease.saturating_add(Duration::from_secs(60)))
 }

@@ -50,9 +50,12 @@ impl RunningOutbox for Relay {
 }
 
 impl Relay {
-    /// Returns the session of the calling handler, if the handler's transaction holds SQLite's write lock.
+    /// Returns the session of the calling handler, if the handler's transaction holds SQLite's
+    /// write lock.
     ///
-    /// In that case, only the handler's transaction can delete a row, so the deletion is deferred to its commit. Returns `None` if the broker has a scheduler. The row may then already be on its way to the broker, so the deletion cannot wait for the commit.
+    /// In that case, only the handler's transaction can delete a row, so the deletion is deferred
+    /// to its commit. Returns `None` if the broker has a scheduler. The row may then already be on
+    /// its way to the broker, so the deletion cannot wait for the commit.
     fn session_with_write_lock(&self) -> Option<Session> {
         let session = Session::current()?;
         let is_writer = self.database.dialect() == Dialect::Sqlite
@@ -79,7 +82,8 @@ impl Relay {
         let name = columns::bounded(destination.to_string());
 
         let mut is_deleted = false;
-        // Usually the row is already gone. Reading before deleting avoids taking a lock in that case, which matters because the caller's own transaction might hold the lock.
+        // Usually the row is already gone. Reading before deleting avoids taking a lock in that
+        // case, which matters because the caller's own transaction might hold the lock.
         for (row, message) in self.tables.find(&key, &name).await? {
             if message
                 .decode()
@@ -99,7 +103,8 @@ impl Relay {
             }
         }
 
-        // A relay in any process may have read the row already. It holds the lease until it has published the row.
+        // A relay in any process may have read the row already. It holds the lease until it has
+        // published the row.
         if is_deleted && let Some(lease) = self.tables.current_lease().await? {
             while self.tables.current_lease().await? == Some(lease) {
                 tokio::time::sleep(LEASE_POLL_INTERVAL).await;

@@ -58,12 +58,15 @@ impl SagaRoute {
 /// What to do with a message. The text in a variant completes the sentence "The instance …".
 pub(super) enum Admission {
     Call(SagaRole),
-    /// The message is a copy of a stored message, but other stored messages must be processed first.
+    /// The message is a copy of a stored message, but other stored messages must be processed
+    /// first.
     Skip,
     DropCancelledTimeout,
     Ignore(&'static str),
     Reject(&'static str),
-    /// The message must wait for its instance to start. The oldest waiting message has a deadline, which is the value. At that time it is delivered again, and is rejected if the instance still has not started.
+    /// The message must wait for its instance to start. The oldest waiting message has a deadline,
+    /// which is the value. At that time it is delivered again, and is rejected if the instance
+    /// still has not started.
     WaitForStart(Option<Timestamp>),
     WaitForTurn,
 }
@@ -117,7 +120,8 @@ fn admit_to_unstarted(instance: &SagaInstance, route: &SagaRoute, message: &Mess
     Admission::WaitForStart(is_oldest.then_some(due_at))
 }
 
-/// Returns when `message` expires. A copy of a stored message expires at the same time as the original.
+/// Returns when `message` expires. A copy of a stored message expires at the same time as the
+/// original.
 fn expiration(instance: &SagaInstance, message: &Message) -> Option<Timestamp> {
     match instance.queued(message) {
         Some(queued) => queued.expires_at.map(Timestamp),

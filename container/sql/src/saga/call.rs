@@ -34,14 +34,16 @@ use corriere_container::listener::{
 use corriere_core::internal::{ConnectionFactoryInternals, SessionInternals};
 use corriere_templates::internal::DestinationRefInternals;
 
-/// The redelivery delay for a message whose saga state was stored by a newer version of the application.
+/// The redelivery delay for a message whose saga state was stored by a newer version of the
+/// application.
 const NEWER_PROGRAM_WAIT: Duration = Duration::from_secs(60);
 
 /// The transaction around one call of a method of a saga.
 ///
-/// The generated code calls [`begin`](Self::begin), extracts the remaining arguments of the selected
-/// [`method`](Self::method), calls it through [`run`](Self::run), and passes the result to [`finish`](Self::finish).
-/// The container commits after the middleware has returned. Dropping the call rolls back.
+/// The generated code calls [`begin`](Self::begin), extracts the remaining arguments of the
+/// selected [`method`](Self::method), calls it through [`run`](Self::run), and passes the result to
+/// [`finish`](Self::finish). The container commits after the middleware has returned. Dropping the
+/// call rolls back.
 #[derive(Debug)]
 pub struct SagaCall {
     saga: &'static str,
@@ -65,11 +67,13 @@ impl SagaCall {
         Some((envelope.method.to_owned(), envelope.key.to_owned()))
     }
 
-    /// Returns the outcome for a message that was expected to be a timeout, but matches none of the listener's timeout methods.
+    /// Returns the outcome for a message that was expected to be a timeout, but matches none of the
+    /// listener's timeout methods.
     #[must_use]
     pub fn unknown_timeout(invocation: &Invocation) -> Outcome {
         Outcome::Failed(match Self::timeout(invocation) {
-            // During a rolling upgrade, the next attempt may reach a newer version of the application, which has the method.
+            // During a rolling upgrade, the next attempt may reach a newer version of the
+            // application, which has the method.
             Some((method, _)) => ListenerError::redeliver(format!(
                 "this listener has no `#[timeout]` method `{method}`"
             )),
@@ -77,7 +81,8 @@ impl SagaCall {
         })
     }
 
-    /// Extracts the first argument of a timeout, whose payload is JSON whatever the listener's converter is.
+    /// Extracts the first argument of a timeout, whose payload is JSON whatever the listener's
+    /// converter is.
     ///
     /// # Errors
     /// Fails if the argument cannot be extracted.
@@ -95,7 +100,9 @@ impl SagaCall {
 
     /// Locks the instance `key`, and selects a method of `route`.
     ///
-    /// Returns `Continue` if the method must be called. The result includes the instance's state, unless the method starts the instance or takes no state. Returns `Break` with the message's outcome if there is no method to call.
+    /// Returns `Continue` if the method must be called. The result includes the instance's state,
+    /// unless the method starts the instance or takes no state. Returns `Break` with the message's
+    /// outcome if there is no method to call.
     pub async fn begin<S: SagaState>(
         invocation: &mut Invocation,
         route: &'static SagaRoute,
@@ -114,12 +121,14 @@ impl SagaCall {
         key: String,
     ) -> Result<Option<(Self, Saga<S>, Option<S>)>, ListenerError> {
         let mut call = Self::lock(invocation, S::NAME, route, &canonical_key::<S>(&key)?).await?;
-        // A long key is stored as its hash. `Saga::key` returns the stored key, so check that it also parses as the saga's key type.
+        // A long key is stored as its hash. `Saga::key` returns the stored key, so check that it
+        // also parses as the saga's key type.
         canonical_key::<S>(call.step.instance.key())?;
 
         let instance = &mut call.step.instance;
         if let Some(queued) = instance.queued(invocation.message()) {
-            // The broker sees each retry as a new message, so the attempt number comes from the saga's own count.
+            // The broker sees each retry as a new message, so the attempt number comes from the
+            // saga's own count.
             invocation.set_attempt(queued.failures.saturating_add(1));
         }
 
@@ -236,7 +245,8 @@ impl SagaCall {
         self.is_start = matches!(role, SagaRole::Start | SagaRole::Restart);
         if let Some(target) = target(invocation) {
             self.method.clone_into(&mut target.method);
-            // A `#[missing]` method runs when there is no running instance, so its error must not mark an instance as failing.
+            // A `#[missing]` method runs when there is no running instance, so its error must not
+            // mark an instance as failing.
             target.is_rejected = role == SagaRole::Missing;
         }
 
@@ -265,7 +275,8 @@ impl SagaCall {
         Ok((self, saga, state))
     }
 
-    /// Stores the message with its instance. Leaving it in the broker would hold up the messages of other instances.
+    /// Stores the message with its instance. Leaving it in the broker would hold up the messages of
+    /// other instances.
     fn enqueue(
         &mut self,
         invocation: &mut Invocation,
@@ -291,10 +302,12 @@ impl SagaCall {
         Ok(())
     }
 
-    /// Returns the error for a message that no method can take. In request/reply, the caller is told the reason.
+    /// Returns the error for a message that no method can take. In request/reply, the caller is
+    /// told the reason.
     fn reject(&self, invocation: &mut Invocation, reason: &str) -> ListenerError {
         if let Some(target) = target(invocation) {
-            // A timeout is not marked as rejected, because it must stay pending so that it can be retried.
+            // A timeout is not marked as rejected, because it must stay pending so that it can be
+            // retried.
             target.is_rejected = self.route.method(SagaRole::Timeout).is_none();
         }
         ListenerError::reject(format!(
@@ -315,8 +328,8 @@ impl SagaCall {
         method.instrument(self.span.clone())
     }
 
-    /// Hands the new state and the method's actions to the transaction, unless `outcome` is a failure. A `#[missing]`
-    /// method has no state.
+    /// Hands the new state and the method's actions to the transaction, unless `outcome` is a
+    /// failure. A `#[missing]` method has no state.
     pub async fn finish<S: SagaState>(
         self,
         invocation: &mut Invocation,
@@ -493,7 +506,8 @@ fn target(invocation: &mut Invocation) -> Option<&mut SagaTarget> {
     invocation.participant::<SagaContext>()?.target.as_mut()
 }
 
-/// A step that updates the metrics only when it commits. Until then, middleware can still roll the step back and call the method again.
+/// A step that updates the metrics only when it commits. Until then, middleware can still roll the
+/// step back and call the method again.
 #[derive(Debug)]
 struct CountedStep {
     step: Box<SagaStep>,
@@ -540,7 +554,8 @@ fn listener(invocation: &mut Invocation) -> Result<Arc<SagaListener>, ListenerEr
 
 /// Creates the tracing span for a call of a saga's method.
 ///
-/// The span always belongs to the trace in which the instance started. If the message came from another trace, the span has a link to that trace.
+/// The span always belongs to the trace in which the instance started. If the message came from
+/// another trace, the span has a link to that trace.
 #[cfg_attr(
     not(feature = "opentelemetry"),
     expect(unused_variables, reason = "this build exports no traces")

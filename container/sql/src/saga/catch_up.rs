@@ -1,4 +1,5 @@
-//! Tracks whether a listener has processed the backlog that built up while it could not receive messages.
+//! Tracks whether a listener has processed the backlog that built up while it could not receive
+//! messages.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use parking_lot::Mutex;
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of consecutive idle samples after which the destination is assumed to be empty.
 ///
-/// The samples span 2 s, because a listener also looks idle during a redelivery delay, which is 1 s by default.
+/// The samples span 2 s, because a listener also looks idle during a redelivery delay, which is 1 s
+/// by default.
 const IDLE_SAMPLES: u32 = 40;
 
 /// A listener's progress through its backlog. The value is `None` once the listener has caught up.

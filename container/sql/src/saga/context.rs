@@ -12,11 +12,13 @@ use corriere_templates::send_middleware::SendChain;
 use super::input::SagaInput;
 use super::store::SagaStore;
 
-/// The saga's state for one handler call. It joins every call of a saga's listener as a `Participant`.
+/// The saga's state for one handler call. It joins every call of a saga's listener as a
+/// `Participant`.
 #[derive(Debug)]
 pub(super) struct SagaContext {
     pub(super) listener: Arc<SagaListener>,
-    /// The saga instance in which a failure of this call is recorded. It is set once the instance has been locked.
+    /// The saga instance in which a failure of this call is recorded. It is set once the instance
+    /// has been locked.
     pub(super) target: Option<SagaTarget>,
 }
 
@@ -55,7 +57,8 @@ impl SagaListener {
         }
     }
 
-    /// Returns the queue to which a stored copy of `message` is sent. The queue must lead to the same saga method, and to no other consumer.
+    /// Returns the queue to which a stored copy of `message` is sent. The queue must lead to the
+    /// same saga method, and to no other consumer.
     pub(super) fn return_queue(&self, message: &Message) -> Option<Destination> {
         if let SagaInput::Topic { return_queue } = self.input {
             return Destination::queue(return_queue).ok();
@@ -63,7 +66,9 @@ impl SagaListener {
         let queue = if self.destination.is_physical() {
             &self.destination
         } else {
-            // If the broker has forwarded the message, its header may still name the original destination, which has other consumers. Use the header only if it names one of this listener's queues.
+            // If the broker has forwarded the message, its header may still name the original
+            // destination, which has other consumers. Use the header only if it names one of this
+            // listener's queues.
             let sent_to = message.headers().destination.as_ref();
             sent_to.filter(|queue| queue.is_physical() && self.destination.includes(queue))?
         };
@@ -79,7 +84,8 @@ impl SagaListener {
     }
 }
 
-/// Makes a call forget the instance that its step has locked, as if the step had not reached the database.
+/// Makes a call forget the instance that its step has locked, as if the step had not reached the
+/// database.
 pub(crate) fn forget_instance(invocation: &mut Invocation) {
     if let Some(context) = invocation.participant::<SagaContext>() {
         context.target = None;

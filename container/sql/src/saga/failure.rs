@@ -1,4 +1,5 @@
-//! Stores a failed message with its saga instance, so that it holds back only that instance's later messages.
+//! Stores a failed message with its saga instance, so that it holds back only that instance's later
+//! messages.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use super::context::{SagaContext, SagaListener, SagaTarget};
 use super::store::{Envelope, EventKind, Place, SagaInstance, SagaStore};
 use crate::inbox::{InboxError, InboxTransaction};
 
-/// The timeout for recording a failure. A task that the saga's method has spawned may still hold the step's transaction, and therefore the lock on the instance.
+/// The timeout for recording a failure. A task that the saga's method has spawned may still hold
+/// the step's transaction, and therefore the lock on the instance.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[async_trait]
@@ -38,7 +40,8 @@ impl Participant for SagaContext {
                 .catch_up(invocation.listener())
                 .fall_behind(self.listener.clock.steady());
         }
-        // The instance does not know about this message, so only the broker can keep later messages from overtaking it.
+        // The instance does not know about this message, so only the broker can keep later messages
+        // from overtaking it.
         Custody::BackPressure
     }
 }
@@ -64,7 +67,8 @@ impl FailedStep<'_> {
         let error =
             match tokio::time::timeout(LOCK_TIMEOUT, self.commit(&store, saga, &target)).await {
                 Ok(Ok(custody)) => return custody,
-                // The message has been processed after all. Either a duplicate has succeeded since the rollback, or the commit succeeded and only its answer was lost.
+                // The message has been processed after all. Either a duplicate has succeeded since
+                // the rollback, or the commit succeeded and only its answer was lost.
                 Ok(Err(InboxError::Duplicate)) => return Custody::Duplicate,
                 Ok(Err(error)) => error_chain(&error),
                 Err(elapsed) => elapsed.to_string(),
@@ -92,12 +96,15 @@ impl FailedStep<'_> {
         if let Some(target) = &self.target {
             return Some(target.clone());
         }
-        // The message was postponed before an instance was locked. Either the database is down, or middleware is holding back all messages, so no single instance is at fault.
+        // The message was postponed before an instance was locked. Either the database is down, or
+        // middleware is holding back all messages, so no single instance is at fault.
         if self.is_postponed() {
             return None;
         }
 
-        // When an instance sends a message to itself, such as a timeout, it waits for that message to arrive. The instance must therefore learn of the failure, even if middleware or the converter has refused the message.
+        // When an instance sends a message to itself, such as a timeout, it waits for that message
+        // to arrive. The instance must therefore learn of the failure, even if middleware or the
+        // converter has refused the message.
         let Envelope { key, method, .. } = Envelope::of(self.invocation.message())?;
         let key = key.to_owned();
         let route = method.to_owned();

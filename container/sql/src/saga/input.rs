@@ -11,7 +11,8 @@ pub enum SagaInput {
     Queue,
     /// A topic.
     Topic {
-        /// The queue through which the saga resends its stored messages. Resending them to the topic would also deliver them to the other subscribers.
+        /// The queue through which the saga resends its stored messages. Resending them to the
+        /// topic would also deliver them to the other subscribers.
         return_queue: &'static str,
     },
     /// The queue of a timeout, or the return queue of a topic.

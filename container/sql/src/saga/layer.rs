@@ -17,7 +17,8 @@ use super::input::SagaInput;
 use super::store::Envelope;
 use crate::inbox::UnitOfWork;
 
-/// Makes the saga a participant of each call, so that it also learns of a message that never reaches a method.
+/// Makes the saga a participant of each call, so that it also learns of a message that never
+/// reaches a method.
 pub(crate) struct SagaLayer(Arc<SagaListener>);
 
 impl SagaLayer {
@@ -62,7 +63,9 @@ impl Middleware for SagaLayer {
             store.catch_up(invocation.listener()).reach(sent_at);
         }
 
-        // Middleware can return success without running a step. If the instance has sent this message to itself, the drop must be recorded, or the instance would wait for the message forever.
+        // Middleware can return success without running a step. If the instance has sent this
+        // message to itself, the drop must be recorded, or the instance would wait for the message
+        // forever.
         let has_step = UnitOfWork::of(invocation).is_some_and(|work| work.has_transaction());
         if !has_step && Envelope::of(invocation.message()).is_some() {
             UnitOfWork::discard(invocation);

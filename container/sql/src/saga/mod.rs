@@ -1,11 +1,14 @@
 //! Sagas: listeners that share the stored state of one business process.
 //!
-//! In this module, an *instance* is one run of the business process, such as one order, and not a running copy of the service. Each instance is identified by a key. A *step* is the transaction in which an instance processes one message.
+//! In this module, an *instance* is one run of the business process, such as one order, and not a
+//! running copy of the service. Each instance is identified by a key. A *step* is the transaction
+//! in which an instance processes one message.
 //!
-//! This module takes part in the calls of a saga's listeners. It accesses the saga tables only through `store`, and sends messages through the outbox.
+//! This module takes part in the calls of a saga's listeners. It accesses the saga tables only
+//! through `store`, and sends messages through the outbox.
 //!
-//! `#[corriere::saga]` generates one listener per destination. Each call is a [`SagaCall`], which is an inbox transaction
-//! that also locks the instance.
+//! `#[corriere::saga]` generates one listener per destination. Each call is a [`SagaCall`], which
+//! is an inbox transaction that also locks the instance.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -58,9 +61,11 @@ pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};
 
 /// Lets a saga's method send messages, set timeouts and complete the saga's instance.
 ///
-/// These actions do not take effect immediately. If the method succeeds, they are committed together with the new state. If the method fails, they are discarded.
+/// These actions do not take effect immediately. If the method succeeds, they are committed
+/// together with the new state. If the method fails, they are discarded.
 ///
-/// A method receives this type as the argument `saga: &mut Saga<Self>`. See `#[corriere::saga]` for an example.
+/// A method receives this type as the argument `saga: &mut Saga<Self>`. See `#[corriere::saga]` for
+/// an example.
 pub struct Saga<S> {
     key: String,
     converter: Arc<dyn MessageConverter>,
@@ -89,7 +94,8 @@ enum TimeoutChange {
 impl<S: SagaState> Saga<S> {
     /// Returns the key that identifies this instance of the saga.
     ///
-    /// The key is a `String` unless the saga sets `key_type`. A key of more than 255 bytes is replaced by its hash.
+    /// The key is a `String` unless the saga sets `key_type`. A key of more than 255 bytes is
+    /// replaced by its hash.
     #[must_use]
     pub fn key(&self) -> S::Key {
         self.key
@@ -99,7 +105,8 @@ impl<S: SagaState> Saga<S> {
 }
 
 impl<S> Saga<S> {
-    /// Returns the time at which the saga began to process the current message, according to the application's clock.
+    /// Returns the time at which the saga began to process the current message, according to the
+    /// application's clock.
     #[must_use]
     pub fn now(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(self.now.0)
@@ -107,14 +114,16 @@ impl<S> Saga<S> {
 
     /// Sends `value` to `destination` if the saga's method succeeds.
     ///
-    /// The listener's converter turns the value into a message. If the value cannot be converted or the destination is unknown, the message that the method is handling is dead-lettered.
+    /// The listener's converter turns the value into a message. If the value cannot be converted or
+    /// the destination is unknown, the message that the method is handling is dead-lettered.
     pub fn send<T: Serialize + ?Sized>(&mut self, destination: impl Carries<T>, value: &T) {
         self.to(destination).send(value);
     }
 
     /// Returns a builder for a [send](Self::send) with options.
     ///
-    /// The builder has the same options as a template, for example `saga.to(REMINDERS).delay(secs(60)).send(&reminder)`.
+    /// The builder has the same options as a template, for example
+    /// `saga.to(REMINDERS).delay(secs(60)).send(&reminder)`.
     pub fn to<D: Into<DestinationRef>>(&mut self, destination: D) -> SagaSend<'_, S, D> {
         SagaSend {
             saga: self,
@@ -125,16 +134,20 @@ impl<S> Saga<S> {
 
     /// Schedules one call of a `#[timeout]` method, after a `Duration` or at a `SystemTime`.
     ///
-    /// If the same timeout is already pending, the new timeout replaces it. The timeout's message inherits the properties, the correlation id and the reply destination of the current message.
+    /// If the same timeout is already pending, the new timeout replaces it. The timeout's message
+    /// inherits the properties, the correlation id and the reply destination of the current
+    /// message.
     ///
-    /// Do not set a timeout in an instance that an earlier message has already completed. Doing so dead-letters the current message.
+    /// Do not set a timeout in an instance that an earlier message has already completed. Doing so
+    /// dead-letters the current message.
     pub fn timeout(&mut self, timeout: SagaTimeout<S>, when: impl Into<Deadline>) {
         self.timeout_with(timeout, when, &());
     }
 
     /// Sets a [timeout](Self::timeout) whose method receives `payload`.
     ///
-    /// The payload is stored as JSON. If that JSON cannot be deserialized again, the current message is dead-lettered.
+    /// The payload is stored as JSON. If that JSON cannot be deserialized again, the current
+    /// message is dead-lettered.
     pub fn timeout_with<P: Serialize + DeserializeOwned>(
         &mut self,
         timeout: SagaTimeout<S, P>,
@@ -163,7 +176,8 @@ impl<S> Saga<S> {
     ///
     /// A later message for the instance is dead-lettered, except in these cases:
     ///
-    /// - The method for that message has the option `after_completion`, `restart_completed` or `ignore_late`.
+    /// - The method for that message has the option `after_completion`, `restart_completed` or
+    ///   `ignore_late`.
     /// - There is a `#[missing]` method for that message.
     pub fn complete(&mut self) {
         self.is_completed = true;

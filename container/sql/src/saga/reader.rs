@@ -45,7 +45,8 @@ pub struct SagaSnapshot<S> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SagaError {
-    /// None of the saga's listeners is registered with the application. The value is the name of the saga.
+    /// None of the saga's listeners is registered with the application. The value is the name of
+    /// the saga.
     #[error("saga `{0}` was not started; pass its `DEFS` to `.listeners(…)`")]
     NotStarted(&'static str),
     /// The database is unavailable.
@@ -82,7 +83,8 @@ impl<S: SagaState> Sagas<S> {
 
     /// Reads the instance with the given `key`, without locking it.
     ///
-    /// Returns `None` if the instance has not started, or if it has been deleted after the data source's `inbox_retention`. This method is cancel safe.
+    /// Returns `None` if the instance has not started, or if it has been deleted after the data
+    /// source's `inbox_retention`. This method is cancel safe.
     ///
     /// # Errors
     /// Fails if the database is unavailable, or if this program cannot read the state.

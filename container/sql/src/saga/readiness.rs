@@ -34,14 +34,17 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
     {
         let status = input.status();
         let catch_up = store.catch_up(input.listener().id);
-        // A worker closes its consumer during a long wait for the `rate_limit`. Such a listener still counts as connected.
+        // A worker closes its consumer during a long wait for the `rate_limit`. Such a listener
+        // still counts as connected.
         let is_limited = status.hold.as_ref().is_some_and(|hold| {
             hold.reason == HoldReason::RateLimitReached && hold.until.is_some()
         });
         let is_connected =
             (status.subscribed > 0 || is_limited) && status.connection_error.is_none();
         let is_held = status.hold.is_some_and(|hold| match hold.reason {
-            // After repeated rate limits, the hold stays marked as a fault even when its wait has ended. Only a retry by the saga can clear the fault. To let that retry happen, the listener counts as held only during the wait.
+            // After repeated rate limits, the hold stays marked as a fault even when its wait has
+            // ended. Only a retry by the saga can clear the fault. To let that retry happen, the
+            // listener counts as held only during the wait.
             HoldReason::RateLimited => hold.until.is_some(),
             _ => hold.is_fault,
         });
@@ -49,7 +52,9 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
         if status.state == ContainerState::Running && !is_held && is_connected {
             catch_up.sample(status.busy == 0 && input.is_unpaused());
         } else if status.busy == 0 {
-            // A listener falls behind only if no worker is busy. A busy worker may have closed its consumer just to pass its prefetched messages to the other workers, which is not an outage.
+            // A listener falls behind only if no worker is busy. A busy worker may have closed its
+            // consumer just to pass its prefetched messages to the other workers, which is not an
+            // outage.
             catch_up.fall_behind(input.settings().clock.steady());
         }
     }
@@ -57,7 +62,8 @@ fn sample_inputs(store: &SagaStore, containers: &[ListenerContainer]) {
 
 /// Lets the due timeouts fire immediately.
 ///
-/// The caller must make sure that the listeners are idle. [`watch_inputs`] would wait for a while before it concludes that they are idle.
+/// The caller must make sure that the listeners are idle. [`watch_inputs`] would wait for a while
+/// before it concludes that they are idle.
 pub(crate) fn assume_caught_up(store: &SagaStore, registry: &ListenerRegistry) {
     for input in registry
         .all()
@@ -74,7 +80,8 @@ pub(crate) fn assume_caught_up(store: &SagaStore, registry: &ListenerRegistry) {
     update_ready_sagas(store, registry);
 }
 
-/// Lets each saga fire its timeouts, unless one of its listeners may still have a backlog from an outage.
+/// Lets each saga fire its timeouts, unless one of its listeners may still have a backlog from an
+/// outage.
 fn update_ready_sagas(store: &SagaStore, registry: &ListenerRegistry) {
     store.set_ready(|| {
         let containers = registry.all();
@@ -96,7 +103,8 @@ fn update_ready_sagas(store: &SagaStore, registry: &ListenerRegistry) {
     });
 }
 
-/// Returns whether a saga's timeouts could overtake the messages of `container`, because the timeouts arrive through other queues.
+/// Returns whether a saga's timeouts could overtake the messages of `container`, because the
+/// timeouts arrive through other queues.
 fn can_be_overtaken(container: &ListenerContainer) -> bool {
     matches!(
         SagaInput::of(container.listener()),

@@ -12,9 +12,11 @@ use corriere_container::listener::{IntoListenerError, ListenerError, returned};
 
 /// The stored state of a saga.
 ///
-/// `#[corriere::saga]` implements this trait for you. The type must implement `Serialize` and `Deserialize`.
+/// `#[corriere::saga]` implements this trait for you. The type must implement `Serialize` and
+/// `Deserialize`.
 pub trait SagaState: JsonState + Send + 'static {
-    /// The type of the key that identifies an instance. It is set with `key_type`, and defaults to `String`.
+    /// The type of the key that identifies an instance. It is set with `key_type`, and defaults to
+    /// `String`.
     type Key: Display + FromStr;
 
     /// The name under which the instances are stored.
@@ -30,7 +32,8 @@ pub trait SagaState: JsonState + Send + 'static {
 
 /// A type that implements `Serialize` and `Deserialize`.
 ///
-/// These two traits are not supertraits, because the compiler would then report a separate error for each missing trait.
+/// These two traits are not supertraits, because the compiler would then report a separate error
+/// for each missing trait.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be stored as the state of a saga",
     label = "add `#[derive(Serialize, Deserialize)]` to this type"
@@ -141,7 +144,8 @@ pub(super) fn write_state<S: SagaState>(
         ))
     })?;
 
-    // Check that the JSON can be read back. A NaN, for example, is written as `null`. Storing an unreadable state would make every later message of the instance fail.
+    // Check that the JSON can be read back. A NaN, for example, is written as `null`. Storing an
+    // unreadable state would make every later message of the instance fail.
     S::read(S::VERSION, &json).map_err(|error| {
         ListenerError::dead_letter(format!(
             "cannot store the state of saga `{}`, because its JSON cannot be read back: {error}",
@@ -153,8 +157,8 @@ pub(super) fn write_state<S: SagaState>(
     Ok(())
 }
 
-/// Returns the variant that `json` holds if `S` is an enum in serde's default representation, and otherwise an empty
-/// string.
+/// Returns the variant that `json` holds if `S` is an enum in serde's default representation, and
+/// otherwise an empty string.
 fn variant_name<S: JsonState>(json: &[u8]) -> String {
     let mut is_enum = false;
     _ = S::deserialize_state(EnumProbe(&mut is_enum));

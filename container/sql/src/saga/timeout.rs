@@ -8,7 +8,8 @@ use corriere_core::Timestamp;
 
 /// Identifies a `#[timeout]` method of the saga `S`. `P` is the type of the method's payload.
 ///
-/// Each timeout method gets a constant of this type. For example, the constant for the method `overdue` is `Self::OVERDUE`.
+/// Each timeout method gets a constant of this type. For example, the constant for the method
+/// `overdue` is `Self::OVERDUE`.
 pub struct SagaTimeout<S, P = ()> {
     pub(super) method: &'static str,
     types: PhantomData<fn(P) -> S>,
@@ -62,7 +63,8 @@ impl<T> TimeoutArgument<false> for T {
 pub enum Deadline {
     /// The timeout is due this long after the saga began to process the current message.
     After(Duration),
-    /// The timeout is due at this time on the application's clock. If the time has already passed, the timeout is due immediately.
+    /// The timeout is due at this time on the application's clock. If the time has already passed,
+    /// the timeout is due immediately.
     At(SystemTime),
 }
 

@@ -42,10 +42,12 @@ use crate::service::{Membership, RunningService};
 
 /// Builds an application from its configuration and from components registered in code.
 ///
-/// A *bean* is a named value that the application shares, such as a database pool. Connection factories, message converters, templates, `[beans.NAME]` tables and values passed to [`bean`](Self::bean) are all beans. Bean names must be unique.
+/// A *bean* is a named value that the application shares, such as a database pool. Connection
+/// factories, message converters, templates, `[beans.NAME]` tables and values passed to
+/// [`bean`](Self::bean) are all beans. Bean names must be unique.
 ///
-/// Beans and listeners declare their dependencies as [`Bean`] arguments. Each bean is a singleton. It is
-/// created after its dependencies and dropped before them.
+/// Beans and listeners declare their dependencies as [`Bean`] arguments. Each bean is a singleton.
+/// It is created after its dependencies and dropped before them.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -72,14 +74,15 @@ use crate::service::{Membership, RunningService};
 #[must_use = "an application does nothing until `start` is called"]
 pub struct ApplicationBuilder {
     document: Document,
-    /// Whether the builder still has to read the configuration file and the environment. Until it has read them, `document` contains only the keys that were set in code.
+    /// Whether the builder still has to read the configuration file and the environment. Until it
+    /// has read them, `document` contains only the keys that were set in code.
     reads_environment: bool,
     factories: Vec<(String, ConnectionFactory)>,
     beans: Vec<ProvidedBean>,
     /// The listeners to start. `None` starts all listeners linked into the program.
     listeners: Option<Vec<ListenerDef>>,
-    /// The listeners registered with `add_listener`. They are started in addition to those in the `listeners`
-    /// field.
+    /// The listeners registered with `add_listener`. They are started in addition to those in the
+    /// `listeners` field.
     added_listeners: Vec<ListenerDef>,
     clock: Clock,
     harness: Option<Harness>,
@@ -92,7 +95,8 @@ pub struct ApplicationBuilder {
 /// An application with a harness starts neither its own broker nor its management endpoint.
 #[derive(Debug)]
 pub struct Harness {
-    /// The URL of the test's broker. An application that defines no connection factory gets a default factory with this URL.
+    /// The URL of the test's broker. An application that defines no connection factory gets a
+    /// default factory with this URL.
     pub url: String,
     /// Creates the replacement for the default connection factory, or for each configured factory.
     pub stand_in: Arc<dyn StandIn>,
@@ -101,8 +105,8 @@ pub struct Harness {
 }
 
 impl Harness {
-    /// Attaches the harness to `builder`. The beans registered so far become fakes, which replace the matching beans of the
-    /// configuration.
+    /// Attaches the harness to `builder`. The beans registered so far become fakes, which replace
+    /// the matching beans of the configuration.
     pub fn attach(self, mut builder: ApplicationBuilder) -> ApplicationBuilder {
         for bean in &mut builder.beans {
             bean.is_fake = true;
@@ -117,7 +121,8 @@ impl Harness {
 type HookResult = Result<(), Box<dyn StdError + Send + Sync>>;
 type Hook = Box<dyn FnOnce(Arc<Beans>) -> BoxFuture<'static, HookResult> + Send>;
 
-/// The functions passed to [`ApplicationBuilder::before_listeners`]. The mutex only makes the builder `Sync`.
+/// The functions passed to [`ApplicationBuilder::before_listeners`]. The mutex only makes the
+/// builder `Sync`.
 #[derive(Default)]
 struct StartupHooks(Mutex<Vec<Hook>>);
 
@@ -150,7 +155,8 @@ impl ApplicationBuilder {
         }
     }
 
-    /// Sets a configuration key. The value overrides the configuration file and environment variables.
+    /// Sets a configuration key. The value overrides the configuration file and environment
+    /// variables.
     ///
     /// For example: `.set("templates.order_template.receive_timeout", "5s")`.
     pub fn set(mut self, key: impl Into<String>, value: impl Into<ConfigValue>) -> Self {
@@ -158,8 +164,8 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Connects the application to the broker at `url`, such as `tcp://localhost:61616`. This method sets
-    /// `connection_factories.default.url`.
+    /// Connects the application to the broker at `url`, such as `tcp://localhost:61616`. This
+    /// method sets `connection_factories.default.url`.
     pub fn url(self, url: impl Into<String>) -> Self {
         self.set("connection_factories.default.url", url.into())
     }
@@ -173,7 +179,8 @@ impl ApplicationBuilder {
 
     /// Configures this process to only send messages, as a web server or a command-line tool might.
     ///
-    /// The process runs no listeners and no jobs, so it does not need the beans that only listeners use. This method sets `application.send_only`.
+    /// The process runs no listeners and no jobs, so it does not need the beans that only listeners
+    /// use. This method sets `application.send_only`.
     ///
     /// ```no_run
     /// use corriere::prelude::*;
@@ -215,7 +222,8 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Like [`ApplicationBuilder::named_bean`], but takes a value that is already wrapped in a [`Bean`].
+    /// Like [`ApplicationBuilder::named_bean`], but takes a value that is already wrapped in a
+    /// [`Bean`].
     pub(crate) fn named_shared_bean<T: Send + Sync + 'static>(
         mut self,
         name: &str,
@@ -226,13 +234,14 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Registers a message converter bean that templates, containers and listeners can reference by name.
+    /// Registers a message converter bean that templates, containers and listeners can reference by
+    /// name.
     pub fn message_converter<C: MessageConverter>(self, name: &str, converter: C) -> Self {
         self.interface_bean::<dyn MessageConverter, C>(name, converter)
     }
 
-    /// Sets the default error handler, which applies to listeners that do not specify their own. The handler
-    /// is registered as a bean named `error_handler`.
+    /// Sets the default error handler, which applies to listeners that do not specify their own.
+    /// The handler is registered as a bean named `error_handler`.
     pub fn error_handler(self, handler: impl ErrorHandler) -> Self {
         self.named_error_handler(DEFAULT_ERROR_HANDLER, handler)
     }
@@ -252,7 +261,8 @@ impl ApplicationBuilder {
         self.named_bean(&name, ApplicationMiddleware(Arc::new(middleware)))
     }
 
-    /// Adds middleware that runs whenever one of the application's templates, listeners or sagas sends a message.
+    /// Adds middleware that runs whenever one of the application's templates, listeners or sagas
+    /// sends a message.
     ///
     /// The middleware that is added first runs first. See [`SendMiddleware`] for an example.
     pub fn send_middleware<M: SendMiddleware>(self, middleware: M) -> Self {
@@ -269,7 +279,8 @@ impl ApplicationBuilder {
         self.interface_bean::<dyn Middleware, _>(name, middleware)
     }
 
-    /// Registers a store for idempotency keys. Listeners select the store with `idempotent(store = "NAME")`.
+    /// Registers a store for idempotency keys. Listeners select the store with
+    /// `idempotent(store = "NAME")`.
     pub fn key_store(self, name: &str, store: impl KeyStore) -> Self {
         self.interface_bean::<dyn KeyStore, _>(name, store)
     }
@@ -292,8 +303,8 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Selects the listeners to start. By default, the application starts every listener linked into the
-    /// program.
+    /// Selects the listeners to start. By default, the application starts every listener linked
+    /// into the program.
     pub fn listeners(mut self, listeners: impl IntoIterator<Item = ListenerDef>) -> Self {
         self.listeners
             .get_or_insert_default()
@@ -303,7 +314,8 @@ impl ApplicationBuilder {
 
     /// Adds a listener, such as a closure wrapped with [`ListenerDef::new`].
     ///
-    /// The program's `#[jms_listener]` functions are still started. To replace them instead, use [`listeners`](Self::listeners).
+    /// The program's `#[jms_listener]` functions are still started. To replace them instead, use
+    /// [`listeners`](Self::listeners).
     pub fn add_listener(mut self, listener: ListenerDef) -> Self {
         self.added_listeners.extend(listener);
         self
@@ -311,7 +323,8 @@ impl ApplicationBuilder {
 
     /// Runs `hook` after the beans have been created and before any listener starts.
     ///
-    /// Use a hook to migrate a database, for example. Hooks run in the order in which they were added. If a hook returns an error, startup fails with [`Error::StartupHook`].
+    /// Use a hook to migrate a database, for example. Hooks run in the order in which they were
+    /// added. If a hook returns an error, startup fails with [`Error::StartupHook`].
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -353,8 +366,8 @@ impl ApplicationBuilder {
         self.harness.as_ref().map(|harness| harness.url.as_str())
     }
 
-    /// Validates the application without creating beans or connections. Returns the effective configuration,
-    /// listeners and beans.
+    /// Validates the application without creating beans or connections. Returns the effective
+    /// configuration, listeners and beans.
     ///
     /// # Errors
     /// Returns all configuration errors, including unresolved references.
@@ -386,27 +399,32 @@ impl ApplicationBuilder {
         })
     }
 
-    /// Starts the embedded broker if one is configured, creates the beans, and then starts the listeners.
+    /// Starts the embedded broker if one is configured, creates the beans, and then starts the
+    /// listeners.
     ///
-    /// Beans are created in dependency order, and their constructors can use the broker. If startup fails,
-    /// the beans created so far are closed and dropped in reverse order, and the broker stops. If the
-    /// returned future is cancelled, the beans are dropped without being closed, and the broker stops.
+    /// Beans are created in dependency order, and their constructors can use the broker. If startup
+    /// fails, the beans created so far are closed and dropped in reverse order, and the broker
+    /// stops. If the returned future is cancelled, the beans are dropped without being closed, and
+    /// the broker stops.
     ///
-    /// If `broker.standby` is set, this method waits until the embedded broker has become the master.
+    /// If `broker.standby` is set, this method waits until the embedded broker has become the
+    /// master.
     ///
-    /// If the environment sets `CORRIERE_CHECK=1`, nothing is started. This method then prints the result of
-    /// [`ApplicationBuilder::check`] to standard output and returns [`Error::CheckOnly`].
+    /// If the environment sets `CORRIERE_CHECK=1`, nothing is started. This method then prints the
+    /// result of [`ApplicationBuilder::check`] to standard output and returns [`Error::CheckOnly`].
     ///
     /// # Errors
-    /// Fails if the configuration is invalid, the broker cannot start, a bean constructor fails, or the
-    /// embedded broker rejects a listener. If several constructors fail, the error lists every failure.
+    /// Fails if the configuration is invalid, the broker cannot start, a bean constructor fails, or
+    /// the embedded broker rejects a listener. If several constructors fail, the error lists every
+    /// failure.
     pub async fn start(self) -> Result<Application, Error> {
         self.launch_boxed(CancellationToken::new()).await
     }
 
     /// Calls `launch`, and boxes its future.
     ///
-    /// The body of an `async fn` is compiled by each crate that awaits it. With a boxed future, the startup code is compiled once in this crate, instead of in every application and test.
+    /// The body of an `async fn` is compiled by each crate that awaits it. With a boxed future, the
+    /// startup code is compiled once in this crate, instead of in every application and test.
     fn launch_boxed(
         self,
         standby_entered: CancellationToken,
@@ -428,8 +446,8 @@ impl ApplicationBuilder {
         }
 
         let (document, configuration, plan) = self.plan(&self.document)?;
-        // Make the startup plan the only owner of the beans, so that they are dropped in reverse creation
-        // order.
+        // Make the startup plan the only owner of the beans, so that they are dropped in reverse
+        // creation order.
         self.beans.clear();
 
         log_wiring(&document, &plan.factories);
@@ -474,7 +492,8 @@ impl ApplicationBuilder {
             }
         }
 
-        // If there are several data sources, planning has already checked that one is named `primary`.
+        // If there are several data sources, planning has already checked that one is named
+        // `primary`.
         let store = beans
             .all_named::<dyn ServiceStore>()
             .max_by_key(|(name, _)| *name == PRIMARY_DATA_SOURCE)
@@ -507,7 +526,8 @@ impl ApplicationBuilder {
             .add_indicator(launcher.membership.health_indicator());
 
         if let Err(error) = launcher.start_all(&mut listeners).await {
-            // Some listeners may already have started. Stop them before closing the beans that they use.
+            // Some listeners may already have started. Stop them before closing the beans that they
+            // use.
             drop(launcher);
             beans.close(close_timeout).await;
             return Err(error);
@@ -516,7 +536,8 @@ impl ApplicationBuilder {
         let containers = launcher.containers.clone();
         let service = RunningService::start(&launcher.membership, &beans, &connection_factories);
         let mut receiver_check = None;
-        // Skip the receiver check under the test kit. A test reads its listeners' output from queues that have no consumer.
+        // Skip the receiver check under the test kit. A test reads its listeners' output from
+        // queues that have no consumer.
         if self.harness.is_none() {
             let accepts_clients = launcher.document.contains(&["broker", "listen"]);
             receiver_check = Some(ReceiverCheck::start(
@@ -577,7 +598,8 @@ impl ApplicationBuilder {
             standby,
         };
 
-        // The test kit brings its own broker. Tests run in parallel, so they must not bind the configured ports.
+        // The test kit brings its own broker. Tests run in parallel, so they must not bind the
+        // configured ports.
         let first = if self.harness.is_some() {
             StartupPhase::Application
         } else {
@@ -589,9 +611,9 @@ impl ApplicationBuilder {
     /// Starts the application and runs it until Ctrl-C or SIGTERM. Cancelling the future stops the
     /// application immediately.
     ///
-    /// With `CORRIERE_CHECK=1`, this method only validates the configuration and prints the report. It
-    /// returns `Ok` if the configuration is valid, so returning the result from `main` makes the exit code
-    /// reflect the validation.
+    /// With `CORRIERE_CHECK=1`, this method only validates the configuration and prints the report.
+    /// It returns `Ok` if the configuration is valid, so returning the result from `main` makes the
+    /// exit code reflect the validation.
     ///
     /// # Errors
     /// See [`ApplicationBuilder::start`] and [`Application::run_until_shutdown`].
@@ -633,7 +655,8 @@ impl ApplicationBuilder {
         }
     }
 
-    /// Returns `document` with the extensions' defaults added, the typed form of that document, and the resulting plan.
+    /// Returns `document` with the extensions' defaults added, the typed form of that document, and
+    /// the resulting plan.
     fn plan(&self, document: &Document) -> Result<(Document, Configuration, Plan), ConfigError> {
         let listeners = &self.selected_listeners();
         let listener_ids = &self.listener_ids();
@@ -732,12 +755,12 @@ pub impl ApplicationBuilder {
         self
     }
 
-    /// Like [`ApplicationBuilder::start`], but returns `None` if the process receives Ctrl-C or SIGTERM while
-    /// the broker is a standby (`broker.standby`).
+    /// Like [`ApplicationBuilder::start`], but returns `None` if the process receives Ctrl-C or
+    /// SIGTERM while the broker is a standby (`broker.standby`).
     ///
     /// A standby installs signal handlers, which stay in place after it becomes the master. Call
-    /// [`Application::run_until_shutdown`] or [`Application::run_with`] next, or the process will ignore both
-    /// signals.
+    /// [`Application::run_until_shutdown`] or [`Application::run_with`] next, or the process will
+    /// ignore both signals.
     ///
     /// # Errors
     /// Returns [`Error::Signals`] if the signal handlers cannot be installed. See also
@@ -764,7 +787,8 @@ pub impl ApplicationBuilder {
     }
 }
 
-/// Logs where the configuration came from and where the queues are stored. An embedded broker is left out, because it logs the location of its store itself.
+/// Logs where the configuration came from and where the queues are stored. An embedded broker is
+/// left out, because it logs the location of its store itself.
 fn log_wiring(document: &Document, factories: &[NamedFactory]) {
     if let Some(path) = document.path() {
         let profiles = document
@@ -793,13 +817,16 @@ fn log_wiring(document: &Document, factories: &[NamedFactory]) {
     }
 }
 
-/// Installs an exception listener on each connection factory, so that the application's error handler is told when the broker rejects an asynchronous send or acknowledgement. Does nothing if there is no error handler.
+/// Installs an exception listener on each connection factory, so that the application's error
+/// handler is told when the broker rejects an asynchronous send or acknowledgement. Does nothing if
+/// there is no error handler.
 fn report_asynchronous_failures(factories: &[NamedFactory], beans: &Beans) {
     let Ok(handler) = beans.named::<dyn ErrorHandler>(DEFAULT_ERROR_HANDLER) else {
         return;
     };
 
-    // A weak reference avoids a cycle: the handler may own a template, and the template owns the factory.
+    // A weak reference avoids a cycle: the handler may own a template, and the template owns the
+    // factory.
     let handler = Arc::downgrade(&handler.into_arc());
     for named in factories {
         let handler = handler.clone();

@@ -1,15 +1,18 @@
 //! Derives the key under which a listener's controls (its pause and its limits) are stored.
 //!
-//! The key describes the messages that the listener consumes. The controls therefore survive when the listener is renamed, and two services do not share controls by accident.
+//! The key describes the messages that the listener consumes. The controls therefore survive when
+//! the listener is renamed, and two services do not share controls by accident.
 
 use std::fmt::Write;
 
 use crate::application::plan::PlannedListener;
 use crate::controls::service_of;
 
-/// Returns the key under which the controls of `listener` are stored, such as `default queue://orders`.
+/// Returns the key under which the controls of `listener` are stored, such as
+/// `default queue://orders`.
 ///
-/// `others` contains the listeners of the same service. The key includes the listener's id only if another of these listeners consumes the same messages.
+/// `others` contains the listeners of the same service. The key includes the listener's id only if
+/// another of these listeners consumes the same messages.
 pub(super) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> String {
     let key = consumed_by(listener);
     let id = listener.listener.id;
@@ -23,8 +26,9 @@ pub(super) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> 
     }
 }
 
-/// Returns the key of a listener's controls, including the listener's id. A listener that is added after startup needs this
-/// form, because further listeners for the same messages may be added later.
+/// Returns the key of a listener's controls, including the listener's id. A listener that is added
+/// after startup needs this form, because further listeners for the same messages may be added
+/// later.
 pub(super) fn key_with_id(listener: &PlannedListener) -> String {
     format!(
         "{} listener={}",

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The extra time after `shutdown_timeout` in which the application releases messages, closes beans and flushes.
+/// The extra time after `shutdown_timeout` in which the application releases messages, closes beans
+/// and flushes.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// The minimum time for a shutdown step, even if earlier steps have used up all the time. Skipping a step would lose or repeat work.
+/// The minimum time for a shutdown step, even if earlier steps have used up all the time. Skipping
+/// a step would lose or repeat work.
 const MIN_STEP_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +35,8 @@ impl Deadline {
         self.shutdown_timeout.saturating_sub(self.began.elapsed())
     }
 
-    /// Returns how long the handlers of a shutdown `phase` may keep running, assuming that the phase begins to stop now.
+    /// Returns how long the handlers of a shutdown `phase` may keep running, assuming that the
+    /// phase begins to stop now.
     pub(super) fn left_for_phase(self) -> Duration {
         self.left_for_work().max(MIN_STEP_TIME)
     }

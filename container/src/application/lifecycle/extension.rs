@@ -1,7 +1,8 @@
 //! The interface through which other crates take part in an application's lifecycle.
 //!
-//! The embedded broker, the management endpoint and the SQL features are extensions. An [`Extension`] registers itself with `inventory`, so
-//! linking its crate is enough. It declares its own configuration table with [`corriere_config::ExternalTable`].
+//! The embedded broker, the management endpoint and the SQL features are extensions. An
+//! [`Extension`] registers itself with `inventory`, so linking its crate is enough. It declares its
+//! own configuration table with [`corriere_config::ExternalTable`].
 //!
 //! ```text
 //! planning → check → start → (beans, listeners) → application_started
@@ -34,7 +35,8 @@ pub use crate::application::plan::planning::{
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document, Location};
 use crate::observability::Health;
 
-/// A part of an application that another crate supplies. Register it with `inventory::submit!(&X as &dyn Extension)`.
+/// A part of an application that another crate supplies. Register it with
+/// `inventory::submit!(&X as &dyn Extension)`.
 #[async_trait]
 pub trait Extension: Sync {
     /// Returns the extension's place in the order of startup.
@@ -45,7 +47,8 @@ pub trait Extension: Sync {
         None
     }
 
-    /// Returns whether this extension is the console. Enabling `management.console` is an error unless the console is linked into the program.
+    /// Returns whether this extension is the console. Enabling `management.console` is an error
+    /// unless the console is linked into the program.
     fn is_console(&self) -> bool {
         false
     }
@@ -56,7 +59,8 @@ pub trait Extension: Sync {
     /// Reports the errors that can be found without starting anything.
     fn check(&self, _plan: &Planned<'_>, _problems: &mut ConfigErrors) {}
 
-    /// Starts the extension, or returns `None` if the configuration does not ask for it. The future may be cancelled.
+    /// Starts the extension, or returns `None` if the configuration does not ask for it. The future
+    /// may be cancelled.
     async fn start(
         &self,
         startup: &Startup<'_>,
@@ -74,7 +78,8 @@ pub enum StartupPhase {
     Management,
     /// A provider that runs inside the application.
     Provider,
-    /// Work that belongs to the application itself, such as an outbox. This is the only phase that the test kit starts.
+    /// Work that belongs to the application itself, such as an outbox. This is the only phase that
+    /// the test kit starts.
     Application,
 }
 
@@ -84,10 +89,12 @@ pub trait RunningExtension: Any + Debug + Send + Sync {
     /// Called once, when the beans exist and the listeners have started.
     fn application_started(&self, _application: &Application) {}
 
-    /// Called once, when a graceful shutdown begins and before the listeners stop. Release the beans here.
+    /// Called once, when a graceful shutdown begins and before the listeners stop. Release the
+    /// beans here.
     fn application_stopping(&self) {}
 
-    /// Returns a future that completes if the extension fails permanently. This includes a failure while the extension is stopping.
+    /// Returns a future that completes if the extension fails permanently. This includes a failure
+    /// while the extension is stopping.
     fn failure(&self) -> BoxFuture<'static, Error> {
         Box::pin(pending())
     }
@@ -101,9 +108,11 @@ pub trait RunningExtension: Any + Debug + Send + Sync {
 pub struct Planned<'a> {
     /// The application's configuration.
     pub configuration: &'a Configuration,
-    /// The factories that the application will connect with. Empty under the test kit, which replaces their URLs.
+    /// The factories that the application will connect with. Empty under the test kit, which
+    /// replaces their URLs.
     pub factories: &'a [NamedFactory],
-    /// Whether a connection factory connects to the provider that runs inside the application. The test kit does not affect this value.
+    /// Whether a connection factory connects to the provider that runs inside the application. The
+    /// test kit does not affect this value.
     pub uses_local_provider: bool,
     /// The values that were passed to the application's builder for use by extensions.
     pub arguments: &'a Arguments,
@@ -126,7 +135,8 @@ pub struct Startup<'a> {
     pub clock: &'a Clock,
     /// Accepts the extension's [`HealthIndicator`](crate::observability::HealthIndicator)s.
     pub health: &'a Health,
-    /// A token that the extension cancels when it begins to wait for another process, as a standby broker does. Once the token is cancelled, a shutdown signal may abort the startup.
+    /// A token that the extension cancels when it begins to wait for another process, as a standby
+    /// broker does. Once the token is cancelled, a shutdown signal may abort the startup.
     pub standby: &'a CancellationToken,
 }
 
@@ -173,7 +183,8 @@ pub(crate) fn add_default_provider(
     }
 }
 
-/// Runs each extension's checks, and rejects any `[management]` key that needs an extension that is not linked.
+/// Runs each extension's checks, and rejects any `[management]` key that needs an extension that is
+/// not linked.
 pub(crate) fn check(plan: &Planned<'_>, problems: &mut ConfigErrors) {
     let extensions = linked();
     for extension in &extensions {

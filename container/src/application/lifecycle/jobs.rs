@@ -39,13 +39,15 @@ pub(super) fn create_job(
 pub(super) struct JobTasks(Mutex<HashMap<&'static str, AbortOnDropHandle<()>>>);
 
 impl JobTasks {
-    /// Starts the scheduling task for the job of `container`. Does nothing if the container runs no job.
+    /// Starts the scheduling task for the job of `container`. Does nothing if the container runs no
+    /// job.
     pub(super) async fn start(&self, container: &ListenerContainer, containers: &ContainerSet) {
         let Some(job) = &container.settings().job else {
             return;
         };
 
-        // Holding the container would keep the beans alive, so the task looks it up in a weak registry.
+        // Holding the container would keep the beans alive, so the task looks it up in a weak
+        // registry.
         let id = container.listener().id;
         let registry = WeakContainerSet::new(containers);
         let is_active = move || {

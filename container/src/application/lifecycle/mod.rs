@@ -41,13 +41,16 @@ use crate::sends::SendTable;
 use crate::sends::unreceived::ReceiverCheck;
 use crate::service::{RunningService, Service};
 
-/// The shutdown phase of the service, such as an HTTP server, that is passed to [`Application::run_with`]. Listeners with a lower phase keep running until the service has ended.
+/// The shutdown phase of the service, such as an HTTP server, that is passed to
+/// [`Application::run_with`]. Listeners with a lower phase keep running until the service has
+/// ended.
 const SERVICE_PHASE: i32 = 0;
 
 /// A running application: its listeners, its beans and an optional embedded broker.
 ///
-/// Dropping the application stops it without waiting for running handlers, and unacknowledged messages are
-/// redelivered. Use [`Application::run_until_shutdown`] or [`Application::stop`] for a graceful shutdown.
+/// Dropping the application stops it without waiting for running handlers, and unacknowledged
+/// messages are redelivered. Use [`Application::run_until_shutdown`] or [`Application::stop`] for a
+/// graceful shutdown.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -86,14 +89,15 @@ pub struct Application {
     destinations: Destinations,
     extensions: Extensions,
     monitor: Monitor,
-    /// The signal handlers that were installed while the broker was a standby, if any. They are kept so that
-    /// a signal is not lost if it arrives while the broker is becoming the master.
+    /// The signal handlers that were installed while the broker was a standby, if any. They are
+    /// kept so that a signal is not lost if it arrives while the broker is becoming the master.
     signals: Option<Signals>,
 }
 
 /// A guard that logs a warning if an application is dropped while its listeners are running.
 ///
-/// The listeners then stop, but the application's templates may keep sending. Without the warning, nothing would reveal the mistake.
+/// The listeners then stop, but the application's templates may keep sending. Without the warning,
+/// nothing would reveal the mistake.
 #[derive(Debug)]
 struct DropWarning {
     is_due: bool,
@@ -114,7 +118,8 @@ impl Application {
     /// Starts an application with all of the program's listeners. This method is short for
     /// `Application::builder().start()`.
     ///
-    /// Without any configuration, the application gets an in-memory broker and a JSON [template](Self::template).
+    /// Without any configuration, the application gets an in-memory broker and a JSON
+    /// [template](Self::template).
     ///
     /// ```no_run
     /// use corriere::{Application, Error};
@@ -130,16 +135,21 @@ impl Application {
     /// ```
     ///
     /// # Errors
-    /// See [`Application::builder`] and [`ApplicationBuilder::start`], which also describes cancellation.
+    /// See [`Application::builder`] and [`ApplicationBuilder::start`], which also describes
+    /// cancellation.
     pub async fn start() -> Result<Self, Error> {
         Self::builder().start().await
     }
 
-    /// Creates a builder that reads environment variables and the configuration file, if the file exists.
+    /// Creates a builder that reads environment variables and the configuration file, if the file
+    /// exists.
     ///
-    /// The environment variable `CORRIERE_CONFIG` gives the path of the file. The default is `config.toml` in the current directory.
+    /// The environment variable `CORRIERE_CONFIG` gives the path of the file. The default is
+    /// `config.toml` in the current directory.
     ///
-    /// The file and the variables are read later, by [`ApplicationBuilder::start`]. Startup fails if the file is unreadable or is not valid TOML. It also fails if `CORRIERE_CONFIG` names a file that does not exist.
+    /// The file and the variables are read later, by [`ApplicationBuilder::start`]. Startup fails
+    /// if the file is unreadable or is not valid TOML. It also fails if `CORRIERE_CONFIG` names a
+    /// file that does not exist.
     ///
     /// ```no_run
     /// use corriere::prelude::*;
@@ -155,12 +165,12 @@ impl Application {
         ApplicationBuilder::reading_environment()
     }
 
-    /// Validates an application without starting it. Checks the TOML configuration file, the environment
-    /// overrides and every listener linked into the program.
+    /// Validates an application without starting it. Checks the TOML configuration file, the
+    /// environment overrides and every listener linked into the program.
     ///
-    /// A `#[corriere::main]` program performs the same validation when run with `CORRIERE_CHECK=1`. The
-    /// program prints the report to standard output, and its exit code indicates whether the configuration is
-    /// valid.
+    /// A `#[corriere::main]` program performs the same validation when run with `CORRIERE_CHECK=1`.
+    /// The program prints the report to standard output, and its exit code indicates whether the
+    /// configuration is valid.
     ///
     /// # Errors
     /// Returns all configuration errors, including unresolved references.
@@ -168,12 +178,12 @@ impl Application {
         Ok(Self::from_config(path)?.check()?)
     }
 
-    /// Creates a builder from a TOML file and environment variables. A relative path is resolved against the
-    /// current directory.
+    /// Creates a builder from a TOML file and environment variables. A relative path is resolved
+    /// against the current directory.
     ///
     /// # Errors
-    /// Fails if the file is unreadable or is not valid TOML. Invalid settings are reported later, by
-    /// [`ApplicationBuilder::start`].
+    /// Fails if the file is unreadable or is not valid TOML. Invalid settings are reported later,
+    /// by [`ApplicationBuilder::start`].
     pub fn from_config(path: impl AsRef<Path>) -> Result<ApplicationBuilder, Error> {
         Ok(ApplicationBuilder::new(Document::from_file(path)?))
     }
@@ -185,7 +195,9 @@ impl Application {
 
     /// Creates a builder that reads neither a configuration file nor environment variables.
     ///
-    /// Use this builder in tests and examples, so that they cannot reach real queues. The application keeps its queues in memory, unless you configure something else with [`ApplicationBuilder::set`]. In a real service, use [`Application::builder`] instead.
+    /// Use this builder in tests and examples, so that they cannot reach real queues. The
+    /// application keeps its queues in memory, unless you configure something else with
+    /// [`ApplicationBuilder::set`]. In a real service, use [`Application::builder`] instead.
     pub fn without_config() -> ApplicationBuilder {
         ApplicationBuilder::new(Document::new())
     }
@@ -230,8 +242,8 @@ impl Application {
     /// Returns the application's template. If there are several templates, returns the one named
     /// `jms_template`.
     ///
-    /// If the application has exactly one connection factory and defines no template, a `jms_template` that
-    /// uses the JSON converter is created automatically.
+    /// If the application has exactly one connection factory and defines no template, a
+    /// `jms_template` that uses the JSON converter is created automatically.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -285,7 +297,8 @@ impl Application {
         &self.destinations
     }
 
-    /// Returns the handle that lists, starts, stops, adds and removes the listeners of this process.
+    /// Returns the handle that lists, starts, stops, adds and removes the listeners of this
+    /// process.
     #[must_use]
     pub fn listener_registry(&self) -> ListenerRegistry {
         ListenerRegistry {
@@ -296,7 +309,8 @@ impl Application {
 
     /// Returns a handle for operating the service.
     ///
-    /// Use the handle to show the service's instances and to pause its listeners. The handle can also list, run, retry and delete the service's messages.
+    /// Use the handle to show the service's instances and to pause its listeners. The handle can
+    /// also list, run, retry and delete the service's messages.
     #[must_use]
     pub fn service(&self) -> Service {
         self.service.handle()
@@ -318,21 +332,26 @@ impl Application {
     ///
     /// The shutdown has three steps:
     ///
-    /// 1. Listeners stop receiving messages, starting with the listeners that have the highest `phase`.
-    ///    Running handlers are notified through [`Shutdown`](crate::listener::Shutdown), and have up to their container's `shutdown_timeout` to finish.
-    ///    Any handler that is still running is then aborted. The aborted call does not count towards its message's redelivery limit.
-    /// 2. Beans are closed (see `#[corriere::bean(close = "…")]`) and dropped in reverse creation order. A
-    ///    bean is closed even if a timed-out handler is still using it.
+    /// 1. Listeners stop receiving messages, starting with the listeners that have the highest
+    ///    `phase`. Running handlers are notified through [`Shutdown`](crate::listener::Shutdown),
+    ///    and have up to their container's `shutdown_timeout` to finish. Any handler that is still
+    ///    running is then aborted. The aborted call does not count towards its message's redelivery
+    ///    limit.
+    /// 2. Beans are closed (see `#[corriere::bean(close = "…")]`) and dropped in reverse creation
+    ///    order. A bean is closed even if a timed-out handler is still using it.
     /// 3. Remote clients are disconnected, and the broker flushes its store and stops.
     ///
-    /// The listeners of all phases share one time limit, which is the longest `shutdown_timeout` of any listener. The deadline for the remaining steps is 5 s later, so by default it is 25 s after the shutdown began. If time has run out before a phase stops or a bean is closed, that phase or bean still gets one second.
+    /// The listeners of all phases share one time limit, which is the longest `shutdown_timeout` of
+    /// any listener. The deadline for the remaining steps is 5 s later, so by default it is 25 s
+    /// after the shutdown began. If time has run out before a phase stops or a bean is closed, that
+    /// phase or bean still gets one second.
     ///
-    /// The returned report lists the handlers that timed out and what happened to their messages. Cancelling
-    /// the future stops the application immediately.
+    /// The returned report lists the handlers that timed out and what happened to their messages.
+    /// Cancelling the future stops the application immediately.
     ///
-    /// If called from a handler, this method returns immediately, because the handler would otherwise wait
-    /// for itself to finish. The shutdown then continues in the background, and the report has `deferred`
-    /// set.
+    /// If called from a handler, this method returns immediately, because the handler would
+    /// otherwise wait for itself to finish. The shutdown then continues in the background, and the
+    /// report has `deferred` set.
     pub async fn stop(mut self) -> StopReport {
         // There is no service to wait for.
         let service_ended = CancellationToken::new();
@@ -358,7 +377,8 @@ impl Application {
 
     /// Begins the shutdown and returns its deadline.
     ///
-    /// Each component stops accepting new work immediately, unless it must wait for another component to stop first.
+    /// Each component stops accepting new work immediately, unless it must wait for another
+    /// component to stop first.
     fn begin_stop(&mut self, service_ended: &CancellationToken) -> Deadline {
         self.drop_warning.is_due = false;
         self.monitor.set_stopping();
@@ -385,8 +405,8 @@ impl Application {
         deadline
     }
 
-    /// Signals all listener containers in the given shutdown `phase` to stop. Does not wait for them, so that
-    /// they drain concurrently.
+    /// Signals all listener containers in the given shutdown `phase` to stop. Does not wait for
+    /// them, so that they drain concurrently.
     fn close_phase(&self, phase: i32, deadline: Deadline) {
         for container in self
             .containers
@@ -398,7 +418,8 @@ impl Application {
         }
     }
 
-    /// Calls `finish_stop` and boxes its future, so that the shutdown code is compiled once instead of in every crate that awaits it.
+    /// Calls `finish_stop` and boxes its future, so that the shutdown code is compiled once instead
+    /// of in every crate that awaits it.
     fn finish_stop_boxed(
         self,
         deadline: Deadline,
@@ -422,7 +443,8 @@ impl Application {
                 service_ended.cancelled().await;
             }
             self.close_phase(phase, deadline);
-            // Once `shutdown_timeout` has expired, this wait ends immediately, so the remaining phases stop together.
+            // Once `shutdown_timeout` has expired, this wait ends immediately, so the remaining
+            // phases stop together.
             let stopped = join_all(members.iter().map(ListenerContainer::stop));
             _ = tokio::time::timeout(deadline.left_for_work(), stopped).await;
         }

@@ -33,7 +33,8 @@ const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
 
 /// A cloneable handle that lists, starts, stops, adds and removes the listeners of this process.
 ///
-/// Holding the handle does not keep the application running. To pause a listener, use [`Service`](crate::service::Service) instead.
+/// Holding the handle does not keep the application running. To pause a listener, use
+/// [`Service`](crate::service::Service) instead.
 ///
 /// This type corresponds to Spring's `JmsListenerEndpointRegistry`.
 ///
@@ -90,13 +91,16 @@ impl ListenerRegistry {
 
     /// Validates and starts a listener, unless the listener is disabled in the configuration.
     ///
-    /// If the listener uses the embedded broker, this method waits until the listener has subscribed. If the
-    /// future is cancelled while waiting, the listener remains registered.
+    /// If the listener uses the embedded broker, this method waits until the listener has
+    /// subscribed. If the future is cancelled while waiting, the listener remains registered.
     ///
     /// # Errors
-    /// Fails without registering the listener if a setting is invalid, a bean is missing, the listener id is in use, the embedded broker rejects the listener, or the application has stopped.
+    /// Fails without registering the listener if a setting is invalid, a bean is missing, the
+    /// listener id is in use, the embedded broker rejects the listener, or the application has
+    /// stopped.
     ///
-    /// If `listener` is a group of definitions, its members are registered one at a time. When a member fails, the members before it remain registered.
+    /// If `listener` is a group of definitions, its members are registered one at a time. When a
+    /// member fails, the members before it remain registered.
     pub async fn register(&self, listener: ListenerDef) -> Result<(), Error> {
         for member in listener {
             self.register_one(member).await?;
@@ -124,7 +128,8 @@ impl ListenerRegistry {
 
     /// Stops a listener and removes it, so that its id can be reused.
     ///
-    /// The listener stops as described in [`ListenerContainer::stop`]. Its durable subscription, if any, is not deleted. If the future is cancelled, the listener stops but remains registered.
+    /// The listener stops as described in [`ListenerContainer::stop`]. Its durable subscription, if
+    /// any, is not deleted. If the future is cancelled, the listener stops but remains registered.
     ///
     /// # Errors
     /// Fails if the id is unknown or the application has stopped.
@@ -156,7 +161,8 @@ pub(super) struct Launcher {
     pub(super) observer: Option<Arc<dyn DeliveryObserver>>,
     /// The name of the provider that runs inside the application, if it has one.
     pub(super) local_name: Option<String>,
-    /// A token that is cancelled once the application's initial listeners have subscribed. No handler runs before then.
+    /// A token that is cancelled once the application's initial listeners have subscribed. No
+    /// handler runs before then.
     pub(super) started: CancellationToken,
     pub(super) jobs: JobTasks,
     pub(super) sends: Arc<SendTable>,
@@ -189,8 +195,8 @@ impl Launcher {
         Ok(())
     }
 
-    /// Resolves the effective settings of a listener that is added after startup. Returns `None` if the
-    /// listener is disabled.
+    /// Resolves the effective settings of a listener that is added after startup. Returns `None` if
+    /// the listener is disabled.
     fn plan(&self, listener: ListenerDef) -> Result<Option<PlannedListener>, ConfigError> {
         let listeners = &[listener];
         let configuration = self
@@ -241,7 +247,8 @@ impl Launcher {
             .start(planned.listener.clone(), settings.clone())?)
     }
 
-    /// Waits until the listener has subscribed to the embedded broker, or has tried to subscribe to a remote broker.
+    /// Waits until the listener has subscribed to the embedded broker, or has tried to subscribe to
+    /// a remote broker.
     async fn wait_until_subscribed(&self, container: &ListenerContainer) -> Result<(), Error> {
         let broker = vm_name(container.settings().factory.url());
         if broker.is_none() || broker != self.local_name.as_deref() {
@@ -259,7 +266,9 @@ impl Launcher {
 
 /// Waits briefly for a listener to subscribe to its remote broker.
 ///
-/// This function waits only if the listener could otherwise miss messages, or if the kind of broker determines whether the listener can store its retries. The wait is short, because the broker could be down for a long time.
+/// This function waits only if the listener could otherwise miss messages, or if the kind of broker
+/// determines whether the listener can store its retries. The wait is short, because the broker
+/// could be down for a long time.
 async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
     let listener = container.listener();
     let settings = container.settings();

@@ -1,4 +1,5 @@
-//! Runs an application, and optionally a service such as an HTTP server, until a shutdown signal arrives.
+//! Runs an application, and optionally a service such as an HTTP server, until a shutdown signal
+//! arrives.
 
 use std::convert::Infallible;
 use std::error::Error as StdError;
@@ -14,7 +15,8 @@ use super::Application;
 use super::signals::Signals;
 use crate::application::Error;
 
-/// A future that completes when the service passed to [`Application::run_with`] must begin to shut down.
+/// A future that completes when the service passed to [`Application::run_with`] must begin to shut
+/// down.
 #[derive(Debug)]
 pub struct ShutdownSignal(oneshot::Receiver<Infallible>);
 
@@ -26,11 +28,14 @@ impl Future for ShutdownSignal {
     }
 }
 
-/// Installs handlers for Ctrl-C and SIGTERM, and returns a future that yields the name of the first signal.
+/// Installs handlers for Ctrl-C and SIGTERM, and returns a future that yields the name of the first
+/// signal.
 ///
-/// Use this function in a program that stops the application itself, such as a batch job that prints a report before it stops. In a service, call [`Application::run_until_shutdown`] instead.
+/// Use this function in a program that stops the application itself, such as a batch job that
+/// prints a report before it stops. In a service, call [`Application::run_until_shutdown`] instead.
 ///
-/// The signal handlers stay installed after the future is dropped, so Ctrl-C and SIGTERM no longer end the process.
+/// The signal handlers stay installed after the future is dropped, so Ctrl-C and SIGTERM no longer
+/// end the process.
 ///
 /// ```no_run
 /// use corriere::application::termination_signal;
@@ -56,11 +61,13 @@ pub fn termination_signal() -> Result<impl Future<Output = &'static str>, Error>
 impl Application {
     /// Runs the application until it is told to shut down, and then calls [`Application::stop`].
     ///
-    /// The shutdown begins when the process receives Ctrl-C or SIGTERM, or when the embedded broker fails. On Windows, Ctrl-Break takes the place of SIGTERM. If the program also serves requests, use [`Application::run_with`] instead.
+    /// The shutdown begins when the process receives Ctrl-C or SIGTERM, or when the embedded broker
+    /// fails. On Windows, Ctrl-Break takes the place of SIGTERM. If the program also serves
+    /// requests, use [`Application::run_with`] instead.
     ///
-    /// A second signal aborts the graceful shutdown. However, a repeat of the same signal within 500 ms is
-    /// ignored, because some supervisors signal both the process and its process group. Cancelling the
-    /// returned future stops the application immediately.
+    /// A second signal aborts the graceful shutdown. However, a repeat of the same signal within
+    /// 500 ms is ignored, because some supervisors signal both the process and its process group.
+    /// Cancelling the returned future stops the application immediately.
     ///
     /// # Errors
     /// - [`Error::Signals`] if the signal handlers cannot be installed.
@@ -76,12 +83,17 @@ impl Application {
 
     /// Runs the application together with a service that uses it, such as an HTTP server.
     ///
-    /// This method otherwise behaves like [`Application::run_until_shutdown`]. The service stops before the beans and the broker, so its in-flight requests can still send and receive messages.
+    /// This method otherwise behaves like [`Application::run_until_shutdown`]. The service stops
+    /// before the beans and the broker, so its in-flight requests can still send and receive
+    /// messages.
     ///
-    /// When shutdown begins, the readiness check starts to fail, the [`ShutdownSignal`] completes, and the listeners stop taking messages. If the service needs replies from one of the listeners, give that listener a negative `phase`. The listener then keeps running until the service has returned.
+    /// When shutdown begins, the readiness check starts to fail, the [`ShutdownSignal`] completes,
+    /// and the listeners stop taking messages. If the service needs replies from one of the
+    /// listeners, give that listener a negative `phase`. The listener then keeps running until the
+    /// service has returned.
     ///
-    /// The service and the listeners share the deadline of [`Application::stop`]. The service is cancelled after the
-    /// longest `shutdown_timeout` of any listener (default: 20 s).
+    /// The service and the listeners share the deadline of [`Application::stop`]. The service is
+    /// cancelled after the longest `shutdown_timeout` of any listener (default: 20 s).
     ///
     /// The application also stops if the service returns on its own.
     ///
@@ -102,7 +114,8 @@ impl Application {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Error::Service`] if the service fails. See also [`Application::run_until_shutdown`].
+    /// Returns [`Error::Service`] if the service fails. See also
+    /// [`Application::run_until_shutdown`].
     pub async fn run_with<S, E>(
         mut self,
         service: impl FnOnce(ShutdownSignal) -> S,
@@ -112,7 +125,8 @@ impl Application {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let mut signals = self.signals.take().map_or_else(Signals::listen, Ok)?;
-        // A script should wait for this log line before it sends a signal. Until the signal handlers are installed, a signal kills the process.
+        // A script should wait for this log line before it sends a signal. Until the signal
+        // handlers are installed, a signal kills the process.
         tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
 
         let mut failure = pin!(maybe_done(self.extensions.failure()));

@@ -26,7 +26,8 @@ pub fn run_main<F: Future<Output: Termination>>(main: F) -> ExitCode {
     let mut main = pin!(main);
     let output = runtime.block_on(poll_fn(|context| {
         let poll = main.as_mut().poll(context);
-        // As soon as `main` yields, work can run on other threads, which need a global `tracing` subscriber.
+        // As soon as `main` yields, work can run on other threads, which need a global `tracing`
+        // subscriber.
         logging::finish_bootstrap();
         poll
     }));
@@ -35,7 +36,7 @@ pub fn run_main<F: Future<Output: Termination>>(main: F) -> ExitCode {
     runtime.shutdown_timeout(Duration::from_secs(1));
     logging::flush();
 
-    // If any `CORRIERE_CHECK` validation ran, its results determine the exit code. Several validations may
-    // have failed, but `main` can return only one error.
+    // If any `CORRIERE_CHECK` validation ran, its results determine the exit code. Several
+    // validations may have failed, but `main` can return only one error.
     LogWriter::finish(1, || check::exit_code().unwrap_or_else(|| output.report()))
 }

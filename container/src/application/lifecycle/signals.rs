@@ -6,12 +6,12 @@ use tokio::time::Instant;
 
 use crate::application::Error;
 
-/// The period in which a repeat of the same signal is ignored. A signal can arrive twice because `timeout(1)`
-/// and some supervisors send it to both the process and its process group.
+/// The period in which a repeat of the same signal is ignored. A signal can arrive twice because
+/// `timeout(1)` and some supervisors send it to both the process and its process group.
 const DEBOUNCE_WINDOW: Duration = Duration::from_millis(500);
 
-/// Debounces shutdown signals, so that a signal delivered twice in quick succession is treated as one
-/// shutdown request.
+/// Debounces shutdown signals, so that a signal delivered twice in quick succession is treated as
+/// one shutdown request.
 #[derive(Debug, Default)]
 struct Requests {
     last: Option<(&'static str, Instant)>,
@@ -57,7 +57,8 @@ impl Signals {
     }
 }
 
-/// Listens for Ctrl-C and Ctrl-Break. Ctrl-Break is the event that a parent process can send to a single child process.
+/// Listens for Ctrl-C and Ctrl-Break. Ctrl-Break is the event that a parent process can send to a
+/// single child process.
 #[cfg(windows)]
 #[derive(Debug)]
 pub struct Signals {
@@ -71,7 +72,8 @@ impl Signals {
     const INTERRUPT: &str = "Ctrl-C";
     const TERMINATE: &str = "Ctrl-Break";
 
-    /// Installs handlers for Ctrl-C and Ctrl-Break, so that these events no longer kill the process.
+    /// Installs handlers for Ctrl-C and Ctrl-Break, so that these events no longer kill the
+    /// process.
     pub fn listen() -> Result<Self, Error> {
         Ok(Self {
             interrupt: tokio::signal::windows::ctrl_c().map_err(Error::Signals)?,

@@ -29,8 +29,8 @@ use crate::internal::BeanInternals;
 pub(crate) struct ProvidedBean {
     pub(crate) name: BeanName,
     pub(crate) is_named_after_type: bool,
-    /// Whether the bean is a test fake. A fake replaces any matching bean that a `[beans.NAME]` table
-    /// defines.
+    /// Whether the bean is a test fake. A fake replaces any matching bean that a `[beans.NAME]`
+    /// table defines.
     pub(crate) is_fake: bool,
     pub(crate) bean: Arc<BeanInstance>,
 }
@@ -45,8 +45,9 @@ impl ProvidedBean {
         }
     }
 
-    /// Returns whether this bean is a test fake that replaces the configured bean `name`. A fake replaces the
-    /// bean with the same name. A fake without an explicit name also replaces beans of the same type.
+    /// Returns whether this bean is a test fake that replaces the configured bean `name`. A fake
+    /// replaces the bean with the same name. A fake without an explicit name also replaces beans of
+    /// the same type.
     pub(crate) fn replaces(&self, name: &str, table: &BeanConfig) -> bool {
         let has_type = |found: &BeanType| {
             found.name == table.bean_type.value
@@ -87,8 +88,8 @@ pub(crate) fn converter_dependency(named: &Setting<String>) -> Dependency {
     }
 }
 
-/// The definition of a messaging template. The template's message converter may not have been instantiated
-/// yet.
+/// The definition of a messaging template. The template's message converter may not have been
+/// instantiated yet.
 #[derive(Debug)]
 pub(crate) struct PlannedTemplate {
     pub(crate) builder: JmsTemplateBuilder,
@@ -123,8 +124,8 @@ impl WiredBeans {
 #[derive(Default)]
 pub(crate) struct BeanPlan {
     nodes: Vec<Node>,
-    /// The definition of each bean, at the same index as in `nodes`. An entry is `None` if the definition is
-    /// invalid.
+    /// The definition of each bean, at the same index as in `nodes`. An entry is `None` if the
+    /// definition is invalid.
     definitions: Vec<Option<BeanDefinition>>,
 }
 
@@ -148,8 +149,8 @@ impl BeanPlan {
 
     /// Adds a connection factory.
     ///
-    /// `location` is `None` for a factory registered in code. `factory` is `None` for an invalid factory
-    /// whose error has already been reported.
+    /// `location` is `None` for a factory registered in code. `factory` is `None` for an invalid
+    /// factory whose error has already been reported.
     pub(crate) fn add_factory(
         &mut self,
         name: &str,
@@ -174,8 +175,8 @@ impl BeanPlan {
         );
     }
 
-    /// Adds a template bean. `template` is `None` if the template's configuration is invalid, in which case
-    /// the caller has already reported the error.
+    /// Adds a template bean. `template` is `None` if the template's configuration is invalid, in
+    /// which case the caller has already reported the error.
     pub(crate) fn add_template(
         &mut self,
         name: &str,
@@ -343,8 +344,8 @@ impl BeanPlan {
         );
     }
 
-    /// Returns whether the bean `name` is a message converter. Also returns `true` if the bean's type is
-    /// unknown, because the bean could be a converter.
+    /// Returns whether the bean `name` is a message converter. Also returns `true` if the bean's
+    /// type is unknown, because the bean could be a converter.
     pub(crate) fn has_converter(&self, name: &str) -> bool {
         let request = BeanRequest::of::<dyn MessageConverter>();
         let mut named = self.nodes.iter().filter(|node| &*node.name == name);
@@ -368,8 +369,8 @@ impl BeanPlan {
         nodes.map(|node| &*node.name)
     }
 
-    /// Resolves the dependencies of every bean and of `dependents`, and adds any errors to `problems`.
-    /// Returns `None` if a dependency cannot be resolved or a bean is invalid.
+    /// Resolves the dependencies of every bean and of `dependents`, and adds any errors to
+    /// `problems`. Returns `None` if a dependency cannot be resolved or a bean is invalid.
     pub(crate) fn wire(
         self,
         dependents: &[Dependent],
@@ -405,8 +406,9 @@ impl BeanPlan {
         }
     }
 
-    /// Adds a configured bean. `found` is the result of looking up its type with [`bean_type`]. If the lookup
-    /// failed, adds a placeholder instead, to avoid cascading errors in the beans that depend on this bean.
+    /// Adds a configured bean. `found` is the result of looking up its type with [`bean_type`]. If
+    /// the lookup failed, adds a placeholder instead, to avoid cascading errors in the beans that
+    /// depend on this bean.
     fn add_of_type(
         &mut self,
         name: &str,
@@ -437,8 +439,8 @@ impl BeanPlan {
         );
     }
 
-    /// Adds a converter of the registered [`ConverterType`] `found`. If `delegates` is not empty, adds a
-    /// composite converter that forwards to the delegates instead.
+    /// Adds a converter of the registered [`ConverterType`] `found`. If `delegates` is not empty,
+    /// adds a composite converter that forwards to the delegates instead.
     pub(super) fn add_plain_converter(
         &mut self,
         name: &str,
@@ -536,7 +538,9 @@ impl BeanPlan {
 
 /// Looks up a bean type by name.
 ///
-/// If the name is unknown or ambiguous, adds an error to `problems`. The dependency checks should still run, so the function guesses that the most similar name was meant. The `Err` value lists the Rust types that the guessed bean could be injected as.
+/// If the name is unknown or ambiguous, adds an error to `problems`. The dependency checks should
+/// still run, so the function guesses that the most similar name was meant. The `Err` value lists
+/// the Rust types that the guessed bean could be injected as.
 fn bean_type(
     named: &Setting<String>,
     kind: &'static str,

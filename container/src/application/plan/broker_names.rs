@@ -1,4 +1,5 @@
-//! Resolves the names that a listener has at its broker: its consumer group and its dead-letter queue.
+//! Resolves the names that a listener has at its broker: its consumer group and its dead-letter
+//! queue.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,7 +16,8 @@ use crate::listener_container::ContainerSettings;
 const EXPECTED_START: &str = "\"earliest\", \"latest\" or a time such as \"2026-01-31T08:00:00Z\"";
 
 impl Planner<'_> {
-    /// Sets the cursor (the consumer group and start position) and the dead-letter queue in `settings`. Reports any of these options that are invalid.
+    /// Sets the cursor (the consumer group and start position) and the dead-letter queue in
+    /// `settings`. Reports any of these options that are invalid.
     pub(super) fn resolve_broker_names(
         &mut self,
         listener: &ListenerDef,
@@ -44,7 +46,10 @@ impl Planner<'_> {
                 .push(ConfigError::invalid(location.clone(), reason));
         }
 
-        // A topic listener without a subscription name does not inherit `consumer_group` or `start_position` from its container, where they may be meant for other listeners. Such a listener has no consumer group to remember its position. With an inherited start position, it would go back to that position on every new connection.
+        // A topic listener without a subscription name does not inherit `consumer_group` or
+        // `start_position` from its container, where they may be meant for other listeners. Such a
+        // listener has no consumer group to remember its position. With an inherited start
+        // position, it would go back to that position on every new connection.
         let is_private = settings.destination.is_topic() && settings.subscription.name().is_none();
         let applies = |key: &str| !is_private || table.explicit.get(key).is_some();
         let group = if applies("consumer_group") {
@@ -86,7 +91,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Checks that listeners with the same consumer group and destination are meant to share their messages.
+    /// Checks that listeners with the same consumer group and destination are meant to share their
+    /// messages.
     pub(super) fn check_consumer_groups(&mut self, listeners: &[PlannedListener]) {
         let mut first_of_group = HashMap::new();
         for PlannedListener {
@@ -115,7 +121,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Warns about queue listeners that share a consumer group on a broker whose queues are logs, such as Kafka.
+    /// Warns about queue listeners that share a consumer group on a broker whose queues are logs,
+    /// such as Kafka.
     pub(super) fn note_shared_groups(&mut self, listeners: &[PlannedListener]) {
         let mut groups: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
         for PlannedListener {
@@ -199,7 +206,8 @@ impl Planner<'_> {
 
 /// Returns a single dead-letter queue for all topics that the listener's wildcard matches.
 ///
-/// The common queue is used only if the broker cannot read the topics' separate dead-letter queues through a wildcard.
+/// The common queue is used only if the broker cannot read the topics' separate dead-letter queues
+/// through a wildcard.
 fn common_dead_letter_queue(settings: &ContainerSettings) -> Option<Destination> {
     let ContainerSettings {
         factory,

@@ -17,7 +17,8 @@ static CHECKS: Mutex<CheckResults> = Mutex::new(CheckResults {
     failed: Vec::new(),
 });
 
-/// The effective settings of a valid application. `Display` prints the full report with secrets masked.
+/// The effective settings of a valid application. `Display` prints the full report with secrets
+/// masked.
 ///
 /// ```no_run
 /// use corriere::prelude::*;
@@ -91,8 +92,8 @@ impl CheckResults {
             .extend(result.as_ref().err().map(ToString::to_string));
     }
 
-    /// Returns `Ok` if every validation passed, or the error messages if any failed. Returns `None` if no
-    /// validation ran.
+    /// Returns `Ok` if every validation passed, or the error messages if any failed. Returns `None`
+    /// if no validation ran.
     fn outcome(&self) -> Option<Result<(), &[String]>> {
         self.any_ran.then(|| {
             if self.failed.is_empty() {
@@ -104,14 +105,14 @@ impl CheckResults {
     }
 }
 
-/// Records the result of a configuration check requested by the `CORRIERE_CHECK` environment variable. The
-/// recorded results determine the process exit code.
+/// Records the result of a configuration check requested by the `CORRIERE_CHECK` environment
+/// variable. The recorded results determine the process exit code.
 pub(crate) fn record<T, E: fmt::Display>(result: &Result<T, E>) {
     CHECKS.lock().record(result);
 }
 
-/// Prints the errors found by `CORRIERE_CHECK` validation and returns the process exit code. Returns `None`
-/// if no validation ran.
+/// Prints the errors found by `CORRIERE_CHECK` validation and returns the process exit code.
+/// Returns `None` if no validation ran.
 pub(crate) fn exit_code() -> Option<ExitCode> {
     let checks = CHECKS.lock();
     let Err(failed) = checks.outcome()? else {

@@ -5,8 +5,8 @@ use corriere_templates::converter::Visit;
 use corriere_templates::{ConversionError, MessageConverter, erased_serde};
 use thiserror::Error;
 
-/// A placeholder converter whose conversions always fail. It is replaced by the real converter bean at
-/// startup.
+/// A placeholder converter whose conversions always fail. It is replaced by the real converter bean
+/// at startup.
 #[derive(Debug)]
 pub(super) struct ConverterStub {
     pub(super) name: String,

@@ -12,16 +12,18 @@ use serde::Deserialize;
 use crate::beans::{BeanBuildError, BeanConstructor, BeanSettings};
 use crate::config::{ConfigError, MessageConverterConfig, Setting};
 
-/// The type name of the composite converter, which delegates to the converters listed in its `converters`
-/// key.
+/// The type name of the composite converter, which delegates to the converters listed in its
+/// `converters` key.
 pub(super) const COMPOSITE: &str = "composite";
 
-/// A converter type that another crate supplies, and that must be configured in a `[message_converters.NAME]` table. Register it with `inventory::submit!`.
+/// A converter type that another crate supplies, and that must be configured in a
+/// `[message_converters.NAME]` table. Register it with `inventory::submit!`.
 #[derive(Debug)]
 pub struct ExternalConverter {
     /// The value of the table's `type` key that selects this converter.
     pub name: &'static str,
-    /// Reads the table's keys other than `type`, and returns the constructor of a `dyn MessageConverter` bean.
+    /// Reads the table's keys other than `type`, and returns the constructor of a
+    /// `dyn MessageConverter` bean.
     pub prepare:
         fn(settings: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError>,
 }
@@ -47,8 +49,8 @@ struct Keys {
 /// The validated settings of a built-in message converter.
 #[derive(Debug)]
 pub(super) struct ConverterSettings {
-    /// The names of the converters that a composite converter delegates to. Empty if the `converters` key is
-    /// not set.
+    /// The names of the converters that a composite converter delegates to. Empty if the
+    /// `converters` key is not set.
     pub(super) delegates: Vec<Setting<String>>,
     type_ids: Option<TypeIds>,
 }

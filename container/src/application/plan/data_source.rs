@@ -6,7 +6,8 @@ use crate::beans::{BeanConstructor, BeanRequest};
 
 /// The bean of a data source.
 pub struct DataSourceBean {
-    /// The types that the bean can be injected as. After a configuration error, the list contains every type that the bean might have had.
+    /// The types that the bean can be injected as. After a configuration error, the list contains
+    /// every type that the bean might have had.
     pub types: Vec<BeanRequest>,
     /// The bean's constructor, or `None` if an error has already been reported.
     pub constructor: Option<BeanConstructor>,

@@ -24,7 +24,8 @@ pub(in crate::application) fn needs_provider(
 
 /// Returns warnings if the application may be using the embedded broker by accident.
 ///
-/// An explicit `broker.persistent` setting shows that the choice is deliberate, and suppresses the warnings.
+/// An explicit `broker.persistent` setting shows that the choice is deliberate, and suppresses the
+/// warnings.
 pub(in crate::application) fn embedded_broker_notices(
     configuration: &Configuration,
     document: &Document,
@@ -51,7 +52,8 @@ pub(in crate::application) fn embedded_broker_notices(
     notices
 }
 
-/// Explains why the queues are in the embedded broker although `DATABASE_URL` is set. Returns `None` if the variable may already be in use for the queues.
+/// Explains why the queues are in the embedded broker although `DATABASE_URL` is set. Returns
+/// `None` if the variable may already be in use for the queues.
 fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Option<String> {
     if document.variable("DATABASE_URL")?.is_empty()
         || document.contains(&["broker", "store", "url"])
@@ -61,7 +63,8 @@ fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Opti
     }
 
     if !has_postgres_variable(document) {
-        // If the broker is persistent, a URL for another kind of database is most likely meant for another part of the program.
+        // If the broker is persistent, a URL for another kind of database is most likely meant for
+        // another part of the program.
         return (!is_persistent).then(|| "its value does not begin with `postgres://`".to_owned());
     }
     if document.contains(&["broker"]) {
@@ -71,7 +74,8 @@ fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Opti
         );
     }
 
-    // The `postgres` feature must be disabled. Otherwise `DATABASE_URL` would have defined a data source, and the queues would be in that database.
+    // The `postgres` feature must be disabled. Otherwise `DATABASE_URL` would have defined a data
+    // source, and the queues would be in that database.
     Some(format!(
         "keeping them there {}",
         cargo_feature::required("postgres")

@@ -27,7 +27,8 @@ pub struct NamedFactory {
     pub name: String,
     /// The factory itself.
     pub factory: ConnectionFactory,
-    /// Where the factory's URL is set in the configuration. `None` if the factory was registered in code.
+    /// Where the factory's URL is set in the configuration. `None` if the factory was registered in
+    /// code.
     pub location: Option<Location>,
 }
 
@@ -53,8 +54,8 @@ impl NamedFactory {
         }
     }
 
-    /// Updates `listing` to show the values that this factory actually uses, where a URL option or the
-    /// embedded broker's `preset` overrides a default.
+    /// Updates `listing` to show the values that this factory actually uses, where a URL option or
+    /// the embedded broker's `preset` overrides a default.
     pub(crate) fn update_defaults(
         &self,
         listing: &mut EffectiveConfig,
@@ -228,7 +229,9 @@ pub(crate) fn factories(
         }
     }
 
-    // Bind the factories to the current runtime, with two exceptions. A configuration check may run without a runtime. A test may shut the runtime down to simulate a crash, and the test's templates must keep working afterwards.
+    // Bind the factories to the current runtime, with two exceptions. A configuration check may run
+    // without a runtime. A test may shut the runtime down to simulate a crash, and the test's
+    // templates must keep working afterwards.
     if inputs.stand_in.is_none()
         && let Ok(runtime) = tokio::runtime::Handle::try_current()
     {
@@ -240,7 +243,8 @@ pub(crate) fn factories(
     factories
 }
 
-/// Returns whether any connection factory connects to the embedded broker. This function looks at the configured URLs, before the test kit replaces them.
+/// Returns whether any connection factory connects to the embedded broker. This function looks at
+/// the configured URLs, before the test kit replaces them.
 pub(crate) fn uses_local_provider(
     configuration: &Configuration,
     in_code: &[(String, ConnectionFactory)],
@@ -264,8 +268,8 @@ pub(crate) fn uses_local_provider(
         || addresses.any(|address| vm_name(address.trim()) == Some(provider.name.as_str()))
 }
 
-/// Reports every error in a broker URL. The parser stops at the first error, so this function removes the
-/// invalid option and parses the URL again.
+/// Reports every error in a broker URL. The parser stops at the first error, so this function
+/// removes the invalid option and parses the URL again.
 fn report_url_errors(
     table: &ConnectionFactoryConfig,
     url: &str,
@@ -314,8 +318,8 @@ fn without_option(url: &str, name: &str) -> Option<String> {
     (others.len() < all.len()).then(|| format!("{address}?{}", others.join("&")))
 }
 
-/// Checks that a broker's URL has a known scheme and a valid address. `vm:` addresses are not checked here,
-/// because the broker may not have started yet.
+/// Checks that a broker's URL has a known scheme and a valid address. `vm:` addresses are not
+/// checked here, because the broker may not have started yet.
 pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> {
     let Some((scheme, target)) = url.split_once(':') else {
         return Ok(());
@@ -346,7 +350,8 @@ pub fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> 
     })
 }
 
-/// Fails if `url` needs a Cargo feature that the program was built without. The error names the feature.
+/// Fails if `url` needs a Cargo feature that the program was built without. The error names the
+/// feature.
 fn check_linked(url: &str, location: &Location) -> Result<(), ConfigError> {
     let scheme = url.split(':').next().unwrap_or_default().to_lowercase();
     // A `peer:` URL uses discovery to find the other peers.
@@ -371,8 +376,8 @@ fn invalid_option(error: &JmsError) -> Option<&str> {
     }
 }
 
-/// If `url` points at the embedded broker, appends the prefetch options defined by `broker.preset`. Options
-/// already in the URL take precedence.
+/// If `url` points at the embedded broker, appends the prefetch options defined by `broker.preset`.
+/// Options already in the URL take precedence.
 fn with_preset<'a>(url: &'a str, configuration: &Configuration) -> Cow<'a, str> {
     let (address, options) = url.split_once('?').unwrap_or((url, ""));
     let Some(preset) = preset_of(address, configuration) else {
@@ -400,8 +405,8 @@ fn preset_of(address: &str, configuration: &Configuration) -> Option<Preset> {
     embedded.and_then(|broker| broker.preset)
 }
 
-/// Looks for `option` in the query string `options`, and returns the name that was found. For a prefetch
-/// option, `jms.prefetchPolicy.all` also matches, because it sets every prefetch size.
+/// Looks for `option` in the query string `options`, and returns the name that was found. For a
+/// prefetch option, `jms.prefetchPolicy.all` also matches, because it sets every prefetch size.
 fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
     let has_option = |name: &str| {
         options
@@ -416,8 +421,8 @@ fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
         .find(|name| has_option(name))
 }
 
-/// The URL scheme of the test kit's provider. The application treats `test://NAME` like `vm:`, and `test://NAME/PATH`
-/// like the URL of a remote broker.
+/// The URL scheme of the test kit's provider. The application treats `test://NAME` like `vm:`, and
+/// `test://NAME/PATH` like the URL of a remote broker.
 pub const TEST_SCHEME: &str = "test";
 
 /// Returns the broker name of a `vm:` URL.

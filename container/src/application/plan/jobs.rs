@@ -11,7 +11,8 @@ use crate::listener::{AckMode, Handler, ListenerDef};
 
 /// Returns the queue for a job that does not specify a queue.
 ///
-/// Two services on one broker may both have a job called `cleanup`. Including the crate's name keeps them from consuming each other's messages.
+/// Two services on one broker may both have a job called `cleanup`. Including the crate's name
+/// keeps them from consuming each other's messages.
 pub(super) fn default_queue(listener: &ListenerDef) -> String {
     match listener.handler {
         Handler::Function(_) => {
@@ -25,7 +26,8 @@ pub(super) fn default_queue(listener: &ListenerDef) -> String {
 impl Planner<'_> {
     /// Resolves the listener's job settings.
     ///
-    /// Returns `Some(None)` if the listener is not a job. If a setting is invalid, reports it and returns `None`.
+    /// Returns `Some(None)` if the listener is not a job. If a setting is invalid, reports it and
+    /// returns `None`.
     pub(super) fn job(
         &mut self,
         listener: &ListenerDef,
@@ -83,7 +85,8 @@ impl Planner<'_> {
             .ok()
     }
 
-    /// Returns the name of the data source that stores the job's progress, or `Some(None)` if the embedded broker stores the progress.
+    /// Returns the name of the data source that stores the job's progress, or `Some(None)` if the
+    /// embedded broker stores the progress.
     fn job_data_source(
         &mut self,
         listener: &ListenerDef,

@@ -10,8 +10,8 @@ use crate::listener_container::ContainerSettings;
 use crate::middleware::{ErrorHandler, KeyStore, Middleware};
 
 impl Planner<'_> {
-    /// Reports the options that do not suit the listener. Returns a dependency for each bean that the
-    /// options refer to, such as an error handler or an idempotency key store.
+    /// Reports the options that do not suit the listener. Returns a dependency for each bean that
+    /// the options refer to, such as an error handler or an idempotency key store.
     pub(super) fn check_options(
         &mut self,
         listener: &ListenerDef,
@@ -20,7 +20,8 @@ impl Planner<'_> {
     ) -> Vec<Dependency> {
         let options = &settings.options;
 
-        // Listeners of different kinds can share a `[listener_containers.NAME]` table. The next two checks therefore ignore inherited options, which may be meant for another listener.
+        // Listeners of different kinds can share a `[listener_containers.NAME]` table. The next two
+        // checks therefore ignore inherited options, which may be meant for another listener.
         if !listener.batch
             && let Some(location) = table.explicit.get("batch")
         {

@@ -32,7 +32,8 @@ use crate::stored_retries::{needs_retry_store, stores_retries};
 /// A listener with its effective settings.
 ///
 /// Settings come from these sources, in order of increasing precedence: the defaults,
-/// `[listener_containers.NAME]`, the attribute macro on the listener function, and `[listeners.ID]`.
+/// `[listener_containers.NAME]`, the attribute macro on the listener function, and
+/// `[listeners.ID]`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PlannedListener {
@@ -42,8 +43,8 @@ pub struct PlannedListener {
     pub container: String,
     /// The connection factory name.
     pub connection_factory: String,
-    /// The name of the message converter bean, if any. The converter is stored in `settings` at startup, once
-    /// the bean has been created.
+    /// The name of the message converter bean, if any. The converter is stored in `settings` at
+    /// startup, once the bean has been created.
     pub message_converter: Option<String>,
     /// The effective container settings.
     #[doc(hidden)]
@@ -124,7 +125,8 @@ enum ListenerPlan {
     Enabled {
         /// The listener's bean dependencies.
         dependent: Dependent,
-        /// The resolved listener, or `None` if its settings are invalid and the errors have been reported.
+        /// The resolved listener, or `None` if its settings are invalid and the errors have been
+        /// reported.
         planned: Option<Box<PlannedListener>>,
     },
 }
@@ -168,8 +170,8 @@ impl Planner<'_> {
             }
         }
 
-        // Allow a `[listeners.ID]` table for a listener that is linked into the program but not started by
-        // this application.
+        // Allow a `[listeners.ID]` table for a listener that is linked into the program but not
+        // started by this application.
         known.extend(
             ListenerDef::all()
                 .into_iter()
@@ -191,8 +193,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Resolves the settings of all enabled listeners. Returns two lists: the bean dependencies of those
-    /// listeners, and the listeners that passed validation.
+    /// Resolves the settings of all enabled listeners. Returns two lists: the bean dependencies of
+    /// those listeners, and the listeners that passed validation.
     pub(super) fn listeners(&mut self) -> (Vec<Dependent>, Vec<PlannedListener>) {
         let mut dependents = Vec::new();
         let mut listeners = Vec::new();
@@ -211,7 +213,8 @@ impl Planner<'_> {
         (dependents, listeners)
     }
 
-    /// Returns the name of the data source that holds the listener's stored retries, and whether that data source accepts new retries.
+    /// Returns the name of the data source that holds the listener's stored retries, and whether
+    /// that data source accepts new retries.
     ///
     /// A stored retry is a failed message that waits in a database for its next attempt.
     fn retry_data_source(
@@ -225,14 +228,18 @@ impl Planner<'_> {
             connection_factory,
             ..
         } = planned;
-        // Storing a retry acknowledges the message. A listener that uses a dead-letter exchange cannot store retries, because only an unacknowledged message can be rejected to that exchange.
+        // Storing a retry acknowledges the message. A listener that uses a dead-letter exchange
+        // cannot store retries, because only an unacknowledged message can be rejected to that
+        // exchange.
         if listener.saga.is_some()
             || !settings.outlives_connection()
             || settings.uses_dead_letter_exchange()
         {
             return None;
         }
-        // An exclusive consumer must be the only consumer that handles the queue's messages. A stored retry would break that guarantee, because any instance may run it, even an instance on standby.
+        // An exclusive consumer must be the only consumer that handles the queue's messages. A
+        // stored retry would break that guarantee, because any instance may run it, even an
+        // instance on standby.
         if settings.destination.consumer_exclusive() {
             return None;
         }
@@ -247,7 +254,8 @@ impl Planner<'_> {
             {
                 continue;
             }
-            // The test kit may have replaced the database with SQLite, so assume that the real database could store retries.
+            // The test kit may have replaced the database with SQLite, so assume that the real
+            // database could store retries.
             let may_store_in_production =
                 self.inputs.url.is_some() && source.store_retries != Some(false);
             let has_table = needs_retry_store(&settings.factory);
@@ -261,7 +269,8 @@ impl Planner<'_> {
         if storing.contains(&PRIMARY_DATA_SOURCE) {
             return Some((PRIMARY_DATA_SOURCE.to_owned(), true));
         }
-        // Skip this check under the test kit, which cannot tell which data sources store retries in production.
+        // Skip this check under the test kit, which cannot tell which data sources store retries in
+        // production.
         if storing.len() > 1 && self.inputs.url.is_none() {
             let reason = format!(
                 "listener `{}` could store its retries in `{}`; set `store_retries = false` on all \
@@ -279,8 +288,8 @@ impl Planner<'_> {
             .or(former)
     }
 
-    /// Reports an error if the provider does not support the listener's destination, selector or `send_to`
-    /// destination, or its redelivery policy.
+    /// Reports an error if the provider does not support the listener's destination, selector or
+    /// `send_to` destination, or its redelivery policy.
     fn check_provider(&mut self, planned: &PlannedListener, table: &ListenerConfig) {
         let ContainerSettings {
             factory,
@@ -289,7 +298,8 @@ impl Planner<'_> {
             send_to,
             ..
         } = &planned.settings;
-        // There is nothing to check without a provider. Either the URL is invalid, which is reported for the factory, or the embedded broker has not started yet.
+        // There is nothing to check without a provider. Either the URL is invalid, which is
+        // reported for the factory, or the embedded broker has not started yet.
         let Ok(provider) = factory.provider() else {
             return;
         };
@@ -297,7 +307,8 @@ impl Planner<'_> {
         let policy = planned.settings.redelivery_policy();
         let is_stored =
             planned.settings.stores_retries && !policy.blocks_consumer(CauseKind::Failure, false);
-        // The provider's limits on redelivery do not apply if failed messages wait in a database. That is the case for stored retries and for sagas.
+        // The provider's limits on redelivery do not apply if failed messages wait in a database.
+        // That is the case for stored retries and for sagas.
         if !is_stored
             && planned.listener.saga.is_none()
             && let Err(reason) = provider.check_redelivery(&policy.for_message(false))
@@ -362,8 +373,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Resolves the settings of an enabled listener. If any settings are invalid, reports every error and
-    /// returns `None`.
+    /// Resolves the settings of an enabled listener. If any settings are invalid, reports every
+    /// error and returns `None`.
     fn enabled_listener(
         &mut self,
         listener: &ListenerDef,
@@ -425,7 +436,8 @@ impl Planner<'_> {
         settings.send_chain = self.send_chain();
         settings.clock = self.inputs.clock.clone();
         settings.acknowledge = config.acknowledge;
-        // The listener's own `prefetch` has the highest precedence. Next comes the destination's `consumer.prefetchSize` option, and then the container's `prefetch`.
+        // The listener's own `prefetch` has the highest precedence. Next comes the destination's
+        // `consumer.prefetchSize` option, and then the container's `prefetch`.
         if settings.prefetch.is_none() || table.explicit.get("prefetch").is_some() {
             settings.prefetch = config.prefetch;
         }
@@ -447,8 +459,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Parses the listener's message selector. Returns `Some(None)` if there is no selector. If the selector
-    /// is invalid, reports the error and returns `None`.
+    /// Parses the listener's message selector. Returns `Some(None)` if there is no selector. If the
+    /// selector is invalid, reports the error and returns `None`.
     fn selector(&mut self, table: &ListenerConfig) -> Option<Option<Selector>> {
         let Some(source) = &table.selector else {
             return Some(None);
@@ -458,8 +470,8 @@ impl Planner<'_> {
             .ok()
     }
 
-    /// Resolves the listener's reply destination. Returns `Some(None)` if `send_to` is not set. If the
-    /// setting is invalid, reports the error and returns `None`.
+    /// Resolves the listener's reply destination. Returns `Some(None)` if `send_to` is not set. If
+    /// the setting is invalid, reports the error and returns `None`.
     fn send_to(
         &mut self,
         listener: &ListenerDef,
@@ -501,7 +513,8 @@ impl Planner<'_> {
         ));
     }
 
-    /// Returns the name of the listener's container. The `default` container exists even if it is not configured.
+    /// Returns the name of the listener's container. The `default` container exists even if it is
+    /// not configured.
     fn container(&mut self, table: &ListenerConfig) -> Option<String> {
         let Some(named) = &table.container else {
             return Some(DEFAULT_CONTAINER.to_owned());
@@ -528,7 +541,8 @@ impl Planner<'_> {
                 &table.location,
                 destinations.queue(&default_queue(listener)),
             ),
-            // The definition has a destination or a schedule that is invalid, and that error has been reported.
+            // The definition has a destination or a schedule that is invalid, and that error has
+            // been reported.
             (None, None)
                 if ["queue", "topic", "cron", "every"]
                     .iter()
@@ -550,8 +564,8 @@ impl Planner<'_> {
 
     /// Resolves the listener's concurrency.
     ///
-    /// An unshared topic listener can have only one worker. Setting a higher value on the listener is an
-    /// error. A higher value inherited from the container is capped at one.
+    /// An unshared topic listener can have only one worker. Setting a higher value on the listener
+    /// is an error. A higher value inherited from the container is capped at one.
     fn concurrency(
         &mut self,
         listener: &ListenerDef,
@@ -575,8 +589,8 @@ impl Planner<'_> {
         None
     }
 
-    /// Checks that listeners with the same client id can share one connection, and that their subscriptions
-    /// have different names.
+    /// Checks that listeners with the same client id can share one connection, and that their
+    /// subscriptions have different names.
     pub(super) fn check_client_ids(&mut self, listeners: &[PlannedListener]) {
         let mut first_of_client = HashMap::new();
         let mut subscribers = HashMap::new();

@@ -1,5 +1,5 @@
-//! Resolves the configuration into a startup plan. Validation and startup share this code, so they report the
-//! same errors.
+//! Resolves the configuration into a startup plan. Validation and startup share this code, so they
+//! report the same errors.
 
 pub(super) mod beans;
 mod broker_names;
@@ -46,10 +46,12 @@ use crate::config::{
 };
 use crate::listener::ListenerDef;
 
-/// The name of the data source that stores the state shared by a service's instances, if the application has several data sources.
+/// The name of the data source that stores the state shared by a service's instances, if the
+/// application has several data sources.
 pub(super) const PRIMARY_DATA_SOURCE: &str = "primary";
 
-/// The startup plan: an application's components, resolved from the configuration but not yet started.
+/// The startup plan: an application's components, resolved from the configuration but not yet
+/// started.
 pub(super) struct Plan {
     pub(super) factories: Vec<NamedFactory>,
     /// The bean definitions with their dependencies resolved. Empty if any bean is invalid.
@@ -60,8 +62,8 @@ pub(super) struct Plan {
     pub(super) omitted_beans: Vec<ConfiguredBean>,
 }
 
-/// The components and overrides that are supplied in code. They are combined with the configuration to build
-/// a [`Plan`].
+/// The components and overrides that are supplied in code. They are combined with the configuration
+/// to build a [`Plan`].
 pub(super) struct PlanInputs<'a> {
     /// Connection factories registered in code.
     pub(super) factories: &'a [(String, ConnectionFactory)],
@@ -77,8 +79,8 @@ pub(super) struct PlanInputs<'a> {
 }
 
 impl Plan {
-    /// Builds the startup plan by resolving every name that the configuration refers to. Adds any errors to
-    /// `problems`.
+    /// Builds the startup plan by resolving every name that the configuration refers to. Adds any
+    /// errors to `problems`.
     pub(super) fn new(
         configuration: &Configuration,
         inputs: &PlanInputs<'_>,
@@ -125,8 +127,8 @@ impl Plan {
     }
 }
 
-/// Resolves the settings of listeners that are added to a running application. `inputs.beans` must contain
-/// all of the application's beans.
+/// Resolves the settings of listeners that are added to a running application. `inputs.beans` must
+/// contain all of the application's beans.
 pub(super) fn plan_additional_listeners(
     configuration: &Configuration,
     inputs: &PlanInputs<'_>,
@@ -163,8 +165,8 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Adds every bean except the templates to the plan. Templates are added later, because they may depend
-    /// on converter beans.
+    /// Adds every bean except the templates to the plan. Templates are added later, because they
+    /// may depend on converter beans.
     fn beans(&mut self) {
         let configured = &self.configuration.beans;
         for provided in self.inputs.beans {
@@ -210,7 +212,8 @@ impl Planner<'_> {
                 .beans
                 .iter()
                 .filter(|provided| provided.replaces(name, table));
-            // A fake that matches the bean by name takes precedence over a fake that matches only by type.
+            // A fake that matches the bean by name takes precedence over a fake that matches only
+            // by type.
             match fakes.min_by_key(|fake| fake.is_named_after_type) {
                 Some(fake) => self.beans.add_provided(&ProvidedBean {
                     name: name.into(),
@@ -265,7 +268,9 @@ impl Planner<'_> {
 
     /// Checks that one data source is named `primary` if there are several.
     ///
-    /// Pauses are stored in a data source. Without an explicit choice, a newly added data source could take over that role. The stored pauses would no longer be found, and every paused listener would resume.
+    /// Pauses are stored in a data source. Without an explicit choice, a newly added data source
+    /// could take over that role. The stored pauses would no longer be found, and every paused
+    /// listener would resume.
     fn check_primary_data_source(&mut self) {
         let sources = &self.configuration.data_sources;
         if let Some(second) = sources.values().nth(1)
@@ -333,7 +338,8 @@ impl Planner<'_> {
             _ => true,
         });
         if self.configuration.application.send_only {
-            // The console still decodes the listeners' messages, so it needs their converters. The listeners' other beans are not needed.
+            // The console still decodes the listeners' messages, so it needs their converters. The
+            // listeners' other beans are not needed.
             for dependent in &mut dependents {
                 dependent
                     .dependencies
@@ -427,7 +433,8 @@ impl Planner<'_> {
                     .iter()
                     .find(|factory| factory.name == named.value)
                     .cloned();
-                // A factory with an invalid URL has already been reported. Do not also report it as unknown.
+                // A factory with an invalid URL has already been reported. Do not also report it as
+                // unknown.
                 if found.is_none() && tables.get(&named.value).is_none() {
                     self.report_unknown("connection factory", named, known);
                 }
@@ -447,8 +454,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Resolves a `message_converter` setting. The value is looked up first as a bean name, then as a
-    /// converter type name. Returns the JSON converter if the setting is absent.
+    /// Resolves a `message_converter` setting. The value is looked up first as a bean name, then as
+    /// a converter type name. Returns the JSON converter if the setting is absent.
     fn converter(&mut self, named: Option<&Setting<String>>) -> Option<PlannedConverter> {
         let Some(named) = named else {
             return Some(PlannedConverter::Instance(Arc::new(JsonConverter::new())));
@@ -526,7 +533,8 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the source location to report when the setting `key` in a listener's definition is invalid.
+/// Returns the source location to report when the setting `key` in a listener's definition is
+/// invalid.
 #[must_use]
 pub fn in_definition(listener: &ListenerDef, key: &str) -> Location {
     Location::in_attribute(

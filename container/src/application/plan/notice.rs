@@ -21,12 +21,15 @@ pub enum ConfigNotice {
     /// The process only sends, because `application.send_only` is set.
     #[non_exhaustive]
     SendOnly {
-        /// The names of the `[beans.NAME]` beans that are not created, because only listeners use them.
+        /// The names of the `[beans.NAME]` beans that are not created, because only listeners use
+        /// them.
         omitted_beans: Vec<String>,
     },
-    /// The application uses an embedded broker that keeps messages only in memory, so they are lost on exit. Set `broker.persistent = false` if this is intended.
+    /// The application uses an embedded broker that keeps messages only in memory, so they are lost
+    /// on exit. Set `broker.persistent = false` if this is intended.
     InMemoryBroker,
-    /// The application uses an embedded broker, although `DATABASE_URL` is set. This is not an error, because the variable may be meant for another part of the program.
+    /// The application uses an embedded broker, although `DATABASE_URL` is set. This is not an
+    /// error, because the variable may be meant for another part of the program.
     #[non_exhaustive]
     DatabaseUrlIgnored {
         /// The reason why the queues are not in the database at `DATABASE_URL`.
@@ -38,7 +41,8 @@ pub enum ConfigNotice {
         /// The listener id.
         listener: &'static str,
     },
-    /// Listeners of several destinations have the same Kafka consumer group, so they rebalance together.
+    /// Listeners of several destinations have the same Kafka consumer group, so they rebalance
+    /// together.
     #[non_exhaustive]
     SharedConsumerGroup {
         /// The name of the group.
@@ -46,7 +50,8 @@ pub enum ConfigNotice {
         /// The names of the destinations.
         destinations: Vec<String>,
     },
-    /// Several listeners in the same consumer group read one Kafka topic as a queue. Each listener therefore receives only some of the topic's records.
+    /// Several listeners in the same consumer group read one Kafka topic as a queue. Each listener
+    /// therefore receives only some of the topic's records.
     #[non_exhaustive]
     DividedTopic {
         /// The name of the topic.
@@ -82,7 +87,8 @@ impl ConfigNotice {
 /// The methods of [`ConfigNotice`] that only Corriere's own crates call.
 #[ext(ConfigNoticeInternals)]
 pub impl ConfigNotice {
-    /// Creates the notice that a listener with an `Inbox` misses the messages that are sent to its topic while the listener is down.
+    /// Creates the notice that a listener with an `Inbox` misses the messages that are sent to its
+    /// topic while the listener is down.
     fn inbox_without_durable_subscription(listener: &'static str) -> Self {
         Self::InboxWithoutDurableSubscription { listener }
     }

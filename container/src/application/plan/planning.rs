@@ -17,9 +17,11 @@ use crate::listener::ListenerDef;
 
 /// Lets an [`Extension`](crate::extension::Extension) add to an application's startup plan.
 ///
-/// The methods are called in the order in which they are declared. They are also called under the test kit and during a configuration check.
+/// The methods are called in the order in which they are declared. They are also called under the
+/// test kit and during a configuration check.
 pub trait Planning: Sync {
-    /// Adds default settings that are derived from other settings. This method is called before the configuration is read.
+    /// Adds default settings that are derived from other settings. This method is called before the
+    /// configuration is read.
     fn add_defaults(&self, draft: &mut Draft<'_>);
 
     /// Defines the bean of a `[data_sources.NAME]` table.
@@ -29,7 +31,8 @@ pub trait Planning: Sync {
         problems: &mut ConfigErrors,
     ) -> DataSourceBean;
 
-    /// Checks and completes the listeners' settings. This method is also called for listeners that are registered after startup.
+    /// Checks and completes the listeners' settings. This method is also called for listeners that
+    /// are registered after startup.
     fn plan_listeners(&self, plan: &mut ListenerPlans<'_>);
 }
 
@@ -69,14 +72,16 @@ pub struct Draft<'a> {
     pub problems: ConfigErrors,
 }
 
-/// A `[data_sources.NAME]` table, with the parts of the application that are needed to define its bean.
+/// A `[data_sources.NAME]` table, with the parts of the application that are needed to define its
+/// bean.
 #[derive(Debug)]
 pub struct DataSourcePlan<'a> {
     /// The name of the table and of its bean.
     pub name: &'a str,
     /// The table's keys.
     pub table: &'a DataSourceConfig,
-    /// The factory that the outbox publishes through, or `None` if an error has already been reported.
+    /// The factory that the outbox publishes through, or `None` if an error has already been
+    /// reported.
     pub factory: Option<ConnectionFactory>,
     /// The whole configuration.
     pub configuration: &'a Configuration,
@@ -103,7 +108,8 @@ pub struct ListenerPlans<'a> {
     pub notices: &'a mut Vec<ConfigNotice>,
     /// The errors found so far. Any error makes startup fail.
     pub problems: &'a mut ConfigErrors,
-    /// The ids of the listeners that combine conflicting features. Their arguments are not checked, because that check would only add less helpful errors.
+    /// The ids of the listeners that combine conflicting features. Their arguments are not checked,
+    /// because that check would only add less helpful errors.
     pub(super) conflicting: Vec<&'static str>,
 }
 

@@ -7,7 +7,8 @@ use super::Planner;
 use crate::config::ConfigError;
 
 impl Planner<'_> {
-    /// Returns the send middleware. The layer that propagates headers runs first, so that the application's middleware can check those headers.
+    /// Returns the send middleware. The layer that propagates headers runs first, so that the
+    /// application's middleware can check those headers.
     pub(super) fn send_chain(&self) -> SendChain {
         let mut layers = Vec::new();
         if let Some(names) = &self.configuration.application.propagate_headers

@@ -16,7 +16,8 @@ pub(super) struct NamedSubscription {
     pub(super) client_id: Option<String>,
 }
 
-/// Returns the name of the listener's saga, if the saga implicitly makes the listener's topic subscription durable and shared.
+/// Returns the name of the listener's saga, if the saga implicitly makes the listener's topic
+/// subscription durable and shared.
 pub(super) fn sharing_saga(listener: &ListenerDef, table: &ListenerConfig) -> Option<&'static str> {
     let has_opted_out = [&table.durable, &table.shared]
         .into_iter()
@@ -30,8 +31,8 @@ pub(super) fn sharing_saga(listener: &ListenerDef, table: &ListenerConfig) -> Op
 }
 
 impl Planner<'_> {
-    /// Resolves the listener's durable or shared subscription. Returns `Some(None)` if it has neither. If
-    /// the settings are invalid, reports the error and returns `None`.
+    /// Resolves the listener's durable or shared subscription. Returns `Some(None)` if it has
+    /// neither. If the settings are invalid, reports the error and returns `None`.
     pub(super) fn subscription(
         &mut self,
         listener: &ListenerDef,
@@ -58,7 +59,8 @@ impl Planner<'_> {
         }
 
         let shared = shared.as_ref().filter(|shared| shared.value);
-        // A shared subscription needs an explicit name. The listener id is not a safe default, because unrelated applications with the same listener id would then share their messages.
+        // A shared subscription needs an explicit name. The listener id is not a safe default,
+        // because unrelated applications with the same listener id would then share their messages.
         if let Some(shared) = shared
             && subscription.is_none()
         {

@@ -201,8 +201,8 @@ fn keys() -> Vec<Key> {
         .collect()
 }
 
-/// Builds a TOML configuration that sets every required key, and every other key for which `value_for`
-/// returns a value.
+/// Builds a TOML configuration that sets every required key, and every other key for which
+/// `value_for` returns a value.
 fn config_text(value_for: impl Fn(Key) -> Option<String>) -> String {
     let mut text = String::new();
     let mut header = String::new();
@@ -274,7 +274,8 @@ fn documented_defaults_match_actual_defaults() {
     let documented = |key: Key| key.schema.default.map(str::to_owned);
     let defaults = effective_settings(&config_text(|_| None));
     assert_eq!(effective_settings(&config_text(documented)), defaults);
-    // Change each key in turn, to check that the comparison above would detect a wrong default for that key.
+    // Change each key in turn, to check that the comparison above would detect a wrong default for
+    // that key.
     for key in keys()
         .into_iter()
         .filter(|key| key.schema.default.is_some())
@@ -296,7 +297,8 @@ fn documented_defaults_match_actual_defaults() {
             );
             continue;
         }
-        // A shared limit needs a data source, and these plans have none. Changing this key therefore shows up as an error.
+        // A shared limit needs a data source, and these plans have none. Changing this key
+        // therefore shows up as an error.
         if key.schema.name == "shared"
             && let Err(error) = plan_of(&changed, on_order())
         {

@@ -6,8 +6,8 @@ use corriere_templates::ConverterType;
 use crate::beans::BeanType;
 use crate::config::{ConfigError, Setting, unknown_name};
 
-/// Checks that exactly one Rust type is registered under the type name in `named`. `registered` yields
-/// (registered name, Rust type) pairs.
+/// Checks that exactly one Rust type is registered under the type name in `named`. `registered`
+/// yields (registered name, Rust type) pairs.
 pub(super) fn check_type_name(
     kind: &'static str,
     named: &Setting<String>,
@@ -52,7 +52,8 @@ pub(super) fn check_type_name(
     }
 }
 
-/// Returns the configuration name and the Rust type name of every registered message converter type.
+/// Returns the configuration name and the Rust type name of every registered message converter
+/// type.
 pub(super) fn converter_types() -> impl Iterator<Item = (&'static str, &'static str)> {
     let plain = ConverterType::all().map(|found| (found.name, (found.rust_type)()));
     let beans = BeanType::all().filter(|found| found.is_converter());

@@ -1,4 +1,5 @@
-//! Finds the configured beans that only listeners take as arguments. A send-only process does not create these beans.
+//! Finds the configured beans that only listeners take as arguments. A send-only process does not
+//! create these beans.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +69,8 @@ pub(crate) fn worker_beans(
         .collect()
 }
 
-/// Finds the beans that `arguments` depend on, directly or through other beans, and adds their indices to `taken`.
+/// Finds the beans that `arguments` depend on, directly or through other beans, and adds their
+/// indices to `taken`.
 fn add_taken(arguments: &[BeanArgument], beans: &[ConfiguredBean], taken: &mut BTreeSet<usize>) {
     for argument in arguments {
         for request in argument.requests {

@@ -346,8 +346,8 @@ fn long_dependency_chain_does_not_overflow_the_stack() {
     assert!(matches!(&errors[..], [WiringError::Cycle { path }] if path.len() == LENGTH));
 }
 
-/// Returns whether the graph has no cycles. Uses Kahn's algorithm, so that the result is independent of the
-/// depth-first search under test.
+/// Returns whether the graph has no cycles. Uses Kahn's algorithm, so that the result is
+/// independent of the depth-first search under test.
 fn is_acyclic(count: usize, edges: &HashSet<(usize, usize)>) -> bool {
     let mut left: HashSet<usize> = (0..count).collect();
     loop {

@@ -77,8 +77,8 @@ fn definition(name: &str, behaviour: Behaviour, log: &Log) -> BeanDefinition {
     }
 }
 
-/// Wires `count` beans. An edge `(a, b)` means that bean `a` depends on bean `b`. On failure, returns the
-/// number of wiring errors.
+/// Wires `count` beans. An edge `(a, b)` means that bean `a` depends on bean `b`. On failure,
+/// returns the number of wiring errors.
 fn wiring(count: usize, edges: &HashSet<(usize, usize)>) -> Result<Wiring, usize> {
     let dependencies = |from: usize| {
         let to = edges

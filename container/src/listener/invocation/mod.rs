@@ -21,15 +21,19 @@ use crate::internal::BeansInternals;
 pub struct Invocation {
     listener: &'static str,
     delivery: Delivery,
-    /// All deliveries of a batch, including `delivery`. Empty for a single message, to avoid an allocation.
+    /// All deliveries of a batch, including `delivery`. Empty for a single message, to avoid an
+    /// allocation.
     batch: Vec<Delivery>,
     success_actions: SuccessActions,
-    /// Whether this call already holds the locks on its idempotency keys, so that a retry must not lock them again.
+    /// Whether this call already holds the locks on its idempotency keys, so that a retry must not
+    /// lock them again.
     pub(crate) holds_key_locks: bool,
     participants: Vec<Box<dyn Participant>>,
-    /// The reason why the call succeeded without running the application's handler, if the handler was skipped.
+    /// The reason why the call succeeded without running the application's handler, if the handler
+    /// was skipped.
     pub(crate) bypass: Option<Bypass>,
-    /// The number of this attempt according to a participant, such as a saga. `None` if the broker counts the attempts.
+    /// The number of this attempt according to a participant, such as a saga. `None` if the broker
+    /// counts the attempts.
     pub(crate) attempt: Option<u32>,
     /// Whether the handler itself has returned `Ok`. Middleware can succeed without calling it.
     pub(crate) has_handler_succeeded: bool,
@@ -84,7 +88,8 @@ impl Invocation {
 
     /// Returns how long the handler may run, if its listener has a `timeout`.
     ///
-    /// The value is set when the timeout starts to run. Middleware that runs before that point gets `None`.
+    /// The value is set when the timeout starts to run. Middleware that runs before that point gets
+    /// `None`.
     #[must_use]
     pub fn timeout(&self) -> Option<Duration> {
         self.timeout
@@ -105,7 +110,8 @@ impl Invocation {
         self.shutdown.clone().unwrap_or_default()
     }
 
-    /// Returns whether `error` says that the handler was cancelled, or has stopped early on request.
+    /// Returns whether `error` says that the handler was cancelled, or has stopped early on
+    /// request.
     pub(crate) fn is_interrupted_by(&self, error: &ListenerError) -> bool {
         if error.is_interruption() {
             return true;
@@ -120,14 +126,15 @@ impl Invocation {
         self.listener
     }
 
-    /// Returns the delivery. Use it to tell the broker the message's outcome, for example by acknowledging the message.
+    /// Returns the delivery. Use it to tell the broker the message's outcome, for example by
+    /// acknowledging the message.
     #[must_use]
     pub fn delivery(&self) -> &Delivery {
         &self.delivery
     }
 
-    /// Returns all deliveries passed to this handler call. There is exactly one, except in a batch listener.
-    /// For a batch, [`Invocation::delivery`] returns the first delivery.
+    /// Returns all deliveries passed to this handler call. There is exactly one, except in a batch
+    /// listener. For a batch, [`Invocation::delivery`] returns the first delivery.
     #[must_use]
     pub fn deliveries(&self) -> &[Delivery] {
         if self.batch.is_empty() {
@@ -147,9 +154,12 @@ impl Invocation {
 
     /// Registers an action to run after the message has been processed successfully.
     ///
-    /// A transacted listener runs the action after the commit. A non-transacted listener runs it after sending the reply and before acknowledging the message. If the handler, the reply or the commit fails, the action does not run.
+    /// A transacted listener runs the action after the commit. A non-transacted listener runs it
+    /// after sending the reply and before acknowledging the message. If the handler, the reply or
+    /// the commit fails, the action does not run.
     ///
-    /// Registering an action makes the worker wait until the message's reply or commit has completed.
+    /// Registering an action makes the worker wait until the message's reply or commit has
+    /// completed.
     pub fn on_success(&mut self, action: impl Future<Output = ()> + Send + 'static) {
         self.success_actions.0.get_mut().push(Box::pin(action));
     }
@@ -183,12 +193,14 @@ impl Invocation {
 
     /// Returns the bean of type `T` for the handler argument that is being extracted.
     ///
-    /// If the argument has a `#[bean("name")]` attribute, returns the named bean. Otherwise, looks up the
-    /// bean by type. If several beans have type `T`, selects the bean with the same name as the argument.
+    /// If the argument has a `#[bean("name")]` attribute, returns the named bean. Otherwise, looks
+    /// up the bean by type. If several beans have type `T`, selects the bean with the same name as
+    /// the argument.
     ///
     /// # Errors
-    /// Fails if no bean matches or the match is ambiguous. The lookup cannot fail for a type listed in
-    /// [`FromDelivery::BEANS`](super::FromDelivery::BEANS), because those types are validated at startup.
+    /// Fails if no bean matches or the match is ambiguous. The lookup cannot fail for a type listed
+    /// in [`FromDelivery::BEANS`](super::FromDelivery::BEANS), because those types are validated at
+    /// startup.
     pub fn bean<T: ?Sized + Send + Sync + 'static>(&self) -> Result<Bean<T>, BeanError> {
         match self.argument.bean {
             Some(name) => self.beans.named(name),
@@ -209,7 +221,8 @@ impl Invocation {
         self
     }
 
-    /// Sets the converter for the arguments that are extracted from now on, and returns the previous converter.
+    /// Sets the converter for the arguments that are extracted from now on, and returns the
+    /// previous converter.
     #[doc(hidden)]
     pub fn replace_converter(
         &mut self,
@@ -219,8 +232,8 @@ impl Invocation {
     }
 }
 
-/// The actions registered with [`Invocation::on_success`]. The mutex is never locked. It exists only so that
-/// `Invocation` implements `Sync`.
+/// The actions registered with [`Invocation::on_success`]. The mutex is never locked. It exists
+/// only so that `Invocation` implements `Sync`.
 #[derive(Default)]
 struct SuccessActions(Mutex<Vec<BoxFuture<'static, ()>>>);
 

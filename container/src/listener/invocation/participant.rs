@@ -1,4 +1,5 @@
-//! The interface through which a database transaction or a saga takes part in the outcome of a delivery.
+//! The interface through which a database transaction or a saga takes part in the outcome of a
+//! delivery.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -11,9 +12,11 @@ use super::Invocation;
 use crate::listener::ListenerError;
 use crate::settlement::{Custody, Disposition};
 
-/// Work outside the broker, such as a database transaction, that succeeds or fails together with one handler call.
+/// Work outside the broker, such as a database transaction, that succeeds or fails together with
+/// one handler call.
 ///
-/// A handler argument or middleware adds a participant with [`Invocation::join`]. The container then settles (acknowledges or releases) the message separately from other messages:
+/// A handler argument or middleware adds a participant with [`Invocation::join`]. The container
+/// then settles (acknowledges or releases) the message separately from other messages:
 ///
 /// ```text
 /// handler and middleware ── Ok ──→ reply ──→ commit ── Ok ──→ acknowledge
@@ -22,17 +25,21 @@ use crate::settlement::{Custody, Disposition};
 ///                                 └──→ take_over ──→ release, as the custody says
 /// ```
 ///
-/// The participant commits before the broker does. If the process crashes between the two commits, the broker redelivers a message whose work is already done. The participant must recognize such a duplicate.
+/// The participant commits before the broker does. If the process crashes between the two commits,
+/// the broker redelivers a message whose work is already done. The participant must recognize such
+/// a duplicate.
 ///
 /// A handler can be aborted, so dropping a participant must roll back its work.
 #[async_trait]
 pub trait Participant: Any + Debug + Send + Sync {
     /// Discards any uncommitted work.
     ///
-    /// This method is called as soon as the handler fails, so that middleware cannot turn the handler's failure into a commit. It is also called before middleware runs the handler again.
+    /// This method is called as soon as the handler fails, so that middleware cannot turn the
+    /// handler's failure into a commit. It is also called before middleware runs the handler again.
     fn roll_back(&mut self) {}
 
-    /// Makes the work durable. When this method is called, the worker's earlier messages already have an outcome.
+    /// Makes the work durable. When this method is called, the worker's earlier messages already
+    /// have an outcome.
     ///
     /// # Errors
     /// An error or a panic in this method is treated as if it had occurred in the handler.
@@ -42,7 +49,8 @@ pub trait Participant: Any + Debug + Send + Sync {
 
     /// Offers a failed message to the participant, which may store it for another attempt.
     ///
-    /// This method is not called for a batch, or if a shutdown has interrupted the handler. If this method panics, the broker keeps the message.
+    /// This method is not called for a batch, or if a shutdown has interrupted the handler. If this
+    /// method panics, the broker keeps the message.
     async fn take_over(
         &mut self,
         _invocation: &Invocation,
@@ -127,7 +135,8 @@ pub impl Invocation {
         self.bypass = Some(bypass);
     }
 
-    /// Records the number of this attempt according to a participant's own count. The first attempt is number 1.
+    /// Records the number of this attempt according to a participant's own count. The first attempt
+    /// is number 1.
     fn set_attempt(&mut self, attempt: u32) {
         self.attempt = Some(attempt);
     }

@@ -17,24 +17,26 @@ use crate::listener_container::ContainerSettings;
 
 /// Opens the container's connection and reopens it after a failure.
 ///
-/// Backoff uses real time even with a manual test clock, because broker availability does not depend on that
-/// clock.
+/// Backoff uses real time even with a manual test clock, because broker availability does not
+/// depend on that clock.
 #[derive(Debug)]
 pub(crate) struct Connector {
     listener: &'static str,
     source: Arc<ConnectionSource>,
     backoff: Backoff,
-    /// The listener's main connection. A worker holds the lock while it connects, so the other workers
-    /// wait.
+    /// The listener's main connection. A worker holds the lock while it connects, so the other
+    /// workers wait.
     connection: AsyncMutex<Option<Arc<Connection>>>,
-    /// A weak reference to `connection`, so that status checks need not wait for a worker that is connecting.
+    /// A weak reference to `connection`, so that status checks need not wait for a worker that is
+    /// connecting.
     observed: Mutex<Weak<Connection>>,
     worker_connections: WorkerConnections,
     failure: watch::Sender<Option<String>>,
     has_subscribed: AtomicBool,
     /// The number of failures since a worker last subscribed.
     failure_count: AtomicU32,
-    /// A token that is cancelled when the broker first refuses the listener. An outage does not count as a refusal.
+    /// A token that is cancelled when the broker first refuses the listener. An outage does not
+    /// count as a refusal.
     refused: CancellationToken,
 }
 
@@ -70,8 +72,9 @@ impl Connector {
         self.failure_count.store(0, Ordering::Relaxed);
     }
 
-    /// Returns an open connection, retrying until a connection attempt succeeds. If the future is dropped,
-    /// the next caller takes over reconnecting. `on_error` is called for each failed attempt.
+    /// Returns an open connection, retrying until a connection attempt succeeds. If the future is
+    /// dropped, the next caller takes over reconnecting. `on_error` is called for each failed
+    /// attempt.
     pub(crate) async fn connection(&self, worker: u64, on_error: impl Fn(&JmsError)) -> Connection {
         let main = self.main_connection(on_error).await;
         self.worker_connections
@@ -130,8 +133,9 @@ impl Connector {
         self.has_subscribed.load(Ordering::Relaxed) && self.failure.borrow().is_none()
     }
 
-    /// Records a receive failure. If the connection is still open, this method sleeps for the backoff delay.
-    /// Otherwise it returns immediately, because the next reconnect attempt applies the delay.
+    /// Records a receive failure. If the connection is still open, this method sleeps for the
+    /// backoff delay. Otherwise it returns immediately, because the next reconnect attempt applies
+    /// the delay.
     ///
     /// If several workers observe the same failure, `on_error` is called for only one of them.
     pub(crate) async fn on_failure(
@@ -204,8 +208,8 @@ impl Connector {
         &self.refused
     }
 
-    /// Removes and returns the connections so that the caller can close them. Omits a connection that a worker is still
-    /// opening, or that another container still uses.
+    /// Removes and returns the connections so that the caller can close them. Omits a connection
+    /// that a worker is still opening, or that another container still uses.
     pub(crate) fn take(&self) -> Vec<Connection> {
         let main = self
             .connection
@@ -222,12 +226,14 @@ impl Connector {
 
     fn report(&self, attempt: u32, error: &JmsError) {
         self.set_failure(Some(error.to_string()));
-        // Treat an exceeded quota as a refusal rather than an outage. The quota can keep this listener out while the broker serves all other clients normally.
+        // Treat an exceeded quota as a refusal rather than an outage. The quota can keep this
+        // listener out while the broker serves all other clients normally.
         if error.is_full() || !error.is_back_pressure() {
             self.refused.cancel();
         }
 
-        // Log with exponentially decreasing frequency, so that a long outage does not flood the log.
+        // Log with exponentially decreasing frequency, so that a long outage does not flood the
+        // log.
         if attempt.is_power_of_two() {
             let pause = self.backoff.delay(attempt);
             tracing::warn!(listener = self.listener, %error, attempt, ?pause, "listener cannot receive messages; retrying");
@@ -267,8 +273,9 @@ impl Backoff {
         attempts.count
     }
 
-    /// Records a failed attempt and returns the attempt number, starting at 1. Ignores the failure and
-    /// returns `None` during a backoff delay, because several workers may report the same outage.
+    /// Records a failed attempt and returns the attempt number, starting at 1. Ignores the failure
+    /// and returns `None` during a backoff delay, because several workers may report the same
+    /// outage.
     fn count_failure(&self, now: Instant) -> Option<u32> {
         let is_pausing = self
             .attempts
@@ -281,7 +288,8 @@ impl Backoff {
         Some(self.begin_attempt(now))
     }
 
-    /// Restarts the backoff delay from `now`, so that a slow connection attempt does not shorten the delay.
+    /// Restarts the backoff delay from `now`, so that a slow connection attempt does not shorten
+    /// the delay.
     fn restart_delay(&self, now: Instant) {
         let mut attempts = self.attempts.lock();
         attempts.next_attempt_at = Some(now + self.delay(attempts.count));

@@ -1,4 +1,5 @@
-//! A listener's connections to its broker. This folder knows the settings, but nothing of workers or messages.
+//! A listener's connections to its broker. This folder knows the settings, but nothing of workers
+//! or messages.
 
 pub(super) mod connector;
 mod source;

@@ -1,8 +1,8 @@
 //! Opens the connections of listener containers.
 //!
-//! A broker accepts only one connection per client id, so containers with the same factory and client id
-//! share a connection. The last container to stop closes the shared connection. A container without a client
-//! id has its own connection.
+//! A broker accepts only one connection per client id, so containers with the same factory and
+//! client id share a connection. The last container to stop closes the shared connection. A
+//! container without a client id has its own connection.
 
 use std::sync::{Arc, Weak};
 
@@ -13,8 +13,8 @@ use tokio::sync::Mutex as AsyncMutex;
 
 use crate::listener_container::{ContainerSettings, DeliveryObserver, SlowListener};
 
-/// The `ConnectionSource` of every container that has a client id. A new container searches this list for a
-/// connection to share.
+/// The `ConnectionSource` of every container that has a client id. A new container searches this
+/// list for a connection to share.
 static SOURCES: Mutex<Vec<Weak<ConnectionSource>>> = Mutex::new(Vec::new());
 
 /// Supplies one listener container with a connection, which may be shared with other containers.
@@ -30,7 +30,8 @@ pub(crate) struct ConnectionSource {
 /// A connection and the list of containers that share it.
 #[derive(Debug, Default)]
 struct Slot {
-    /// The current connection. A container holds the lock while it connects, so the other containers wait.
+    /// The current connection. A container holds the lock while it connects, so the other
+    /// containers wait.
     connection: AsyncMutex<Weak<Connection>>,
     users: Mutex<Vec<Weak<ConnectionSource>>>,
 }
@@ -70,8 +71,8 @@ impl ConnectionSource {
         list.push(Arc::downgrade(self));
     }
 
-    /// Returns the shared connection if it is already open, and otherwise opens a new connection. The caller
-    /// that releases the last `Arc` must close the connection.
+    /// Returns the shared connection if it is already open, and otherwise opens a new connection.
+    /// The caller that releases the last `Arc` must close the connection.
     pub(crate) async fn connect(&self) -> Result<Arc<Connection>, JmsError> {
         let mut current = self.slot.connection.lock().await;
         if let Some(open) = current.upgrade().filter(|connection| connection.is_open()) {
@@ -93,8 +94,8 @@ impl ConnectionSource {
 }
 
 impl Slot {
-    /// Forwards a slow-consumer event to the observer of each listener that consumes from the affected
-    /// destination.
+    /// Forwards a slow-consumer event to the observer of each listener that consumes from the
+    /// affected destination.
     fn report(&self, slow: &SlowConsumer) {
         let users: Vec<_> = self.users.lock().iter().filter_map(Weak::upgrade).collect();
         for user in users

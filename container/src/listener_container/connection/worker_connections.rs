@@ -1,6 +1,9 @@
-//! Spreads the workers of a transacted listener over several connections, if that makes its broker faster.
+//! Spreads the workers of a transacted listener over several connections, if that makes its broker
+//! faster.
 //!
-//! ActiveMQ executes all commands of a connection on one thread, and that thread waits for the disk at each commit. Workers that share a connection therefore commit one after another. Workers on different connections can share an fsync.
+//! ActiveMQ executes all commands of a connection on one thread, and that thread waits for the disk
+//! at each commit. Workers that share a connection therefore commit one after another. Workers on
+//! different connections can share an fsync.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,13 +19,15 @@ use super::source::ConnectionSource;
 use crate::listener::AckMode;
 use crate::listener_container::ContainerSettings;
 
-/// The maximum number of connections of one listener. Each connection costs ActiveMQ a thread, and ActiveMQ accepts 1,000
-/// connections by default.
+/// The maximum number of connections of one listener. Each connection costs ActiveMQ a thread, and
+/// ActiveMQ accepts 1,000 connections by default.
 const MAX_CONNECTIONS: usize = 8;
-/// The time limit for opening an additional connection. If the broker accepts no more connections, a `failover:` URL would otherwise keep trying forever.
+/// The time limit for opening an additional connection. If the broker accepts no more connections,
+/// a `failover:` URL would otherwise keep trying forever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A listener's connections besides its main one. Each connection is opened by the first worker that uses it.
+/// A listener's connections besides its main one. Each connection is opened by the first worker
+/// that uses it.
 #[derive(Debug)]
 pub(crate) struct WorkerConnections {
     slots: Vec<ConnectionSlot>,
@@ -32,7 +37,8 @@ pub(crate) struct WorkerConnections {
 #[derive(Debug, Default)]
 struct ConnectionSlot {
     connection: AsyncMutex<Option<Arc<Connection>>>,
-    /// A weak reference to `connection`, so that status checks need not wait for a worker that is connecting.
+    /// A weak reference to `connection`, so that status checks need not wait for a worker that is
+    /// connecting.
     observed: Mutex<Weak<Connection>>,
 }
 
@@ -43,7 +49,8 @@ impl WorkerConnections {
             factory,
             ..
         } = settings;
-        // Some listeners must stay on one connection. Only one connection can use a given client id. Also, with a `failover:` URL, each connection could reach a different broker.
+        // Some listeners must stay on one connection. Only one connection can use a given client
+        // id. Also, with a `failover:` URL, each connection could reach a different broker.
         let can_spread = settings.acknowledge == AckMode::Transacted
             && factory.client_id().is_none()
             && !destination.is_topic()
@@ -62,8 +69,8 @@ impl WorkerConnections {
         }
     }
 
-    /// Returns the connection for the worker with the id `worker`. Ids begin at 1. Returns `main` if the broker refuses another
-    /// connection.
+    /// Returns the connection for the worker with the id `worker`. Ids begin at 1. Returns `main`
+    /// if the broker refuses another connection.
     pub(crate) async fn choose(
         &self,
         worker: u64,
@@ -83,7 +90,8 @@ impl WorkerConnections {
         let mut current = slot.connection.lock().await;
         match current.as_deref() {
             Some(connection) if connection.is_open() => return connection.clone(),
-            // Wait before reopening the connection. The main connection may still be open, in which case no other backoff keeps the worker from reconnecting in a tight loop.
+            // Wait before reopening the connection. The main connection may still be open, in which
+            // case no other backoff keeps the worker from reconnecting in a tight loop.
             Some(_) => sleep(self.recovery_interval).await,
             None => {}
         }

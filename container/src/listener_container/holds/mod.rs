@@ -1,8 +1,10 @@
 //! Finds what holds a listener back.
 //!
-//! Every hold in the listener's status comes from this module. The log, the health report, the console and the metrics all read their holds from that status.
+//! Every hold in the listener's status comes from this module. The log, the health report, the
+//! console and the metrics all read their holds from that status.
 //!
-//! This folder reads the container's `state`, and changes nothing. `watchdog` logs holds and stalled handlers.
+//! This folder reads the container's `state`, and changes nothing. `watchdog` logs holds and
+//! stalled handlers.
 
 pub(super) mod watchdog;
 
@@ -25,11 +27,13 @@ use crate::middleware::Pause;
 
 /// How long a send must be unanswered before the status reports back pressure.
 ///
-/// A broker does not notify the client when it applies flow control, so a late answer is the only symptom.
+/// A broker does not notify the client when it applies flow control, so a late answer is the only
+/// symptom.
 const BLOCKED_SEND_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long a healthy listener may wait for the broker to answer a request.
 ///
-/// This limit is needed because a provider reports its problems only to open consumers, and a waiting worker may have no consumer.
+/// This limit is needed because a provider reports its problems only to open consumers, and a
+/// waiting worker may have no consumer.
 const MAX_ANSWER_TIME: Duration = Duration::from_secs(10);
 
 const FULL_OF_RETRIES: &str = "messages that wait for a retry have filled the provider's window, so healthy ones wait \
@@ -174,7 +178,8 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
         );
     }
 
-    // Unlike `status.stalled`, this count omits the workers that have been replaced and are only finishing their last handler call.
+    // Unlike `status.stalled`, this count omits the workers that have been replaced and are only
+    // finishing their last handler call.
     let stalled = windows
         .iter()
         .filter(|window| is_stalled(window, shared))
@@ -270,7 +275,8 @@ fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
     }
 }
 
-/// Extends the text `problem` with the message group whose waiting retry has failed most often, if any.
+/// Extends the text `problem` with the message group whose waiting retry has failed most often, if
+/// any.
 fn with_failing_group(problem: &str, shared: &Shared) -> String {
     let retries = shared.statistics.recorder.retries().into_iter();
     match retries

@@ -12,11 +12,12 @@ use crate::hold::{Hold, HoldReason};
 use crate::listener_container::state::Shared;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum interval between two log lines about the same kind of hold. A listener that runs at its limit all day must not flood the log.
+/// The minimum interval between two log lines about the same kind of hold. A listener that runs at
+/// its limit all day must not flood the log.
 const REPEAT_INTERVAL: Duration = Duration::from_mins(10);
 
-/// Logs stalled handlers and holds until the container stops. This task checks at intervals, so that a message needs no timer
-/// of its own.
+/// Logs stalled handlers and holds until the container stops. This task checks at intervals, so
+/// that a message needs no timer of its own.
 pub(crate) async fn watch(shared: Arc<Shared>) {
     let interval = CHECK_INTERVAL.min(shared.settings.options.stall_threshold);
     let mut previous_check = Instant::now();
@@ -45,7 +46,8 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
     }
 }
 
-/// Logs one warning for each invocation that has exceeded the stall threshold since `previous_check`.
+/// Logs one warning for each invocation that has exceeded the stall threshold since
+/// `previous_check`.
 fn log_new_stalls(shared: &Shared, previous_check: Instant, now: Instant) {
     let threshold = shared.settings.options.stall_threshold;
     let windows = shared.workers.pool().windows();
@@ -73,7 +75,8 @@ fn has_own_line(hold: &Hold) -> bool {
         | HoldReason::Disconnected
         | HoldReason::CircuitBreaker
         | HoldReason::Stalled => true,
-        // The log line about the failed message does not say that the hold has since become a fault.
+        // The log line about the failed message does not say that the hold has since become a
+        // fault.
         HoldReason::BlockingRetry | HoldReason::RateLimited => !hold.is_fault,
         _ => false,
     }

@@ -1,4 +1,5 @@
-//! Works out when a failed message is tried again, for the log and the status. The provider makes the actual decision.
+//! Works out when a failed message is tried again, for the log and the status. The provider makes
+//! the actual decision.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ pub(crate) struct FailedAttempt {
     pub(crate) limit: Option<u32>,
     /// The next attempt, or `None` if the message gets no further attempt.
     pub(crate) next: Option<NextAttempt>,
-    /// Whether a Corriere server may override the limit and the delays. The values in this struct come from the listener's policy or from the default policy.
+    /// Whether a Corriere server may override the limit and the delays. The values in this struct
+    /// come from the listener's policy or from the default policy.
     pub(crate) may_server_override: bool,
 }
 
@@ -29,7 +31,8 @@ pub(crate) struct NextAttempt {
     pub(crate) delay: Duration,
     /// The most that jitter can add to `delay`.
     pub(crate) max_jitter: Duration,
-    /// Whether `delay` is certain, because the handler or the listener has set it, or the client knows the broker's policy.
+    /// Whether `delay` is certain, because the handler or the listener has set it, or the client
+    /// knows the broker's policy.
     pub(crate) is_delay_known: bool,
     /// Whether the worker receives nothing else until the message comes back.
     pub(crate) blocks_worker: bool,
@@ -48,7 +51,8 @@ impl NextAttempt {
 }
 
 impl FailedAttempt {
-    /// Predicts what happens to `delivery` when it is released with `ack`. `custody` says whether the provider or a participant makes that decision.
+    /// Predicts what happens to `delivery` when it is released with `ack`. `custody` says whether
+    /// the provider or a participant makes that decision.
     pub(crate) fn new(
         settings: &ContainerSettings,
         delivery: &Delivery,

@@ -1,6 +1,8 @@
 //! A connection that delivers messages from this process as if they came from the broker.
 //!
-//! A handler needs a real session for its sends, its reply and its transaction, so the loopback connection forwards those commands to the broker. The connection itself answers only the commands for its local subscriptions. Each local subscription delivers its messages once.
+//! A handler needs a real session for its sends, its reply and its transaction, so the loopback
+//! connection forwards those commands to the broker. The connection itself answers only the
+//! commands for its local subscriptions. Each local subscription delivers its messages once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,9 +29,11 @@ pub(crate) struct Attempt {
     pub(crate) message: Arc<Message>,
     pub(crate) delivery_count: u32,
     pub(crate) is_last: bool,
-    /// The lease on a stored retry. The handler sees the loss of the lease as if the broker had taken the message back.
+    /// The lease on a stored retry. The handler sees the loss of the lease as if the broker had
+    /// taken the message back.
     pub(crate) lease: Option<Arc<dyn Lease>>,
-    /// The channel for the ack that settles the delivery. The sender is dropped if the session ends first.
+    /// The channel for the ack that settles the delivery. The sender is dropped if the session ends
+    /// first.
     pub(crate) ack_sender: oneshot::Sender<AckKind>,
 }
 
@@ -41,7 +45,8 @@ pub(crate) struct Loopback {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The attempts for which a consumer is being opened, keyed by the queue that the consumer will subscribe to.
+    /// The attempts for which a consumer is being opened, keyed by the queue that the consumer will
+    /// subscribe to.
     expected: HashMap<Destination, Vec<Attempt>>,
     subscriptions: HashMap<SubscriptionId, Local>,
 }
@@ -79,7 +84,8 @@ impl Loopback {
         Ok(Self { connection, state })
     }
 
-    /// Opens a consumer whose buffer holds the messages of `attempts`. The broker never learns of the consumer's queue.
+    /// Opens a consumer whose buffer holds the messages of `attempts`. The broker never learns of
+    /// the consumer's queue.
     pub(crate) async fn consumer(
         &self,
         session: &Session,
@@ -172,8 +178,8 @@ impl ProviderConnection for LoopbackConnection {
 }
 
 impl LoopbackConnection {
-    /// Opens a local subscription, and delivers the messages that `subscribe` asks for. Returns `false` if `subscribe` names a
-    /// queue of the broker.
+    /// Opens a local subscription, and delivers the messages that `subscribe` asks for. Returns
+    /// `false` if `subscribe` names a queue of the broker.
     fn open(&self, subscribe: &Subscribe) -> bool {
         let Subscribe {
             subscription,
@@ -242,7 +248,8 @@ impl LoopbackConnection {
         }))
     }
 
-    /// Commits the sends of a transaction at the broker, and settles the `acknowledged` deliveries only if that succeeds.
+    /// Commits the sends of a transaction at the broker, and settles the `acknowledged` deliveries
+    /// only if that succeeds.
     fn commit(&self, command: Command, acknowledged: Vec<(SubscriptionId, usize)>) -> Receipt {
         let committed = self.broker.submit(command);
         if acknowledged.is_empty() {
@@ -268,7 +275,8 @@ impl LoopbackConnection {
 }
 
 impl State {
-    /// Applies `ack` to the deliveries of a local subscription. Returns `false` if `ack` is for a subscription of the broker.
+    /// Applies `ack` to the deliveries of a local subscription. Returns `false` if `ack` is for a
+    /// subscription of the broker.
     fn acknowledge(&mut self, ack: &Ack) -> bool {
         let Some(local) = self.subscriptions.get_mut(&ack.subscription) else {
             return false;
@@ -305,7 +313,8 @@ impl State {
 impl Pending {
     fn settle(&mut self, kind: AckKind) {
         if let Some(ack_sender) = self.ack_sender.take() {
-            // The receiver is gone if the retry was abandoned. The dead letter then stays where it is.
+            // The receiver is gone if the retry was abandoned. The dead letter then stays where it
+            // is.
             _ = ack_sender.send(kind);
         }
     }

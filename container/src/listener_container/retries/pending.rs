@@ -10,7 +10,11 @@ use super::loopback::{Attempt, Loopback};
 
 /// Hands retried dead letters and due stored retries to the workers.
 ///
-/// This type also keeps a dead letter from running at the same time as another message of its group. The broker normally prevents such an overlap, but it does not know about a retried dead letter. While dead letters are being retried, each worker therefore [enters](Self::enter) a message's group, like a lock, before it handles the message. A dead letter with a group waits until every worker has begun to follow this rule.
+/// This type also keeps a dead letter from running at the same time as another message of its
+/// group. The broker normally prevents such an overlap, but it does not know about a retried dead
+/// letter. While dead letters are being retried, each worker therefore [enters](Self::enter) a
+/// message's group, like a lock, before it handles the message. A dead letter with a group waits
+/// until every worker has begun to follow this rule.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRetries {
     state: Mutex<State>,
@@ -29,7 +33,8 @@ pub(crate) struct PendingRetry {
 struct State {
     /// The stored retries that are due. Stored retries have no groups.
     stored: VecDeque<PendingRetry>,
-    /// The loopback connection for dead letters, which exists only while dead letters are being retried.
+    /// The loopback connection for dead letters, which exists only while dead letters are being
+    /// retried.
     loopback: Option<Loopback>,
     waiting: VecDeque<Attempt>,
     /// The ids of the workers that know that dead letters are being retried.
@@ -66,7 +71,8 @@ impl PendingRetries {
     /// Drops the stored retries that no worker has taken.
     pub(crate) fn withdraw_stored(&self) {
         let withdrawn = std::mem::take(&mut self.state.lock().stored);
-        // Drop the retries outside the lock. A pending retry can own the last handle of its connection, and the connection must not close under the lock.
+        // Drop the retries outside the lock. A pending retry can own the last handle of its
+        // connection, and the connection must not close under the lock.
         drop(withdrawn);
     }
 
@@ -75,7 +81,8 @@ impl PendingRetries {
         !state.waiting.is_empty() || !state.stored.is_empty()
     }
 
-    /// Returns whether there can be pending retries. If so, `worker` must enter the group of each message from now on.
+    /// Returns whether there can be pending retries. If so, `worker` must enter the group of each
+    /// message from now on.
     pub(crate) fn inform(&self, worker: u64) -> bool {
         let mut state = self.state.lock();
         let is_running = state.loopback.is_some();
@@ -85,8 +92,8 @@ impl PendingRetries {
         is_running || !state.stored.is_empty()
     }
 
-    /// Takes the oldest retry that can start, and enters its group. Dead letters come before stored retries. `workers` are the
-    /// ids of the workers that have a session.
+    /// Takes the oldest retry that can start, and enters its group. Dead letters come before stored
+    /// retries. `workers` are the ids of the workers that have a session.
     pub(crate) fn take(&self, workers: &[u64]) -> Option<(PendingRetry, Entered<'_>)> {
         if let Some(letter) = self.take_letter(workers) {
             return Some(letter);
@@ -130,7 +137,8 @@ impl PendingRetries {
         ))
     }
 
-    /// Waits until no handler is running for any message group of `deliveries`, and then enters (locks) these groups. Cancel safe.
+    /// Waits until no handler is running for any message group of `deliveries`, and then enters
+    /// (locks) these groups. Cancel safe.
     pub(crate) async fn enter(&self, deliveries: &[Delivery]) -> Entered<'_> {
         let groups: Vec<_> = deliveries
             .iter()
@@ -155,7 +163,8 @@ impl PendingRetries {
     }
 }
 
-/// The groups that a running handler has entered. The handler leaves them when this value is dropped.
+/// The groups that a running handler has entered. The handler leaves them when this value is
+/// dropped.
 pub(crate) struct Entered<'a> {
     pending_retries: &'a PendingRetries,
     groups: Vec<String>,

@@ -1,8 +1,12 @@
-//! Stores retries: moves a message that must wait for a long time from its broker to the data source.
+//! Stores retries: moves a message that must wait for a long time from its broker to the data
+//! source.
 //!
-//! Most brokers cannot delay a redelivery, so the message would otherwise stay unacknowledged in this process. Only a limited number of messages can wait that way, and a restart forgets their delays.
+//! Most brokers cannot delay a redelivery, so the message would otherwise stay unacknowledged in
+//! this process. Only a limited number of messages can wait that way, and a restart forgets their
+//! delays.
 //!
-//! To avoid losing the message, its row is committed before the message is acknowledged. When the retry is due, `stored_retry_poller` hands the message back to a worker.
+//! To avoid losing the message, its row is committed before the message is acknowledged. When the
+//! retry is due, `stored_retry_poller` hands the message back to a worker.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -27,17 +31,21 @@ use crate::listener::AckMode;
 use crate::listener_container::ContainerSettings;
 use crate::stored_retries::{RetryState, RetryStore, Wait};
 
-/// The longest total time for which a message waits in the process instead of being stored. ActiveMQ's six quick retries fit
-/// into this time, whereas every delay of the `patient` policy is longer.
+/// The longest total time for which a message waits in the process instead of being stored.
+/// ActiveMQ's six quick retries fit into this time, whereas every delay of the `patient` policy is
+/// longer.
 const MAX_LOCAL_WAIT: Duration = Duration::from_secs(8);
-/// The maximum number of messages in one insert, which keeps the statement below every database's limit on parameters.
+/// The maximum number of messages in one insert, which keeps the statement below every database's
+/// limit on parameters.
 const MAX_INSERTED_MESSAGES: usize = 1_000;
 /// The maximum size of [`StoredRetries::failed_once`] and of [`StoredRetries::postponed_for`].
 ///
-/// Both collections need a limit, because a message's entry is not removed when the message succeeds.
+/// Both collections need a limit, because a message's entry is not removed when the message
+/// succeeds.
 const MAX_REMEMBERED_IDS: usize = 10_000;
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the workers stop storing retries after a request to the database has failed. The pause keeps a failing database from slowing the workers down.
+/// How long the workers stop storing retries after a request to the database has failed. The pause
+/// keeps a failing database from slowing the workers down.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(15);
 
 /// A listener's access to its stored retries.
@@ -48,29 +56,36 @@ pub(crate) struct StoredRetries {
     pub(crate) policy: RedeliveryPolicy,
     /// Whether the data source accepts new retries.
     is_enabled: bool,
-    /// The reason why the listener's retries cannot go to the data source, if any. The retries then wait in this process, unless the broker turns out to store them itself.
+    /// The reason why the listener's retries cannot go to the data source, if any. The retries then
+    /// wait in this process, unless the broker turns out to store them itself.
     conflict: Option<StoredRetryConflict>,
     is_job: bool,
     has_warned: AtomicBool,
     clock: Clock,
     /// The ids of the messages that have failed once and wait in the process.
     ///
-    /// A delivery count of 2 does not identify these messages, because a message can also be redelivered without having failed.
+    /// A delivery count of 2 does not identify these messages, because a message can also be
+    /// redelivered without having failed.
     failed_once: Mutex<HashSet<String>>,
-    /// The total time for which each message in the process has been postponed, by message id. The delivery count does not include postponements.
+    /// The total time for which each message in the process has been postponed, by message id. The
+    /// delivery count does not include postponements.
     postponed_for: Mutex<HashMap<String, Duration>>,
     /// The time and the description of the latest failed request.
     outage: Mutex<Option<(Instant, String)>>,
-    /// The latest failure to dead-letter a stored retry: the time until which it counts as a problem, and its description.
+    /// The latest failure to dead-letter a stored retry: the time until which it counts as a
+    /// problem, and its description.
     stuck_letter: Mutex<Option<(Instant, String)>>,
 }
 
 /// A guarantee that a listener would lose if its retries waited in a data source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoredRetryConflict {
-    /// The broker commits the listener's sends atomically with the acknowledgement. A stored retry is finished by deleting its row instead, and that deletion cannot be part of the broker's transaction.
+    /// The broker commits the listener's sends atomically with the acknowledgement. A stored retry
+    /// is finished by deleting its row instead, and that deletion cannot be part of the broker's
+    /// transaction.
     AtomicCommit,
-    /// Only the broker knows the dead-letter queue, and the broker can dead-letter only the messages that it still has.
+    /// Only the broker knows the dead-letter queue, and the broker can dead-letter only the
+    /// messages that it still has.
     UnknownDeadLetterQueue,
 }
 
@@ -110,15 +125,16 @@ fn total_delay(policy: &RedeliveryPolicy) -> Duration {
 }
 
 impl StoredRetries {
-    /// Returns the listener's access to its retry store. Returns `None` if there is no store, as under the test kit, whose
-    /// broker keeps the retries.
+    /// Returns the listener's access to its retry store. Returns `None` if there is no store, as
+    /// under the test kit, whose broker keeps the retries.
     pub(crate) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
         let table = beans
             .named::<dyn RetryStore>(settings.retry_data_source.as_ref()?)
             .ok()?
             .into_arc();
 
-        // The owner name omits the listener's id, so that renaming the listener's function does not leave its stored retries without an owner.
+        // The owner name omits the listener's id, so that renaming the listener's function does not
+        // leave its stored retries without an owner.
         let mut owner = vec![settings.destination.to_string()];
         owner.extend(
             settings
@@ -146,13 +162,15 @@ impl StoredRetries {
 
     /// Returns the conflict that prevents stored retries, but only if that conflict matters.
     ///
-    /// It matters if the listener's total retry delay is longer than the default, and the retries would otherwise be stored.
+    /// It matters if the listener's total retry delay is longer than the default, and the retries
+    /// would otherwise be stored.
     pub(crate) fn conflict_with_long_delays(&self) -> Option<StoredRetryConflict> {
         let default = total_delay(&RedeliveryPolicy::default().with_default_backoff());
         let is_long = total_delay(&self.policy.for_message(false)) > default;
         let would_store =
             self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
-        // Jobs are exempt. A job merely inherits its redelivery policy, and if a retry ends early, the job's next occurrence does the work.
+        // Jobs are exempt. A job merely inherits its redelivery policy, and if a retry ends early,
+        // the job's next occurrence does the work.
         if is_long && would_store && !self.is_job {
             self.conflict
         } else {
@@ -173,7 +191,8 @@ impl StoredRetries {
         }
     }
 
-    /// Stores the `deliveries` that should not wait in the process, and returns the stored deliveries.
+    /// Stores the `deliveries` that should not wait in the process, and returns the stored
+    /// deliveries.
     ///
     /// The caller must acknowledge the returned deliveries, and release the others.
     pub(crate) async fn store<'a>(
@@ -205,7 +224,8 @@ impl StoredRetries {
         stored
     }
 
-    /// Returns the next wait of `delivery` if the message should be stored, or `None` if it stays in the process.
+    /// Returns the next wait of `delivery` if the message should be stored, or `None` if it stays
+    /// in the process.
     fn stored_retry_wait(
         &self,
         delivery: &Delivery,
@@ -219,13 +239,16 @@ impl StoredRetries {
         let id = delivery.headers().jms_message_id();
         let mut failed_once = self.failed_once.lock();
         let failures = match delivery.delivery_count() {
-            // A second delivery does not prove that the message has failed, so count a failure only if `failed_once` has recorded it. When in doubt, the message gets one attempt too many rather than one too few.
+            // A second delivery does not prove that the message has failed, so count a failure only
+            // if `failed_once` has recorded it. When in doubt, the message gets one attempt too
+            // many rather than one too few.
             2 => u32::from(id.as_ref().is_some_and(|id| failed_once.remove(id))),
             count => count.saturating_sub(1),
         };
         let wait = self.next_wait(delivery, failures, delay, cause).ok()?;
 
-        // The message's earlier delays count too, because RabbitMQ limits how long a message stays unacknowledged.
+        // The message's earlier delays count too, because RabbitMQ limits how long a message stays
+        // unacknowledged.
         let mut total = wait.delay.saturating_mul(wait.failures.max(1));
         if cause.kind == CauseKind::Postponed
             && let Some(id) = &id
@@ -268,7 +291,8 @@ impl StoredRetries {
         let capabilities = delivery.session().connection().capabilities();
         let is_grouped =
             delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
-        // The provider may have found that the queue has a single active consumer. The retries of such a queue are not stored, because an instance on standby would run them too.
+        // The provider may have found that the queue has a single active consumer. The retries of
+        // such a queue are not stored, because an instance on standby would run them too.
         let is_exclusive = delivery
             .headers()
             .destination
@@ -287,8 +311,8 @@ impl StoredRetries {
         self.is_enabled && self.conflict.is_none() && !must_stay_in_broker(delivery)
     }
 
-    /// Records that a request to the retry store has failed. Failed messages wait in the process until no request has failed
-    /// for `OUTAGE_PAUSE`.
+    /// Records that a request to the retry store has failed. Failed messages wait in the process
+    /// until no request has failed for `OUTAGE_PAUSE`.
     pub(crate) fn report_outage(&self, error: &anyhow::Error) {
         let problem = format!("cannot store or run the retries in the data source: {error}");
         if self.outage().is_none() {
@@ -297,8 +321,8 @@ impl StoredRetries {
         *self.outage.lock() = Some((Instant::now(), problem));
     }
 
-    /// Records that the broker has refused the dead letter of a stored retry. The refusal degrades the listener's health for
-    /// `duration`.
+    /// Records that the broker has refused the dead letter of a stored retry. The refusal degrades
+    /// the listener's health for `duration`.
     pub(crate) fn report_stuck_letter(&self, error: &anyhow::Error, duration: Duration) {
         let problem = format!(
             "a stored retry has used up its attempts, but cannot be dead-lettered: {error}"
@@ -321,7 +345,8 @@ impl StoredRetries {
         (failed_at.elapsed() < OUTAGE_PAUSE).then_some(problem)
     }
 
-    /// Returns how a message waits after its latest attempt. `failures` is the number of failures before that attempt.
+    /// Returns how a message waits after its latest attempt. `failures` is the number of failures
+    /// before that attempt.
     ///
     /// If the message has no attempts left, returns `Err` with the final number of failures.
     pub(crate) fn next_wait(
@@ -331,7 +356,8 @@ impl StoredRetries {
         delay: Option<Duration>,
         cause: &Cause,
     ) -> Result<Wait, u32> {
-        // A message's first conversion failure normally uses up no attempt. A row does not record whether that failure has already happened, so every conversion failure counts here.
+        // A message's first conversion failure normally uses up no attempt. A row does not record
+        // whether that failure has already happened, so every conversion failure counts here.
         let mut attempts = Attempts::resume(failures, true, false);
         let seed = RandomState::new().hash_one(failures);
         let outcome =
@@ -351,7 +377,8 @@ impl StoredRetries {
     }
 }
 
-/// Awaits a request to the database or the broker, and fails if that takes longer than `REQUEST_TIMEOUT`.
+/// Awaits a request to the database or the broker, and fails if that takes longer than
+/// `REQUEST_TIMEOUT`.
 pub(crate) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
     let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
     response.map_err(|_| anyhow!("no response within {REQUEST_TIMEOUT:?}"))?

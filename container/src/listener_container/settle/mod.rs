@@ -1,7 +1,8 @@
-//! Does the work that follows a handler call: sends the reply, acknowledges the message, and reports the outcome.
+//! Does the work that follows a handler call: sends the reply, acknowledges the message, and
+//! reports the outcome.
 //!
-//! This folder may use a worker's session and the container's `state`. It never receives, and leaves each decision to the
-//! [settlement machine](crate::settlement).
+//! This folder may use a worker's session and the container's `state`. It never receives, and
+//! leaves each decision to the [settlement machine](crate::settlement).
 
 pub(super) mod outcome_log;
 pub(super) mod reply;

@@ -16,13 +16,15 @@ const TARGET: &str = "corriere::outcomes";
 
 /// Returns whether the outcome event may be enabled.
 ///
-/// This function checks only the level, because calling `tracing::enabled!` can hide the next event if the subscriber has per-layer filters.
+/// This function checks only the level, because calling `tracing::enabled!` can hide the next event
+/// if the subscriber has per-layer filters.
 #[inline]
 fn may_be_enabled() -> bool {
     LevelFilter::current() >= LevelFilter::DEBUG
 }
 
-/// Records what the handler call that has just returned did with its messages. This must happen before settlement, after which a skipped message looks the same as a handled message.
+/// Records what the handler call that has just returned did with its messages. This must happen
+/// before settlement, after which a skipped message looks the same as a handled message.
 #[inline]
 pub(crate) fn note_call(window: &Window, invocation: &Invocation) {
     if may_be_enabled()
@@ -137,7 +139,8 @@ fn outcome_of_failure(job: &Job, outcome: DeliveryOutcome) -> &'static str {
 
 fn write(listener: &str, job: &Job, delivery: &Delivery, outcome: &str) {
     let notes = job.notes.as_ref();
-    // Log the ids as strings, because they come from the sender and cannot be trusted. A `tracing` subscriber quotes and escapes a string, but not a field that is logged with `%`.
+    // Log the ids as strings, because they come from the sender and cannot be trusted. A `tracing`
+    // subscriber quotes and escapes a string, but not a field that is logged with `%`.
     tracing::debug!(
         target: TARGET,
         listener,

@@ -17,7 +17,8 @@ use crate::listener_container::failure::ReplyError;
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::window::SentReply;
 
-/// Addresses a reply, runs the send middleware and sets the headers. Returns `None` if nothing is left to send.
+/// Addresses a reply, runs the send middleware and sets the headers. Returns `None` if nothing is
+/// left to send.
 pub(crate) fn prepare(
     shared: &Shared,
     session: &OwnedSession,
@@ -93,7 +94,8 @@ pub(crate) fn prepare(
 
     let is_answer = request.reply_to.as_ref() == Some(destination);
     if is_answer && !is_addressable(session.session(), destination) {
-        // The request's sender has chosen the reply address, so running the handler again would not help.
+        // The request's sender has chosen the reply address, so running the handler again would not
+        // help.
         DiscardReason::UnroutableReply.count(1);
         tracing::warn!(listener = shared.listener.id, %destination, "dropping reply: the broker cannot send to the request's JMSReplyTo");
         return Ok(None);
@@ -129,7 +131,8 @@ pub(crate) fn prepare(
     }
 }
 
-/// Returns `false` if the broker would refuse every send to `reply_to` because of the destination's name.
+/// Returns `false` if the broker would refuse every send to `reply_to` because of the destination's
+/// name.
 fn is_addressable(session: &Session, reply_to: &Destination) -> bool {
     if reply_to.is_temporary() && !reply_to.is_composite() {
         return true;
@@ -141,13 +144,15 @@ fn is_addressable(session: &Session, reply_to: &Destination) -> bool {
     !provider.is_ok_and(|provider| provider.check_destination(reply_to, None).is_err())
 }
 
-/// Copies the message group of `input` to `output`, so that the listener that receives the outputs also handles them in order.
+/// Copies the message group of `input` to `output`, so that the listener that receives the outputs
+/// also handles them in order.
 fn inherit_group(session: &Session, input: &Message, output: &mut Message) {
     let Some(group) = input.properties().get(GROUP_ID) else {
         return;
     };
     let has_own = output.properties().get(GROUP_ID).is_some();
-    // Another client can set a group even if the broker does not support groups. The provider would then reject an output that inherited the group.
+    // Another client can set a group even if the broker does not support groups. The provider would
+    // then reject an output that inherited the group.
     if !has_own
         && session
             .connection()

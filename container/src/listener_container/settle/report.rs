@@ -40,7 +40,8 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
             if shared.settings.observer.is_some() {
                 return notify_each(shared, &job, *outcome, None);
             }
-            // Without an observer, only update the counter. Building the reports would copy each message's ids for nothing.
+            // Without an observer, only update the counter. Building the reports would copy each
+            // message's ids for nothing.
             shared
                 .statistics
                 .counters
@@ -164,7 +165,8 @@ fn notify_each(
     }
 }
 
-/// Writes the only log line about a failed or postponed message. The line says what happens to the message next.
+/// Writes the only log line about a failed or postponed message. The line says what happens to the
+/// message next.
 fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str) {
     let listener = shared.listener.id;
     let message_id = job.delivery.headers().jms_message_id();
@@ -260,7 +262,10 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
 
 /// Returns whether each consumer redelivers its own failed messages, as on ActiveMQ.
 ///
-/// Closing such a consumer ends the delays of its failed messages. It also puts the consumer's messages behind any messages that were returned earlier. In contrast, the Corriere broker keeps delays and queue positions itself, and a provider that is built on the provider kit keeps them in one place for all workers.
+/// Closing such a consumer ends the delays of its failed messages. It also puts the consumer's
+/// messages behind any messages that were returned earlier. In contrast, the Corriere broker keeps
+/// delays and queue positions itself, and a provider that is built on the provider kit keeps them
+/// in one place for all workers.
 pub(crate) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool {
     !session
         .connection()

@@ -1,9 +1,11 @@
 //! Performs the I/O that a worker's [settlement machine](crate::settlement) asks for.
 //!
-//! The machine makes every decision, and its documentation defines the terms used here. It asks for two kinds of work:
+//! The machine makes every decision, and its documentation defines the terms used here. It asks for
+//! two kinds of work:
 //!
 //! - An *action* needs no waiting, so the settler carries it out at once.
-//! - A *step* has to wait, so it runs as a second future on the worker's task. The step makes progress whenever the worker or its handler suspends.
+//! - A *step* has to wait, so it runs as a second future on the worker's task. The step makes
+//!   progress whenever the worker or its handler suspends.
 
 use std::future::{pending, poll_fn};
 use std::mem::take;
@@ -41,7 +43,8 @@ use crate::settlement::{
 /// Where a worker's messages come from.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Source {
-    /// A retried dead letter or a stored retry. If the attempt fails, the code that submitted the retry keeps the message.
+    /// A retried dead letter or a stored retry. If the attempt fails, the code that submitted the
+    /// retry keeps the message.
     PendingRetry,
     /// The worker's own consumer, which receives from the broker.
     Consumer,
@@ -92,7 +95,8 @@ impl<'a> Settler<'a> {
         let mut step = None;
         let running = poll_fn(|context| {
             self.window.poll_task(context.waker(), || {
-                // Poll the step first. `work` can use up the task's cooperative scheduling budget, and the step could then not read the broker's responses.
+                // Poll the step first. `work` can use up the task's cooperative scheduling budget,
+                // and the step could then not read the broker's responses.
                 if step.is_some() {
                     self.advance(&mut step, context);
                 }
@@ -107,7 +111,8 @@ impl<'a> Settler<'a> {
         self.window.blocked_time.measure(running).await
     }
 
-    /// Records that the handler has returned. Returns whether the worker should yield to the runtime.
+    /// Records that the handler has returned. Returns whether the worker should yield to the
+    /// runtime.
     #[inline]
     pub(crate) fn finish(
         &self,
@@ -136,7 +141,8 @@ impl<'a> Settler<'a> {
             || (machine.has_earlier() && machine.should_yield(self.clock.monotonic()))
     }
 
-    /// Waits until the worker may receive another message, or until it has no unsettled messages left.
+    /// Waits until the worker may receive another message, or until it has no unsettled messages
+    /// left.
     pub(crate) async fn wait_for_room(&self, prefetch: u32) {
         let is_ready = |machine: &WorkerMachine| {
             machine.is_empty() || machine.has_room(prefetch, self.clock.monotonic())
@@ -145,7 +151,9 @@ impl<'a> Settler<'a> {
             return;
         }
 
-        // Exclude this wait from the measurement for adaptive prefetch. Otherwise a slow broker would shrink the prefetch window, although a large window is needed to hide that broker's latency.
+        // Exclude this wait from the measurement for adaptive prefetch. Otherwise a slow broker
+        // would shrink the prefetch window, although a large window is needed to hide that broker's
+        // latency.
         self.session().stop_measuring();
         self.window.wait_until(is_ready).await;
     }
@@ -156,7 +164,8 @@ impl<'a> Settler<'a> {
         self.shared
             .awaited_retries
             .on_started(self.worker, deliveries);
-        // The flag is rarely set, so a plain load avoids the more expensive atomic swap for almost every message.
+        // The flag is rarely set, so a plain load avoids the more expensive atomic swap for almost
+        // every message.
         if self.awaits_redelivery.load(Ordering::Relaxed)
             && self.awaits_redelivery.swap(false, Ordering::Relaxed)
         {
@@ -167,7 +176,8 @@ impl<'a> Settler<'a> {
         }
     }
 
-    /// Returns whether a handler call has failed since this method was last called. A postponement does not count as a failure.
+    /// Returns whether a handler call has failed since this method was last called. A postponement
+    /// does not count as a failure.
     pub(crate) fn take_failed(&self) -> bool {
         self.has_failed.swap(false, Ordering::Relaxed)
     }
@@ -177,7 +187,8 @@ impl<'a> Settler<'a> {
         &self.window.session
     }
 
-    /// Carries out the actions that are due. Returns whether acks are waiting for the provider's task to transmit them.
+    /// Carries out the actions that are due. Returns whether acks are waiting for the provider's
+    /// task to transmit them.
     fn act(&self, machine: &mut MutexGuard<'_, WorkerMachine>) -> bool {
         let mut has_acks_to_transmit = false;
         while let Some(action) = machine.next_action() {
@@ -262,11 +273,13 @@ impl<'a> Settler<'a> {
                 .pool()
                 .set_awaits_redelivery(self.worker, true);
         }
-        // Let the pool grow. During the retry delay, this worker may be unable to notice a backlog or to hand it to other workers.
+        // Let the pool grow. During the retry delay, this worker may be unable to notice a backlog
+        // or to hand it to other workers.
         self.shared.grow();
     }
 
-    /// Polls the running `step`, and starts the following steps until a step has to wait or no step is left.
+    /// Polls the running `step`, and starts the following steps until a step has to wait or no step
+    /// is left.
     fn advance<'s>(&'s self, step: &mut Option<BoxFuture<'s, ()>>, context: &mut Context<'_>) {
         loop {
             if let Some(running) = step {
@@ -499,7 +512,8 @@ impl<'a> Settler<'a> {
                 .any(|delivery| delivery.group_id().is_none())
     }
 
-    /// Returns the length of the rate limit's hold, if the oldest message keeps its place in the queue during that hold.
+    /// Returns the length of the rate limit's hold, if the oldest message keeps its place in the
+    /// queue during that hold.
     fn awaited_hold(&self) -> Option<Duration> {
         self.with_oldest(|job| job.call.as_ref()?.awaited_hold)
             .flatten()
@@ -507,7 +521,8 @@ impl<'a> Settler<'a> {
 
     /// Adds an exponential backoff to `ack` if the oldest message has failed with a partial send.
     ///
-    /// A partial send is a send that only some subscribers have accepted. If the application has chosen a delay, that delay is kept.
+    /// A partial send is a send that only some subscribers have accepted. If the application has
+    /// chosen a delay, that delay is kept.
     fn delay_partial_send(&self, ack: &mut AckKind) {
         let partial_sends = &self.shared.partial_sends;
         self.with_oldest(|job| match ack {
@@ -532,7 +547,8 @@ impl<'a> Settler<'a> {
             return;
         };
 
-        // `FailedAttempt::new` may ask the broker for its policy, which must not happen under the machine's lock.
+        // `FailedAttempt::new` may ask the broker for its policy, which must not happen under the
+        // machine's lock.
         let mut attempt = FailedAttempt::new(&self.shared.settings, &delivery, ack, custody);
         if let Some(hold) = self.awaited_hold() {
             attempt.next = Some(NextAttempt::non_blocking(CauseKind::Postponed, hold));
@@ -551,7 +567,8 @@ impl<'a> Settler<'a> {
         self.with_oldest(|job| job.failed_attempt = Some(Box::new(attempt)));
     }
 
-    /// Stores the `deliveries` whose retries should wait in the data source, and returns the stored deliveries.
+    /// Stores the `deliveries` whose retries should wait in the data source, and returns the stored
+    /// deliveries.
     ///
     /// The caller must acknowledge the returned deliveries instead of sending `release` for them.
     async fn store<'d>(&self, deliveries: &'d [Delivery], release: &AckKind) -> Vec<&'d Delivery> {
@@ -591,7 +608,8 @@ impl<'a> Settler<'a> {
         self.window.lock().on_backed_off();
     }
 
-    /// Carries out `Step::Release`: tells the broker what to do with the oldest message, which has failed.
+    /// Carries out `Step::Release`: tells the broker what to do with the oldest message, which has
+    /// failed.
     async fn release(
         &self,
         Release {
@@ -668,7 +686,8 @@ impl<'a> Settler<'a> {
         self.window.lock().on_released(result);
     }
 
-    /// Waits for the broker's answer to a step of `run`. Returns `None` if the machine has given up waiting.
+    /// Waits for the broker's answer to a step of `run`. Returns `None` if the machine has given up
+    /// waiting.
     async fn await_broker(
         &self,
         run: SettlementRun,
@@ -689,7 +708,8 @@ impl<'a> Settler<'a> {
             pending::<()>().await;
         });
 
-        // Unlike `tokio::select!`, `select` polls the answer even if the task has used up its cooperative scheduling budget.
+        // Unlike `tokio::select!`, `select` polls the answer even if the task has used up its
+        // cooperative scheduling budget.
         let Either::Left((rejections, _)) = select(answer, given_up).await else {
             return None;
         };
@@ -742,7 +762,8 @@ impl<'a> Settler<'a> {
             .map(|(job, _)| read(job))
     }
 
-    /// Takes the call of the oldest message, so that user code can use it without the machine's lock.
+    /// Takes the call of the oldest message, so that user code can use it without the machine's
+    /// lock.
     fn borrow_call(&self) -> Option<(Box<Call>, Scope)> {
         self.with_oldest(|job| {
             let call = job
@@ -757,7 +778,8 @@ impl<'a> Settler<'a> {
         })
     }
 
-    /// Puts back the call that [`Self::borrow_call`] has taken. Returns the locked machine, so that the caller can pass it the step's result.
+    /// Puts back the call that [`Self::borrow_call`] has taken. Returns the locked machine, so that
+    /// the caller can pass it the step's result.
     fn return_call(&self, call: Box<Call>) -> MutexGuard<'_, WorkerMachine> {
         let mut machine = self.window.lock();
         if let Some((job, _)) = machine.oldest(1).next() {

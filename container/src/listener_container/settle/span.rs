@@ -1,5 +1,5 @@
-//! The tracing span for a handler invocation. It follows the OpenTelemetry messaging conventions for the
-//! `process` operation.
+//! The tracing span for a handler invocation. It follows the OpenTelemetry messaging conventions
+//! for the `process` operation.
 
 use corriere_core::Delivery;
 #[cfg(feature = "opentelemetry")]
@@ -11,12 +11,13 @@ use tracing::{Span, info_span};
 
 use crate::listener_container::{ContainerSettings, DeliveryOutcome};
 
-/// Creates the span for one handler invocation. For a single message, the span's parent is the message's
-/// trace context. For a batch, the span links to each message's trace context instead, because a span can
-/// have only one parent.
+/// Creates the span for one handler invocation. For a single message, the span's parent is the
+/// message's trace context. For a batch, the span links to each message's trace context instead,
+/// because a span can have only one parent.
 #[inline]
 pub(crate) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery]) -> Span {
-    // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even without a subscriber.
+    // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even
+    // without a subscriber.
     if LevelFilter::current() < LevelFilter::INFO {
         return Span::none();
     }
@@ -48,7 +49,8 @@ fn create(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery])
         messaging.message.conversation_id = single.and_then(|delivery| delivery.headers().correlation_id.as_deref()),
         messaging.message.delivery_count = single.map(|delivery| i64::from(delivery.delivery_count())),
         messaging.outcome = Empty,
-        // This field lets a program without OpenTelemetry correlate its log with the sender's trace.
+        // This field lets a program without OpenTelemetry correlate its log with the sender's
+        // trace.
         traceparent = single.and_then(|delivery| delivery.properties().get("traceparent")?.as_str()),
     );
 
@@ -77,7 +79,8 @@ pub(crate) fn trace_id(span: &Span, delivery: &Delivery) -> Option<String> {
     telemetry::trace_id_of(delivery).map(str::to_owned)
 }
 
-/// Records the result of a listener invocation on its tracing span. `failure` is the error text, if any.
+/// Records the result of a listener invocation on its tracing span. `failure` is the error text, if
+/// any.
 #[inline]
 pub(crate) fn record(span: &Span, outcome: DeliveryOutcome, failure: Option<&str>, panicked: bool) {
     if span.is_disabled() {

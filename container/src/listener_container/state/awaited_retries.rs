@@ -1,6 +1,8 @@
 //! Remembers the retries that hold a listener back.
 //!
-//! The next attempt can go to another worker, so the record belongs to the whole listener. The attempt can also go to another instance of the service, and this instance would never find out. A retry is therefore no longer reported once it is overdue.
+//! The next attempt can go to another worker, so the record belongs to the whole listener. The
+//! attempt can also go to another instance of the service, and this instance would never find out.
+//! A retry is therefore no longer reported once it is overdue.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -29,7 +31,8 @@ pub(crate) struct AwaitedRetries {
 struct State {
     /// The messages that later messages must wait for.
     blocking: Vec<AwaitedRetry>,
-    /// The latest message that has run into back pressure. Cleared when any handler call has a different outcome.
+    /// The latest message that has run into back pressure. Cleared when any handler call has a
+    /// different outcome.
     back_pressure: Option<AwaitedRetry>,
 }
 

@@ -16,7 +16,8 @@ use crate::middleware::{
     Timeout,
 };
 
-/// The beans, middleware and error handler that a container uses when it calls the listener's handler.
+/// The beans, middleware and error handler that a container uses when it calls the listener's
+/// handler.
 #[derive(Default)]
 pub(crate) struct Chain {
     pub(crate) beans: Arc<Beans>,
@@ -58,7 +59,9 @@ impl Chain {
 
         let rate_limited = Arc::new(RateLimited::new(clock.clone()));
         if is_batch || options.rate_limit.is_some() {
-            // Check for a `rate_limited` hold again before the application's middleware and the handler run. A batch listener or a listener with a rate limit can keep a message waiting for a long time after taking it, and a hold may begin meanwhile.
+            // Check for a `rate_limited` hold again before the application's middleware and the
+            // handler run. A batch listener or a listener with a rate limit can keep a message
+            // waiting for a long time after taking it, and a hold may begin meanwhile.
             layers.push(Arc::clone(&rate_limited) as _);
         }
 
@@ -112,8 +115,8 @@ impl Chain {
         })
     }
 
-    /// Returns a chain without middleware, for a listener that never runs in this process. The process may lack the
-    /// middleware's beans.
+    /// Returns a chain without middleware, for a listener that never runs in this process. The
+    /// process may lack the middleware's beans.
     pub(crate) fn without_middleware(settings: &ContainerSettings, beans: Arc<Beans>) -> Self {
         Self {
             stored_retries: StoredRetries::of(settings, &beans).map(Arc::new),
@@ -122,8 +125,9 @@ impl Chain {
         }
     }
 
-    /// Returns the pause that the middleware or a rate-limited handler requests, if any. If several layers request a pause, a
-    /// pause caused by a fault (such as an open circuit breaker) takes precedence over rate limiting.
+    /// Returns the pause that the middleware or a rate-limited handler requests, if any. If several
+    /// layers request a pause, a pause caused by a fault (such as an open circuit breaker) takes
+    /// precedence over rate limiting.
     #[inline]
     pub(crate) fn pause(&self, clock: &Clock) -> Option<Pause> {
         if self.layers.is_empty() && !self.rate_limited.is_set() {

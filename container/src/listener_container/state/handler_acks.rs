@@ -1,6 +1,7 @@
 //! Detects a handler that omits its acknowledgement in order to have a message redelivered.
 //!
-//! Omitting the acknowledgement works in plain JMS. In Corriere, as in Spring, the container acknowledges the message whenever the handler succeeds.
+//! Omitting the acknowledgement works in plain JMS. In Corriere, as in Spring, the container
+//! acknowledges the message whenever the handler succeeds.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -12,14 +12,17 @@ use crate::hold::Hold;
 use crate::listener::Shutdown;
 use crate::listener_container::{ContainerState, StopReport};
 
-/// The state of a container, and the signals and tasks that must last until the container has stopped.
+/// The state of a container, and the signals and tasks that must last until the container has
+/// stopped.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
     state: watch::Sender<ContainerState>,
-    /// The pause that was set through the `Service`. The pause also applies when a stopped container starts.
+    /// The pause that was set through the `Service`. The pause also applies when a stopped
+    /// container starts.
     pause: Mutex<Option<Hold>>,
-    /// The channel that publishes the `StopReport` when the container has stopped. A restart creates a new
-    /// channel instead of resetting this one, so that tasks still waiting for the previous report receive it.
+    /// The channel that publishes the `StopReport` when the container has stopped. A restart
+    /// creates a new channel instead of resetting this one, so that tasks still waiting for the
+    /// previous report receive it.
     report: Mutex<watch::Sender<Option<StopReport>>>,
     /// Tells the handlers that the container is stopping. A restart replaces it.
     shutdown: Mutex<Shutdown>,
@@ -27,8 +30,8 @@ pub(crate) struct Lifecycle {
     is_closed: AtomicBool,
     /// The task that hands due stored retries to the workers, while the container runs.
     pub(crate) stored_retry_task: Mutex<Option<AbortOnDropHandle<()>>>,
-    /// The sessions of stopped `manual` workers. The application can acknowledge their messages until the connection
-    /// closes.
+    /// The sessions of stopped `manual` workers. The application can acknowledge their messages
+    /// until the connection closes.
     pub(crate) manual_sessions: Mutex<Vec<OwnedSession>>,
 }
 
@@ -50,7 +53,8 @@ impl Lifecycle {
         *self.state.borrow()
     }
 
-    /// Returns a receiver that sees each change of the state, and each call of [`Self::wake_workers`].
+    /// Returns a receiver that sees each change of the state, and each call of
+    /// [`Self::wake_workers`].
     pub(crate) fn subscribe(&self) -> watch::Receiver<ContainerState> {
         self.state.subscribe()
     }
@@ -60,7 +64,8 @@ impl Lifecycle {
         self.state.send_modify(|_| {});
     }
 
-    /// Lets `change` modify the state. `change` returns whether it has modified the state, and this method returns that result.
+    /// Lets `change` modify the state. `change` returns whether it has modified the state, and this
+    /// method returns that result.
     pub(crate) fn change_state(&self, change: impl FnOnce(&mut ContainerState) -> bool) -> bool {
         self.state.send_if_modified(change)
     }
@@ -80,17 +85,20 @@ impl Lifecycle {
         *self.pause.lock() = pause;
     }
 
-    /// Returns the signal that tells the handlers to stop. Each restart of the container creates a new signal.
+    /// Returns the signal that tells the handlers to stop. Each restart of the container creates a
+    /// new signal.
     pub(crate) fn shutdown(&self) -> Shutdown {
         self.shutdown.lock().clone()
     }
 
-    /// Returns a receiver for the container's next stop report, or for its latest report if the container has already stopped.
+    /// Returns a receiver for the container's next stop report, or for its latest report if the
+    /// container has already stopped.
     pub(crate) fn stop_report(&self) -> watch::Receiver<Option<StopReport>> {
         self.report.lock().subscribe()
     }
 
-    /// Starts the container if it is stopped and has not been closed permanently. Returns whether the container was started.
+    /// Starts the container if it is stopped and has not been closed permanently. Returns whether
+    /// the container was started.
     pub(crate) fn start(&self) -> bool {
         self.state.send_if_modified(|state| {
             let can_start = *state == ContainerState::Stopped && !self.is_closed();
@@ -129,7 +137,8 @@ impl Lifecycle {
         self.state.send_replace(ContainerState::Stopping);
     }
 
-    /// Marks the container as stopped. `clean_up` runs after the state has changed, and before anybody gets the `report`.
+    /// Marks the container as stopped. `clean_up` runs after the state has changed, and before
+    /// anybody gets the `report`.
     pub(crate) fn finish(&self, report: StopReport, clean_up: impl FnOnce()) {
         // Take the channel first, because a restart replaces it as soon as the state changes.
         let channel = self.report.lock().clone();

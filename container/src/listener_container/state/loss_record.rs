@@ -1,6 +1,8 @@
-//! Remembers the messages that the broker has taken back from a listener while their handlers were running.
+//! Remembers the messages that the broker has taken back from a listener while their handlers were
+//! running.
 //!
-//! Such an event is called a *loss*, although the broker still has the message. After a loss, the handler gets a short *grace period* in which to stop by itself.
+//! Such an event is called a *loss*, although the broker still has the message. After a loss, the
+//! handler gets a short *grace period* in which to stop by itself.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -30,7 +32,8 @@ struct Losses {
 }
 
 impl LossRecord {
-    /// Counts a loss of `delivery`. The handler's grace period lasts until the returned receiver is dropped.
+    /// Counts a loss of `delivery`. The handler's grace period lasts until the returned receiver is
+    /// dropped.
     pub(crate) fn add(&self, delivery: &Delivery, running_for: Duration) -> watch::Receiver<()> {
         if let Some(id) = delivery.headers().jms_message_id() {
             let mut messages = self.messages.lock();

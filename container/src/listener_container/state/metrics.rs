@@ -4,8 +4,9 @@ use metrics::{Counter, Histogram, IntoF64, counter, histogram};
 
 use crate::listener_container::DeliveryOutcome;
 
-/// The metric handles of one listener. The metrics are registered when the container is created, so that they
-/// are exported before the first message arrives and can be updated without a registry lookup.
+/// The metric handles of one listener. The metrics are registered when the container is created, so
+/// that they are exported before the first message arrives and can be updated without a registry
+/// lookup.
 #[derive(Debug)]
 pub(crate) struct ListenerMetrics {
     success: Counter,

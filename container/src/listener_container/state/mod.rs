@@ -1,7 +1,8 @@
 //! The state that a container's handles, workers and background tasks share.
 //!
-//! Each component owns its locks. This folder may use `connection` and `retries`, and never calls a listener's handler.
-//! Only `window` uses a session, to submit retained sends and to requeue messages.
+//! Each component owns its locks. This folder may use `connection` and `retries`, and never calls a
+//! listener's handler. Only `window` uses a session, to submit retained sends and to requeue
+//! messages.
 
 pub(super) mod awaited_retries;
 pub(super) mod chain;
@@ -50,8 +51,8 @@ pub(super) struct Shared {
     pub(super) partial_sends: PartialSends,
     pub(super) statistics: Statistics,
     runtime: Handle,
-    /// The beans and middleware. They are released at shutdown, so that a container handle that outlives the
-    /// shutdown does not keep the beans alive.
+    /// The beans and middleware. They are released at shutdown, so that a container handle that
+    /// outlives the shutdown does not keep the beans alive.
     chain: Mutex<Arc<Chain>>,
 }
 
@@ -90,8 +91,8 @@ impl Shared {
         Arc::clone(&self.chain.lock())
     }
 
-    /// Releases the beans if the container has been stopped permanently. Called after the workers have
-    /// stopped.
+    /// Releases the beans if the container has been stopped permanently. Called after the workers
+    /// have stopped.
     pub(super) fn drop_beans_if_closed(&self) {
         if self.lifecycle.is_closed() {
             let chain = std::mem::take(&mut *self.chain.lock());
@@ -100,7 +101,8 @@ impl Shared {
         }
     }
 
-    /// Passes a container error, such as a lost connection, to the listener's error handler, if it has one.
+    /// Passes a container error, such as a lost connection, to the listener's error handler, if it
+    /// has one.
     pub(super) fn report_error(&self, error: &JmsError) {
         let listener = self.listener.id;
         if let Some(handler) = &self.chain().error_handler
@@ -111,8 +113,9 @@ impl Shared {
         }
     }
 
-    /// Returns the connection error that currently prevents the container from receiving. Returns `None` if
-    /// the container was paused or stopped explicitly, even if the broker was unreachable at the time.
+    /// Returns the connection error that currently prevents the container from receiving. Returns
+    /// `None` if the container was paused or stopped explicitly, even if the broker was unreachable
+    /// at the time.
     pub(super) fn connection_error(&self, state: ContainerState) -> Option<String> {
         let is_running = state == ContainerState::Running;
         let failures = self.connector.failure_count();
@@ -129,7 +132,8 @@ impl Shared {
         }
     }
 
-    /// Waits until the application's other listeners have subscribed, so that they miss no message that this listener publishes.
+    /// Waits until the application's other listeners have subscribed, so that they miss no message
+    /// that this listener publishes.
     pub(super) async fn wait_for_startup(&self) {
         if let Some(started) = &self.settings.started {
             started

@@ -1,4 +1,5 @@
-//! Applies a backoff to a message whose handler has made a *partial send*: a send that only some subscribers have accepted.
+//! Applies a backoff to a message whose handler has made a *partial send*: a send that only some
+//! subscribers have accepted.
 //!
 //! A RabbitMQ exchange refuses a send if one of its queues is full, but its other queues keep the
 //! message. Every retry gives those queues another copy. The backoff belongs to the message, so the
@@ -16,7 +17,8 @@ use crate::hold::{Hold, HoldReason};
 
 const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_mins(1);
-/// How long a message's backoff is remembered after its retry was due. Other instances may be retrying the message meanwhile.
+/// How long a message's backoff is remembered after its retry was due. Other instances may be
+/// retrying the message meanwhile.
 const BACKOFF_LIFETIME: Duration = Duration::from_mins(10);
 
 /// The messages of a listener whose latest attempt has ended with a partial send.
@@ -99,7 +101,8 @@ impl PartialSends {
         }
     }
 
-    /// Returns a hold if a message with a partial send is waiting for its retry or is among the `running` messages.
+    /// Returns a hold if a message with a partial send is waiting for its retry or is among the
+    /// `running` messages.
     ///
     /// Also drops the backoffs of messages that have not been redelivered to this listener.
     pub(crate) fn hold(&self, running: &[Delivery]) -> Option<Hold> {

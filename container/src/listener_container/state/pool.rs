@@ -17,7 +17,8 @@ pub(crate) struct Pool {
     concurrency: Concurrency,
     last_id: u64,
     workers: BTreeMap<u64, Entry>,
-    /// The totals over `workers`. A pool can have thousands of workers, so a change updates the totals instead of recounting.
+    /// The totals over `workers`. A pool can have thousands of workers, so a change updates the
+    /// totals instead of recounting.
     summary: Summary,
 }
 
@@ -29,7 +30,8 @@ pub(crate) enum Occupancy {
     Free,
     /// The worker waits for a limit or for middleware.
     Held,
-    /// The worker has waited for a message for so long that the other workers should return their prefetched messages.
+    /// The worker has waited for a message for so long that the other workers should return their
+    /// prefetched messages.
     Idle,
     /// The worker is handling messages.
     Occupied,
@@ -40,15 +42,18 @@ pub(crate) enum Occupancy {
 struct Entry {
     subscribed: bool,
     occupancy: Occupancy,
-    /// The time at which the worker asked the broker for a consumer, or `None` once the broker has answered.
+    /// The time at which the worker asked the broker for a consumer, or `None` once the broker has
+    /// answered.
     subscribing_since: Option<Instant>,
-    /// Whether the worker has been replaced, and is only finishing the handler of a message that the broker has taken back. Such a worker does not count towards the concurrency.
+    /// Whether the worker has been replaced, and is only finishing the handler of a message that
+    /// the broker has taken back. Such a worker does not count towards the concurrency.
     is_replaced: bool,
     /// The unsettled messages of the worker's session, if it has one.
     window: Option<Arc<Window>>,
     /// Whether the worker's consumer receives nothing until a released message comes back.
     awaits_redelivery: bool,
-    /// The start and the length of a redelivery delay that closing the worker's consumer would cut short. If there are several such delays, this is the delay that ends last.
+    /// The start and the length of a redelivery delay that closing the worker's consumer would cut
+    /// short. If there are several such delays, this is the delay that ends last.
     local_delay: Option<(Instant, Duration)>,
     task: Option<AbortHandle>,
 }
@@ -64,14 +69,16 @@ impl Entry {
 pub(crate) struct Summary {
     pub(crate) workers: usize,
     replaced: usize,
-    /// The workers that can take a new message: they are neither occupied nor waiting for a redelivery.
+    /// The workers that can take a new message: they are neither occupied nor waiting for a
+    /// redelivery.
     pub(crate) available: usize,
     /// The available workers that are [idle](Occupancy::Idle).
     pub(crate) idle: usize,
     /// The available workers that are [held](Occupancy::Held).
     held: usize,
     pub(crate) subscribed: usize,
-    /// The workers that are ready. A ready worker has subscribed, or needs no consumer for now because it is running a handler or is held back.
+    /// The workers that are ready. A ready worker has subscribed, or needs no consumer for now
+    /// because it is running a handler or is held back.
     pub(crate) ready: usize,
 }
 
@@ -157,7 +164,8 @@ impl Pool {
         Some(self.add())
     }
 
-    /// Enlarges the pool by half if it [may grow](Self::may_grow), and returns the ids of the new workers.
+    /// Enlarges the pool by half if it [may grow](Self::may_grow), and returns the ids of the new
+    /// workers.
     pub(crate) fn grow(&mut self) -> Vec<u64> {
         if !self.may_grow() {
             return Vec::new();
@@ -167,9 +175,11 @@ impl Pool {
         (0..added).map(|_| self.add()).collect()
     }
 
-    /// Returns whether the pool is below its maximum size, and at most a tenth of its workers are available.
+    /// Returns whether the pool is below its maximum size, and at most a tenth of its workers are
+    /// available.
     ///
-    /// The threshold is not zero, because a large pool always has some workers that are between two messages.
+    /// The threshold is not zero, because a large pool always has some workers that are between two
+    /// messages.
     pub(crate) fn may_grow(&self) -> bool {
         let size = self.size();
         size < self.concurrency.upper() && self.summary.available <= size / 10
@@ -190,7 +200,8 @@ impl Pool {
 
     /// Returns whether another worker may be replaced.
     ///
-    /// A flapping connection would pile up replaced workers. This method therefore returns `false` once there are as many replaced workers as the maximum concurrency.
+    /// A flapping connection would pile up replaced workers. This method therefore returns `false`
+    /// once there are as many replaced workers as the maximum concurrency.
     pub(crate) fn may_replace(&self) -> bool {
         self.summary.replaced < self.concurrency.upper()
     }
@@ -229,7 +240,8 @@ impl Pool {
         }
     }
 
-    /// Returns the longest time for which a worker has been waiting for the broker to open its consumer.
+    /// Returns the longest time for which a worker has been waiting for the broker to open its
+    /// consumer.
     pub(crate) fn longest_wait_for_a_consumer(&self) -> Duration {
         let earliest = self
             .workers
@@ -266,7 +278,8 @@ impl Pool {
         }
     }
 
-    /// Returns whether closing the worker's consumer would redeliver a message early, and so waste an attempt.
+    /// Returns whether closing the worker's consumer would redeliver a message early, and so waste
+    /// an attempt.
     pub(crate) fn has_local_delay(&self, id: u64) -> bool {
         let delay = self.workers.get(&id).and_then(|worker| worker.local_delay);
         delay.is_some_and(|(start, length)| start.elapsed() < length)
@@ -289,13 +302,14 @@ impl Pool {
         self.size() > self.concurrency.upper()
     }
 
-    /// Removes the worker if the pool exceeds its maximum size. Returns `true` if the worker was removed.
+    /// Removes the worker if the pool exceeds its maximum size. Returns `true` if the worker was
+    /// removed.
     pub(crate) fn retire_surplus(&mut self, id: u64) -> bool {
         self.retire(id, self.concurrency.upper())
     }
 
-    /// Removes the idle worker `id` if the pool exceeds its minimum size. Returns `true` if the worker was
-    /// removed.
+    /// Removes the idle worker `id` if the pool exceeds its minimum size. Returns `true` if the
+    /// worker was removed.
     ///
     /// Another worker must be available, because a busy or blocked worker may not notice a new
     /// message.

@@ -1,6 +1,7 @@
 //! Remembers a listener's latest failures, and samples its latency, for the console.
 //!
-//! Recording a message that succeeds at its first attempt costs one comparison, unless the message is chosen as a sample. Sampling begins only when someone collects the samples.
+//! Recording a message that succeeds at its first attempt costs one comparison, unless the message
+//! is chosen as a sample. Sampling begins only when someone collects the samples.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,8 +16,8 @@ use crate::settlement::DeliveryOutcome;
 const MAX_FAILURES: usize = 50;
 const MAX_RETRIES: usize = 200;
 const MAX_ERROR_BYTES: usize = 2_000;
-/// The number of latency samples to aim for in each [`SAMPLING_INTERVAL`]. Up to twice as many are taken if the message rate
-/// rises.
+/// The number of latency samples to aim for in each [`SAMPLING_INTERVAL`]. Up to twice as many are
+/// taken if the message rate rises.
 const SAMPLES: usize = 128;
 const SAMPLING_INTERVAL: Duration = Duration::from_millis(900);
 const MAX_KEPT_SAMPLES: usize = 512;
@@ -42,7 +43,8 @@ pub struct RecentFailure {
     pub elapsed: Duration,
 }
 
-/// A message that this process has returned to the broker for another attempt, and has not seen since.
+/// A message that this process has returned to the broker for another attempt, and has not seen
+/// since.
 #[derive(Clone, Debug)]
 pub struct ScheduledRetry {
     /// The time of the failure.
@@ -66,15 +68,17 @@ pub struct Measurement {
     pub handled: u64,
     /// The number of attempts that have failed since the start.
     pub failed: u64,
-    /// The end time and the duration of each sampled call, oldest first. The samples are spread evenly over the successful calls.
+    /// The end time and the duration of each sampled call, oldest first. The samples are spread
+    /// evenly over the successful calls.
     latencies: Vec<(Instant, Duration)>,
     /// The end and the duration of the latest sampled call.
     pub last_success: Option<(Timestamp, Duration)>,
 }
 
 impl Measurement {
-    /// Returns the median and the 99th percentile of the time to handle and settle a message. The percentiles describe the
-    /// latest 512 samples. If `since` is given, samples from before that time are left out.
+    /// Returns the median and the 99th percentile of the time to handle and settle a message. The
+    /// percentiles describe the latest 512 samples. If `since` is given, samples from before that
+    /// time are left out.
     #[must_use]
     pub fn percentiles(&self, since: Option<Instant>) -> Option<[Duration; 2]> {
         let recent = self
@@ -129,7 +133,8 @@ impl Recorder {
         }
     }
 
-    /// Records a successful call for `deliveries`. `handled` is the number of messages that were handled before this call.
+    /// Records a successful call for `deliveries`. `handled` is the number of messages that were
+    /// handled before this call.
     #[inline]
     pub(crate) fn on_handled(&self, deliveries: &[Delivery], started_at: Instant, handled: u64) {
         if handled >= self.next_sample.load(Ordering::Relaxed) {

@@ -21,7 +21,8 @@ pub(crate) struct Statistics {
     pub(crate) metrics: ListenerMetrics,
     /// Whether a worker has received a message with a group.
     pub(crate) has_groups: AtomicBool,
-    /// Whether the warning about a reply without a destination has been logged. That warning is logged only once.
+    /// Whether the warning about a reply without a destination has been logged. That warning is
+    /// logged only once.
     pub(crate) has_warned_about_reply: AtomicBool,
 }
 
@@ -46,7 +47,8 @@ impl Statistics {
 
 /// The numbers of message deliveries, by their result.
 ///
-/// These counters count messages, not handler calls. A successful batch adds all of its messages to `handled`.
+/// These counters count messages, not handler calls. A successful batch adds all of its messages to
+/// `handled`.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) handled: AtomicU64,

@@ -1,6 +1,7 @@
 //! Shares a worker's settlement machine with its handlers, the pool and the shutdown task.
 //!
-//! The `settlement` module defines the terms *window*, *run*, *output*, *earlier*, *current* and *alone*.
+//! The `settlement` module defines the terms *window*, *run*, *output*, *earlier*, *current* and
+//! *alone*.
 
 use std::fmt;
 use std::mem::take;
@@ -28,7 +29,8 @@ use crate::listener_container::failure::Refusal;
 use crate::listener_container::retries::attempt::FailedAttempt;
 use crate::settlement::{self, Arrival, Custody, Machine, Setup, Turn, Unsettled};
 
-/// How long a handler may block the worker's task while the handler waits for earlier messages. The wait needs a limit, because that same task must settle those messages.
+/// How long a handler may block the worker's task while the handler waits for earlier messages. The
+/// wait needs a limit, because that same task must settle those messages.
 const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -39,7 +41,8 @@ pub(crate) type Gathered = Option<Arc<Vec<Delivery>>>;
 
 /// The data that a worker keeps about a message or a batch until it has an outcome.
 ///
-/// This value is moved several times for every message, so its rarely used parts are behind pointers.
+/// This value is moved several times for every message, so its rarely used parts are behind
+/// pointers.
 pub(crate) struct Job {
     /// The message, or the first one of the batch.
     pub(crate) delivery: Delivery,
@@ -50,13 +53,15 @@ pub(crate) struct Job {
     pub(crate) span: Span,
     /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
     pub(crate) thread: Option<Arc<ListenerThread>>,
-    /// The finished handler call. It is set when the handler returns, unless the message only needs an ack. A step that runs user code borrows the call.
+    /// The finished handler call. It is set when the handler returns, unless the message only needs
+    /// an ack. A step that runs user code borrows the call.
     pub(crate) call: Option<Box<Call>>,
     /// The open transaction of the run that begins with this message.
     pub(crate) transaction: Option<Box<RunTransaction>>,
     /// The failed attempt, which is set when the message is released after a failure.
     pub(crate) failed_attempt: Option<Box<FailedAttempt>>,
-    /// The details for the log of outcomes. They are set when the handler returns, if that log may be enabled.
+    /// The details for the log of outcomes. They are set when the handler returns, if that log may
+    /// be enabled.
     pub(crate) notes: Option<CallNotes>,
 }
 
@@ -80,14 +85,16 @@ pub(crate) fn deliveries_of<'a>(first: &'a Delivery, batch: &'a Gathered) -> &'a
     }
 }
 
-/// What a participant, the error handler and the sender of a request need to know about a handler call.
+/// What a participant, the error handler and the sender of a request need to know about a handler
+/// call.
 pub(crate) struct Call {
     pub(crate) invocation: Invocation,
     /// The error of the handler or its participant, until it is resolved.
     pub(crate) error: Option<ListenerError>,
     pub(crate) refusal: Refusal,
     pub(crate) custody: Custody,
-    /// The length of the rate limit's hold, if the message keeps its place in the queue until the hold ends.
+    /// The length of the rate limit's hold, if the message keeps its place in the queue until the
+    /// hold ends.
     pub(crate) awaited_hold: Option<Duration>,
     pub(crate) reply: Option<SentReply>,
 }
@@ -97,7 +104,8 @@ pub(crate) struct CallNotes {
     pub(crate) first: Handling,
     /// One entry for each message of a batch. Empty if all equal `first`, to avoid an allocation.
     pub(crate) each: Box<[Handling]>,
-    /// The number of this attempt according to a participant, such as a saga. `None` if the broker counts the attempts.
+    /// The number of this attempt according to a participant, such as a saga. `None` if the broker
+    /// counts the attempts.
     pub(crate) attempt: Option<u32>,
     pub(crate) is_dead_letter: bool,
 }
@@ -142,7 +150,8 @@ pub(crate) struct Window {
     /// Notified when a step has ended.
     changed: Notify,
     cancelled: Notify,
-    // Copies of the machine's state, which can be read without the lock. `publish` updates them once the outcomes have been reported.
+    // Copies of the machine's state, which can be read without the lock. `publish` updates them
+    // once the outcomes have been reported.
     has_current: AtomicBool,
     has_earlier: AtomicBool,
     is_broken: AtomicBool,
@@ -210,20 +219,23 @@ impl Window {
         self.changed.notify_waiters();
     }
 
-    /// Returns whether the worker is running a handler, or waiting for a message to be settled before it may receive again (the message is *alone*).
+    /// Returns whether the worker is running a handler, or waiting for a message to be settled
+    /// before it may receive again (the message is *alone*).
     #[inline]
     pub(crate) fn has_current(&self) -> bool {
         self.has_current.load(Ordering::Acquire)
     }
 
-    /// Returns whether the window has earlier messages: unsettled messages from which the worker has moved on.
+    /// Returns whether the window has earlier messages: unsettled messages from which the worker
+    /// has moved on.
     #[inline]
     pub(crate) fn has_earlier(&self) -> bool {
         self.has_earlier.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        // The order of these reads matters. When the worker moves on from a message, `publish` sets `has_earlier` before it clears `has_current`.
+        // The order of these reads matters. When the worker moves on from a message, `publish` sets
+        // `has_earlier` before it clears `has_current`.
         self.has_current() || self.has_earlier()
     }
 
@@ -251,7 +263,8 @@ impl Window {
 
     /// Asks the worker to cancel its handler, if the handler is running for the message `id`.
     ///
-    /// Returns whether the handler was running for that message. If the handler cannot be cancelled, the error gives the reason.
+    /// Returns whether the handler was running for that message. If the handler cannot be
+    /// cancelled, the error gives the reason.
     pub(crate) fn cancel(&self, id: &str) -> Result<bool, &'static str> {
         let mut machine = self.lock();
         let is_running = machine
@@ -288,7 +301,8 @@ impl Window {
     pub(crate) async fn cancellation(&self) {
         loop {
             self.cancelled.notified().await;
-            // The notification may be left over from an earlier message, whose handler had already returned.
+            // The notification may be left over from an earlier message, whose handler had already
+            // returned.
             if self.lock().newest().is_some_and(|job| job.is_cancelled) {
                 return;
             }
@@ -314,21 +328,24 @@ impl Window {
 
     /// Returns the oldest of the earlier messages, and the current one.
     pub(crate) fn activities(&self) -> Vec<Activity> {
-        // Use a timeout to avoid a deadlock. A provider can call the application's error handler under this lock, and the error handler may ask for the status.
+        // Use a timeout to avoid a deadlock. A provider can call the application's error handler
+        // under this lock, and the error handler may ask for the status.
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
             .map(|machine| activities(machine.unsettled()))
             .unwrap_or_default()
     }
 
-    /// Returns whether the broker has refused an output because its destination is full, and the output is being sent again.
+    /// Returns whether the broker has refused an output because its destination is full, and the
+    /// output is being sent again.
     pub(crate) fn is_resending(&self) -> bool {
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
             .is_some_and(|machine| machine.is_resending())
     }
 
-    /// Returns how long an output, a commit or a send that the handler awaits has been waiting for the broker's answer.
+    /// Returns how long an output, a commit or a send that the handler awaits has been waiting for
+    /// the broker's answer.
     pub(crate) fn time_unanswered(&self) -> Duration {
         let now = self.session.session().connection().clock().monotonic();
         let machine = self.machine.try_lock_for(STATUS_TIMEOUT);
@@ -337,14 +354,16 @@ impl Window {
             .max(self.blocked_time.present_wait())
     }
 
-    /// Returns whether the provider has stopped taking messages from the broker, because too many messages are waiting for a retry.
+    /// Returns whether the provider has stopped taking messages from the broker, because too many
+    /// messages are waiting for a retry.
     pub(crate) fn is_full_of_retries(&self) -> bool {
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
             .is_some_and(|_machine| self.session.is_full_of_retries())
     }
 
-    /// Returns whether the provider holds messages back, so that a message that is suspected of crashing a process can run by itself.
+    /// Returns whether the provider holds messages back, so that a message that is suspected of
+    /// crashing a process can run by itself.
     pub(crate) fn is_isolating(&self) -> bool {
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
@@ -354,7 +373,8 @@ impl Window {
     /// Returns what the provider reports about the health of the worker's consumer.
     pub(crate) fn problem(&self) -> Option<ConsumerProblem> {
         let mut machine = self.machine.try_lock_for(STATUS_TIMEOUT)?;
-        // Check the connection directly. The worker does not notice a lost connection while it waits for something else, such as the commit of an inbox.
+        // Check the connection directly. The worker does not notice a lost connection while it
+        // waits for something else, such as the commit of an inbox.
         let watch = machine
             .newest()
             .map(|job| LossWatch::new(&job.delivery, job.last_delivery()));
@@ -366,7 +386,8 @@ impl Window {
         self.session.problem()
     }
 
-    /// Requeues the earlier messages of a worker that has ended, and returns all messages that had no outcome yet.
+    /// Requeues the earlier messages of a worker that has ended, and returns all messages that had
+    /// no outcome yet.
     ///
     /// The current message is not requeued. It is left for [`Self::take_abandoned`].
     pub(crate) fn abandon(&self) -> Vec<Job> {
@@ -423,7 +444,8 @@ impl Window {
                 continue;
             }
 
-            // The wait would never end if the handler were blocking the worker's task, as in a `block_on` call.
+            // The wait would never end if the handler were blocking the worker's task, as in a
+            // `block_on` call.
             if is_probe_due {
                 self.task.is_probed.store(true, Ordering::SeqCst);
                 self.task.waker.wake();

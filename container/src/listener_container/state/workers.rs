@@ -12,8 +12,8 @@ pub(crate) struct Workers {
     pool: Mutex<Pool>,
     /// The worker counts, published when a worker starts, stops or subscribes.
     summary: watch::Sender<Summary>,
-    /// Whether the pool [has spare capacity](Pool::has_spare_capacity). Every worker with a running handler waits on this
-    /// channel, so the value is published only when it changes.
+    /// Whether the pool [has spare capacity](Pool::has_spare_capacity). Every worker with a running
+    /// handler waits on this channel, so the value is published only when it changes.
     spare_capacity: watch::Sender<bool>,
 }
 

@@ -12,24 +12,32 @@ use crate::config::ListenerOptions;
 
 /// The maximum wait for each further message once a batch contains a redelivered message.
 ///
-/// A longer wait could be futile, because a provider may hold back all other messages until the redelivered message is settled. For example, the provider may suspect that message of causing a crash. This limit does not apply while `Batcher::expects_retries` is set.
+/// A longer wait could be futile, because a provider may hold back all other messages until the
+/// redelivered message is settled. For example, the provider may suspect that message of causing a
+/// crash. This limit does not apply while `Batcher::expects_retries` is set.
 const REDELIVERY_LINGER: Duration = Duration::from_millis(50);
 
 /// Collects messages into batches for one worker.
 ///
-/// The batcher also isolates a bad message in a batch of its own, where redelivery and dead-lettering apply as usual:
+/// The batcher also isolates a bad message in a batch of its own, where redelivery and
+/// dead-lettering apply as usual:
 ///
-/// - To find a message that makes its batch fail, the batcher halves the batch size after each failure.
-/// - To find a message that crashes the process, the batcher starts with small batches after each restart. The messages ahead of the bad message are handled in growing batches, until the bad message comes first.
+/// - To find a message that makes its batch fail, the batcher halves the batch size after each
+///   failure.
+/// - To find a message that crashes the process, the batcher starts with small batches after each
+///   restart. The messages ahead of the bad message are handled in growing batches, until the bad
+///   message comes first.
 pub(crate) struct Batcher {
     size: usize,
     linger: Duration,
-    /// The maximum number of messages in the next batch. A failure halves the limit, and a success doubles it.
+    /// The maximum number of messages in the next batch. A failure halves the limit, and a success
+    /// doubles it.
     limit: usize,
-    /// The maximum size of a batch that has a redelivered message. The limit starts at 1, and only the success of such a batch
-    /// raises it.
+    /// The maximum size of a batch that has a redelivered message. The limit starts at 1, and only
+    /// the success of such a batch raises it.
     redelivery_limit: usize,
-    /// Whether more retries are expected, because messages have failed and will come due one by one. The flag is cleared when a batch has waited for further retries and none has arrived.
+    /// Whether more retries are expected, because messages have failed and will come due one by
+    /// one. The flag is cleared when a batch has waited for further retries and none has arrived.
     expects_retries: bool,
 }
 
@@ -45,8 +53,8 @@ impl Batcher {
         }
     }
 
-    /// Receives messages into `batch` until the batch is full or the linger time has elapsed. `batch` must
-    /// already contain its first message. Cancel safe.
+    /// Receives messages into `batch` until the batch is full or the linger time has elapsed.
+    /// `batch` must already contain its first message. Cancel safe.
     pub(crate) async fn fill(
         &self,
         batch: &mut Vec<Delivery>,
@@ -54,13 +62,14 @@ impl Batcher {
         consumer: &Consumer,
     ) {
         let mut has_redelivered = batch[0].delivery_count() > 1;
-        // A crash counts against every redelivered message of its batch. A message on its last attempt therefore runs alone, so
-        // that another message's crash cannot dead-letter it.
+        // A crash counts against every redelivered message of its batch. A message on its last
+        // attempt therefore runs alone, so that another message's crash cannot dead-letter it.
         if has_redelivered && batch[0].is_last_attempt() {
             return;
         }
 
-        // Use real time, so that a test does not need to advance its clock to receive a partial batch.
+        // Use real time, so that a test does not need to advance its clock to receive a partial
+        // batch.
         let start = Instant::now();
         while batch.len() < self.limit {
             let takes_redelivered = batch.len() < self.redelivery_limit;
@@ -76,7 +85,8 @@ impl Batcher {
                 wait = wait.min(REDELIVERY_LINGER);
             }
 
-            // Just end the batch if the consumer has closed or failed. The worker's next receive reports the problem.
+            // Just end the batch if the consumer has closed or failed. The worker's next receive
+            // reports the problem.
             let Ok(Some(delivery)) = timeout(wait, session.receive_if(consumer, &fits)).await
             else {
                 return;

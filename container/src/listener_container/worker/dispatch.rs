@@ -1,7 +1,7 @@
 //! Calls the handler for one delivery or batch, and passes its result to the settlement machine.
 //!
-//! Panics in user code are caught. User code includes the handler, the observer, and the `Display` and `Drop`
-//! implementations of handler errors.
+//! Panics in user code are caught. User code includes the handler, the observer, and the `Display`
+//! and `Drop` implementations of handler errors.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::pin::pin;
@@ -44,7 +44,8 @@ pub(crate) struct Admitted {
     permit: Option<Permit>,
 }
 
-/// Adds `delivery` to the worker's window of unsettled messages. The worker counts as busy from now on.
+/// Adds `delivery` to the worker's window of unsettled messages. The worker counts as busy from now
+/// on.
 ///
 /// If there is a `batch`, `delivery` is its first message, and the whole batch is added.
 #[inline]
@@ -94,7 +95,8 @@ pub(crate) fn admit(
     admitted
 }
 
-/// Returns a hash of the message's group. If two groups have the same hash, the only harm is that a handler may run again needlessly.
+/// Returns a hash of the message's group. If two groups have the same hash, the only harm is that a
+/// handler may run again needlessly.
 #[inline]
 fn group_of(message: &Message) -> Option<u64> {
     Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(message.group_id()?))
@@ -102,7 +104,8 @@ fn group_of(message: &Message) -> Option<u64> {
 
 /// Runs the middleware and the handler, and passes the result to the settler.
 ///
-/// Completes when the worker is free for the next message. Returns `true` if the worker should yield to the runtime before it takes that message.
+/// Completes when the worker is free for the next message. Returns `true` if the worker should
+/// yield to the runtime before it takes that message.
 pub(crate) async fn handle(
     shared: &Arc<Shared>,
     chain: &Chain,
@@ -115,7 +118,8 @@ pub(crate) async fn handle(
     let permit = admitted.permit.take();
     let session = &settler.window.session;
     let span = &admitted.span;
-    // This guard keeps the session open even if the handler calls `close`. The guard must outlive the handler, because a message that is *alone* is settled within this function.
+    // This guard keeps the session open even if the handler calls `close`. The guard must outlive
+    // the handler, because a message that is *alone* is settled within this function.
     let _running = session.enter_handler();
 
     let converter = Arc::clone(&shared.settings.converter);
@@ -123,7 +127,8 @@ pub(crate) async fn handle(
         &delivery,
         deliveries_of(&delivery, &batch).last().unwrap_or(&delivery),
     );
-    // A dead letter that is being retried cannot return to the broker, so no other consumer can get it.
+    // A dead letter that is being retried cannot return to the broker, so no other consumer can get
+    // it.
     let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
     let shutdown = shutdown.watching(can_return.then(|| watch.clone()));
 
@@ -141,7 +146,8 @@ pub(crate) async fn handle(
     }
 
     if admitted.is_redelivered {
-        // The broker may have taken this message back from another worker, whose handler may still be running.
+        // The broker may have taken this message back from another worker, whose handler may still
+        // be running.
         shared.statistics.losses.wait_for_grace_periods().await;
         for delivery in invocation.deliveries() {
             delivery.attempt_recorded().await;
@@ -195,7 +201,8 @@ pub(crate) async fn handle(
 
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let should_yield = match outcome {
-        // The message only needs an ack. No more user code will run for it, so the invocation need not be kept.
+        // The message only needs an ack. No more user code will run for it, so the invocation need
+        // not be kept.
         Outcome::Handled { reply: None }
             if !has_participant && !session.session().is_transacted() =>
         {
@@ -217,7 +224,8 @@ pub(crate) async fn handle(
         Outcome::Failed(error) => finish(settler, invocation, has_participant, Err(error)),
     };
 
-    // Some messages, such as failed messages, must be settled before the worker moves on. The settlement machine calls them *alone*.
+    // Some messages, such as failed messages, must be settled before the worker moves on. The
+    // settlement machine calls them *alone*.
     if settler.window.has_current() {
         settler
             .window
@@ -234,7 +242,8 @@ pub(crate) async fn handle(
     should_yield
 }
 
-/// Holds the `shared_concurrency` permit of a blocking handler that keeps running after its timeout.
+/// Holds the `shared_concurrency` permit of a blocking handler that keeps running after its
+/// timeout.
 async fn keep_permit(listener: &'static str, _permit: Permit, thread: Arc<ListenerThread>) {
     tracing::warn!(
         listener,
@@ -245,7 +254,8 @@ async fn keep_permit(listener: &'static str, _permit: Permit, thread: Arc<Listen
     }
 }
 
-/// Passes a handler's result to the settler, together with the invocation, which a later step may need.
+/// Passes a handler's result to the settler, together with the invocation, which a later step may
+/// need.
 ///
 /// Returns whether the worker should yield to the runtime.
 fn finish(

@@ -5,7 +5,9 @@
 //!                                          └── otherwise ──→ it may finish, and a new worker takes its place
 //! ```
 //!
-//! A message counts as lost only if the broker will deliver it again. That does not happen if the message is already settled, or if its subscription has ended. The handler of such a message keeps running, but the worker is still replaced if the connection has failed.
+//! A message counts as lost only if the broker will deliver it again. That does not happen if the
+//! message is already settled, or if its subscription has ended. The handler of such a message
+//! keeps running, but the worker is still replaced if the connection has failed.
 
 use std::future::{pending, poll_fn};
 use std::pin::{Pin, pin};
@@ -53,7 +55,10 @@ impl RunningCall<'_> {
             let polled = handler.as_mut().poll(context);
             has_suspended |= polled.is_pending();
 
-            // Most handlers never suspend, and need no supervision. Once a handler has suspended, poll the supervision even if the handler has just returned. The handler may have stopped because the broker took its message back, and that loss must still be counted.
+            // Most handlers never suspend, and need no supervision. Once a handler has suspended,
+            // poll the supervision even if the handler has just returned. The handler may have
+            // stopped because the broker took its message back, and that loss must still be
+            // counted.
             if has_suspended
                 && let Poll::Ready(error) = supervision.as_mut().poll(context)
                 && polled.is_pending()
@@ -132,11 +137,13 @@ impl RunningCall<'_> {
             "the message can no longer be acknowledged; its handler may finish"
         );
 
-        // Close the consumer. If the connection still works, the consumer would otherwise keep its prefetched messages, and the new worker could not get them.
+        // Close the consumer. If the connection still works, the consumer would otherwise keep its
+        // prefetched messages, and the new worker could not get them.
         settler.window.flush().await;
         settler.window.session.close_consumer(first);
 
-        // Wait until the pool allows a replacement. Some handlers cannot be cancelled, so without this limit each lost connection would add another worker.
+        // Wait until the pool allows a replacement. Some handlers cannot be cancelled, so without
+        // this limit each lost connection would add another worker.
         while !shared.workers.pool().may_replace() {
             tokio::time::sleep(GRACE_PERIOD).await;
         }
@@ -146,7 +153,8 @@ impl RunningCall<'_> {
 
     fn must_cancel(&self, deliveries: &[Delivery]) -> bool {
         if self.shared.listener.blocking {
-            // Never cancel a blocking handler. Its thread would keep running anyway, and a shutdown would no longer wait for that thread.
+            // Never cancel a blocking handler. Its thread would keep running anyway, and a shutdown
+            // would no longer wait for that thread.
             return false;
         }
         deliveries

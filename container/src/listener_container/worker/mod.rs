@@ -1,6 +1,7 @@
 //! The workers. Each has its own session and consumer, receives messages and calls the handler.
 //!
-//! This is the only folder that receives messages or runs handlers. It passes the handlers' results to `settle`.
+//! This is the only folder that receives messages or runs handlers. It passes the handlers' results
+//! to `settle`.
 
 mod batcher;
 mod dispatch;
@@ -35,26 +36,33 @@ use crate::listener::AckMode;
 
 /// How long a backlog must last before the pool first grows.
 ///
-/// A shorter burst usually ends before another worker could help. The threshold has two more uses. A worker counts as idle after it has waited this long for a message. A worker may also return its prefetched messages after its handler has run this long.
+/// A shorter burst usually ends before another worker could help. The threshold has two more uses.
+/// A worker counts as idle after it has waited this long for a message. A worker may also return
+/// its prefetched messages after its handler has run this long.
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
-/// The running time after which a handler counts as slow. Its worker then returns its prefetched messages if any other worker is free.
+/// The running time after which a handler counts as slow. Its worker then returns its prefetched
+/// messages if any other worker is free.
 ///
-/// Before this threshold, the messages are returned only for a worker that is idle, which means that it has waited `BACKLOG_THRESHOLD` for a message. That stricter rule is not enough by itself, because no worker becomes idle under steady traffic.
+/// Before this threshold, the messages are returned only for a worker that is idle, which means
+/// that it has waited `BACKLOG_THRESHOLD` for a message. That stricter rule is not enough by
+/// itself, because no worker becomes idle under steady traffic.
 const SLOW_HANDLER_THRESHOLD: Duration = Duration::from_millis(250);
-/// How long a handler may run before its worker returns its prefetched messages, so that other processes can handle them. This applies only if returning the messages has no side effects.
+/// How long a handler may run before its worker returns its prefetched messages, so that other
+/// processes can handle them. This applies only if returning the messages has no side effects.
 const HANDOVER_THRESHOLD: Duration = Duration::from_secs(1);
-/// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot use
-/// adaptive prefetch, because they hold several unacknowledged messages at once.
+/// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot
+/// use adaptive prefetch, because they hold several unacknowledged messages at once.
 const FIXED_PREFETCH: u32 = 10;
-/// A worker returns its buffered messages to the broker when it holds more than `SURPLUS_FACTOR` times the
-/// current adaptive prefetch size. The factor is large enough that a single slow message does not trigger
-/// this.
+/// A worker returns its buffered messages to the broker when it holds more than `SURPLUS_FACTOR`
+/// times the current adaptive prefetch size. The factor is large enough that a single slow message
+/// does not trigger this.
 const SURPLUS_FACTOR: usize = 8;
 
 /// Receives and handles messages until the container stops or removes this worker from the pool.
 async fn work(shared: Arc<Shared>, id: u64, mut backlog: Backlog) {
     let worker = Worker { shared, id };
-    // The batch size limit outlives a session, because a failed batch can make its session unusable.
+    // The batch size limit outlives a session, because a failed batch can make its session
+    // unusable.
     let mut batcher = worker
         .shared
         .listener
@@ -100,7 +108,8 @@ impl Worker {
         if *reported == occupancy {
             return;
         }
-        // Publish the change only if the worker becomes idle or held, or stops being idle. No task waits for the other changes, which can happen for every message.
+        // Publish the change only if the worker becomes idle or held, or stops being idle. No task
+        // waits for the other changes, which can happen for every message.
         if std::mem::replace(reported, occupancy) == Occupancy::Idle
             || matches!(occupancy, Occupancy::Idle | Occupancy::Held)
         {
@@ -171,8 +180,8 @@ impl Worker {
         }
     }
 
-    /// Closes the consumer if its prefetched messages are stuck behind a slow handler. That releases them to other
-    /// workers, and the session can still settle the current message.
+    /// Closes the consumer if its prefetched messages are stuck behind a slow handler. That
+    /// releases them to other workers, and the session can still settle the current message.
     async fn release_prefetch_if_due(
         &self,
         consumer: &mut Option<ActiveConsumer>,
@@ -180,7 +189,8 @@ impl Worker {
         keeps_consumer: bool,
     ) {
         if let Some(open) = consumer {
-            // Most handlers finish at once. Boxing the large future here means that it is created only if the handler suspends.
+            // Most handlers finish at once. Boxing the large future here means that it is created
+            // only if the handler suspends.
             Box::pin(self.wait_to_release_prefetch(&open.consumer, window, keeps_consumer)).await;
             close_consumer(consumer, window).await;
         }
@@ -203,7 +213,9 @@ impl Worker {
 
     /// Returns whether a paused worker keeps its prefetched messages.
     ///
-    /// An operator's pause can last indefinitely, and other consumers cannot get those messages meanwhile. The worker therefore keeps them only if returning them could reorder a message group.
+    /// An operator's pause can last indefinitely, and other consumers cannot get those messages
+    /// meanwhile. The worker therefore keeps them only if returning them could reorder a message
+    /// group.
     fn keeps_groups_in_pause(&self, window: &Window) -> bool {
         self.would_reorder(window) && self.has_groups(window)
     }
@@ -213,8 +225,8 @@ impl Worker {
             || window.session.has_prefetched_group()
     }
 
-    /// Waits until this busy worker should return its prefetched messages to the broker, for example because
-    /// the container is stopping or another worker is free to handle them.
+    /// Waits until this busy worker should return its prefetched messages to the broker, for
+    /// example because the container is stopping or another worker is free to handle them.
     async fn wait_to_release_prefetch(
         &self,
         consumer: &Consumer,
@@ -229,7 +241,8 @@ impl Worker {
             ContainerState::Stopping | ContainerState::Stopped => true,
         });
 
-        // While the handler is suspended, the worker wakes only if messages are waiting behind the handler. The intervals between these wake-ups grow.
+        // While the handler is suspended, the worker wakes only if messages are waiting behind the
+        // handler. The intervals between these wake-ups grow.
         let others = async {
             let started_at = tokio::time::Instant::now();
             let mut pause = BACKLOG_THRESHOLD;
@@ -332,8 +345,8 @@ impl Worker {
         })
     }
 
-    /// Waits for the backoff delay after a failure. Returns `Next::NewSession`, or `Next::Exit` if the
-    /// container is stopping.
+    /// Waits for the backoff delay after a failure. Returns `Next::NewSession`, or `Next::Exit` if
+    /// the container is stopping.
     async fn back_off(&self, session: &Session, error: &JmsError) -> Next {
         let connection = session.connection();
         tokio::select! {
@@ -343,10 +356,12 @@ impl Worker {
         }
     }
 
-    /// Reports a failure to connect or receive, and stops the container if it has no recovery attempts left.
+    /// Reports a failure to connect or receive, and stops the container if it has no recovery
+    /// attempts left.
     fn on_connection_error(&self, error: &JmsError) {
         self.shared.report_error(error);
-        // The first failure is the outage itself, so the previous count is the number of recovery attempts.
+        // The first failure is the outage itself, so the previous count is the number of recovery
+        // attempts.
         let attempts = self.shared.connector.count_failure();
         if self.shared.settings.options.maximum_recovery_attempts == Some(attempts) {
             let listener = self.shared.listener.id;
@@ -361,7 +376,8 @@ impl Worker {
         if settings.prefetch == Some(0) {
             Some(0)
         } else if self.shared.listener.batch {
-            // The prefetch window must hold a whole batch, because its messages are acknowledged together.
+            // The prefetch window must hold a whole batch, because its messages are acknowledged
+            // together.
             Some(
                 settings
                     .prefetch
@@ -385,11 +401,11 @@ impl Worker {
         })
     }
 
-    /// Returns whether the consumer has buffered far more messages than its adaptive prefetch size now
-    /// allows. If so, the worker reopens the consumer to return the messages to the queue.
+    /// Returns whether the consumer has buffered far more messages than its adaptive prefetch size
+    /// now allows. If so, the worker reopens the consumer to return the messages to the queue.
     ///
-    /// Always returns `false` for exclusive consumers and for topic consumers without a shared durable
-    /// subscription, because reopening them would change which messages they receive.
+    /// Always returns `false` for exclusive consumers and for topic consumers without a shared
+    /// durable subscription, because reopening them would change which messages they receive.
     #[inline]
     fn has_surplus(&self, consumer: &Consumer) -> bool {
         let destination = &self.shared.settings.destination;
@@ -399,7 +415,8 @@ impl Worker {
             && !destination.consumer_exclusive()
     }
 
-    /// Starts more workers if the pool needs them. Returns whether another worker could take over this worker's prefetched messages.
+    /// Starts more workers if the pool needs them. Returns whether another worker could take over
+    /// this worker's prefetched messages.
     ///
     /// `elapsed` is how long this worker's handler has been running.
     fn find_or_start_worker(&self, elapsed: Duration) -> bool {
@@ -434,13 +451,14 @@ impl Drop for SubscribedGuard {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.shared.workers.update(|pool| pool.remove(self.id));
-        // Forget this worker's retries if they are running or have no known due time. No other worker would ever clear those records.
+        // Forget this worker's retries if they are running or have no known due time. No other
+        // worker would ever clear those records.
         self.shared.awaited_retries.forget(|retry| {
             retry.worker == self.id && (retry.is_running || retry.due_at.is_none())
         });
 
-        // Handler panics are caught earlier. Other panics, for example in a tracing subscriber, must not
-        // shrink the pool permanently.
+        // Handler panics are caught earlier. Other panics, for example in a tracing subscriber,
+        // must not shrink the pool permanently.
         if std::thread::panicking() && !self.shared.lifecycle.is_stopping() {
             tracing::error!(
                 listener = self.shared.listener.id,

@@ -1,6 +1,8 @@
 //! The loop in which a worker receives and handles messages on one session.
 //!
-//! The loop is a state machine. A new worker usually passes through `Reviewing`, `Deciding` and `Subscribing`. It then repeats `Deciding`, `Receiving` and `Handling` for each message. The [settlement machine](crate::settlement) defines the terms *window*, *earlier* and *alone*.
+//! The loop is a state machine. A new worker usually passes through `Reviewing`, `Deciding` and
+//! `Subscribing`. It then repeats `Deciding`, `Receiving` and `Handling` for each message. The
+//! [settlement machine](crate::settlement) defines the terms *window*, *earlier* and *alone*.
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -35,8 +37,8 @@ use crate::middleware::Pause;
 /// How often a waiting worker checks whether its connection is still open.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits until the connection of `session` is lost. A paused worker has to check the connection periodically,
-/// because it has no pending receive call that would fail.
+/// Waits until the connection of `session` is lost. A paused worker has to check the connection
+/// periodically, because it has no pending receive call that would fail.
 async fn connection_loss(session: &Session) -> JmsError {
     while session.connection().is_open() {
         tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
@@ -46,17 +48,21 @@ async fn connection_loss(session: &Session) -> JmsError {
 
 /// The states of [`ReceiveLoop::run`].
 enum State<'a> {
-    /// The worker reads the container's state and the pool size. It reuses these values for every message until the container reports a change.
+    /// The worker reads the container's state and the pool size. It reuses these values for every
+    /// message until the container reports a change.
     Reviewing,
     /// The worker chooses its next state, based on the last review, the settler and the middleware.
     Deciding,
-    /// The worker receives nothing until the middleware's pause ends (`Some`), or until the container resumes (`None`).
+    /// The worker receives nothing until the middleware's pause ends (`Some`), or until the
+    /// container resumes (`None`).
     Paused(Option<Pause>),
     /// The worker opens its consumer.
     Subscribing,
     /// The worker waits for a message.
     Receiving,
-    /// A message or a pending retry is available, but the worker must first wait for an *admission*. An admission is the permission to start a handler under the limits that all instances share.
+    /// A message or a pending retry is available, but the worker must first wait for an
+    /// *admission*. An admission is the permission to start a handler under the limits that all
+    /// instances share.
     AwaitingAdmission(&'a Controls),
     /// The worker collects further messages into the batch that begins with this message.
     Gathering(Delivery),
@@ -83,12 +89,14 @@ pub(super) struct ReceiveLoop<'a> {
     batcher: &'a mut Option<Batcher>,
     /// The worker's consumer, if it is open.
     ///
-    /// Always close it with `close_consumer`, because only the settler may close the consumer while earlier messages are unsettled.
+    /// Always close it with `close_consumer`, because only the settler may close the consumer while
+    /// earlier messages are unsettled.
     consumer: Option<ActiveConsumer>,
     backlog: Backlog,
     /// The occupancy that the worker has last reported to the pool.
     occupancy: Occupancy,
-    /// Signals each change of the container's state or concurrency. Only `review` marks a change as seen.
+    /// Signals each change of the container's state or concurrency. Only `review` marks a change as
+    /// seen.
     container_state: watch::Receiver<ContainerState>,
     /// Whether the container was paused at the last review.
     is_container_paused: bool,
@@ -98,16 +106,19 @@ pub(super) struct ReceiveLoop<'a> {
     may_have_peers: bool,
     /// Whether dead letters or stored retries could be pending when the worker last checked.
     is_retrying: bool,
-    /// The source that the worker prefers next. Pending retries and new messages take turns, so that neither backlog stops the
-    /// other.
+    /// The source that the worker prefers next. Pending retries and new messages take turns, so
+    /// that neither backlog stops the other.
     next_source: Source,
-    /// The controls that the listener shares with other instances, or `None` if they include no limit.
+    /// The controls that the listener shares with other instances, or `None` if they include no
+    /// limit.
     limits: Option<&'a Controls>,
-    /// The admission that `limits` have granted for the message or the pending retry that the worker is about to take.
+    /// The admission that `limits` have granted for the message or the pending retry that the
+    /// worker is about to take.
     admission: Option<Admission>,
 }
 
-/// Waits until `state` has an unseen change. The change stays marked as unseen, so that it still triggers a review.
+/// Waits until `state` has an unseen change. The change stays marked as unseen, so that it still
+/// triggers a review.
 async fn unseen_change(state: &mut watch::Receiver<ContainerState>) {
     // The channel cannot close, because the worker keeps the sender alive.
     _ = state.changed().await;
@@ -155,7 +166,8 @@ impl<'a> ReceiveLoop<'a> {
         let mut state = State::Reviewing;
         loop {
             match state {
-                // A worker with a backlog passes through these states between two messages, so its occupancy stays as it is.
+                // A worker with a backlog passes through these states between two messages, so its
+                // occupancy stays as it is.
                 State::Reviewing | State::Deciding => {}
                 State::Handling(..) | State::Retrying => {
                     self.worker.report(&mut self.occupancy, Occupancy::Occupied);
@@ -169,7 +181,8 @@ impl<'a> ReceiveLoop<'a> {
             state = match state {
                 State::Reviewing => self.review().await,
                 State::Deciding => {
-                    // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
+                    // Handling a buffered message may never suspend, so a backlog could otherwise
+                    // starve other tasks.
                     tokio::task::coop::consume_budget().await;
                     if self.window.has_earlier() {
                         let prefetch = self
@@ -210,7 +223,8 @@ impl<'a> ReceiveLoop<'a> {
             return State::Leaving(Next::Exit);
         }
         if shared.workers.pool().has_surplus() {
-            // Settle the earlier messages before leaving the pool, because a stopping container waits only for the workers in its pool.
+            // Settle the earlier messages before leaving the pool, because a stopping container
+            // waits only for the workers in its pool.
             self.window.flush().await;
             if shared.workers.pool().retire_surplus(*id) {
                 return State::Leaving(Next::Exit);
@@ -251,15 +265,19 @@ impl<'a> ReceiveLoop<'a> {
         match &self.consumer {
             // A paused topic listener still subscribes, so that it misses no messages.
             None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
-            // The listener counts as ready only after it has opened a consumer, so a limit must not delay the first consumer.
+            // The listener counts as ready only after it has opened a consumer, so a limit must not
+            // delay the first consumer.
             None if !self.is_container_paused && !shared.connector.is_established() => {
                 State::Subscribing
             }
-            // If the limits admit messages only slowly (see `slow_limits`), wait for an admission first. Subscribing now would prefetch the oldest message, and so take it away from the worker that is admitted next.
+            // If the limits admit messages only slowly (see `slow_limits`), wait for an admission
+            // first. Subscribing now would prefetch the oldest message, and so take it away from
+            // the worker that is admitted next.
             None if !is_paused => self
                 .slow_limits()
                 .map_or(State::Subscribing, State::AwaitingAdmission),
-            // The consumer has prefetched too many messages. Reopening it returns them to the broker.
+            // The consumer has prefetched too many messages. Reopening it returns them to the
+            // broker.
             Some(open)
                 if !is_paused
                     && self.worker.has_surplus(&open.consumer)
@@ -275,7 +293,8 @@ impl<'a> ReceiveLoop<'a> {
             {
                 State::Retrying
             }
-            // Fast path for a buffered message. If the buffer is empty, skip this attempt, because `receive` would repeat the same work.
+            // Fast path for a buffered message. If the buffer is empty, skip this attempt, because
+            // `receive` would repeat the same work.
             Some(open) if !is_paused && open.consumer.has_buffered() && self.limits.is_none() => {
                 match open.consumer.try_receive_unacked() {
                     Some(delivery) => self.take(delivery),
@@ -335,13 +354,15 @@ impl<'a> ReceiveLoop<'a> {
         }
 
         let is_short = pause.until.since(shared.settings.clock.steady()) <= MAX_SHORT_HOLD;
-        // If this consumer is waiting for a retry, it must stay open to keep the order. A new consumer might not wait for that retry.
+        // If this consumer is waiting for a retry, it must stay open to keep the order. A new
+        // consumer might not wait for that retry.
         let guards_order =
             shared.settings.keeps_queue_order() && shared.workers.pool().awaits_redelivery(*id);
         is_short || guards_order || !self.can_close_freely()
     }
 
-    /// Opens a consumer. Any existing consumer is closed first, which returns its buffered messages to the broker.
+    /// Opens a consumer. Any existing consumer is closed first, which returns its buffered messages
+    /// to the broker.
     async fn subscribe(&mut self) -> State<'a> {
         close_consumer(&mut self.consumer, self.window).await;
 
@@ -369,8 +390,8 @@ impl<'a> ReceiveLoop<'a> {
             return State::Subscribing;
         };
 
-        // Another worker can cause a pause during this wait. The check needs no waker, because it only has to run
-        // before an arriving message is taken.
+        // Another worker can cause a pause during this wait. The check needs no waker, because it
+        // only has to run before an arriving message is taken.
         let Self {
             worker,
             chain,
@@ -424,7 +445,8 @@ impl<'a> ReceiveLoop<'a> {
         }
     }
 
-    /// Waits until the shared limits let a handler start, and then takes a message or a pending retry for that handler.
+    /// Waits until the shared limits let a handler start, and then takes a message or a pending
+    /// retry for that handler.
     async fn await_admission(&mut self, limits: &Controls) -> State<'a> {
         let shared = &self.worker.shared;
         let messages = if shared.listener.batch {
@@ -468,7 +490,9 @@ impl<'a> ReceiveLoop<'a> {
         match received {
             Ok(Some(delivery)) => self.take(delivery),
             Ok(None) if has_pending_retry => State::Retrying,
-            // No message can be taken after all. The available message may have expired or gone elsewhere. It may also be a redelivery, which must wait until the earlier messages are acknowledged.
+            // No message can be taken after all. The available message may have expired or gone
+            // elsewhere. It may also be a redelivery, which must wait until the earlier messages
+            // are acknowledged.
             Ok(None) => {
                 self.window.flush().await;
                 self.give_admission_back(State::Deciding)
@@ -478,7 +502,8 @@ impl<'a> ReceiveLoop<'a> {
         }
     }
 
-    /// Closes the consumer if the wait for `limits` turns out to be long and closing has no side effects (see `can_close_freely`).
+    /// Closes the consumer if the wait for `limits` turns out to be long and closing has no side
+    /// effects (see `can_close_freely`).
     ///
     /// Returns only if the connection is lost.
     async fn watch_consumer(&mut self, limits: &Controls) -> JmsError {
@@ -492,16 +517,20 @@ impl<'a> ReceiveLoop<'a> {
         ProviderError::ConnectionLost.into()
     }
 
-    /// Returns the listener's limits if they admit messages so slowly that the worker should not prefetch.
+    /// Returns the listener's limits if they admit messages so slowly that the worker should not
+    /// prefetch.
     ///
-    /// Under such *slow limits*, a worker opens a consumer only to take one message or batch. The other messages stay in their queue, where they can expire, be overtaken or deleted, or go to other instances.
+    /// Under such *slow limits*, a worker opens a consumer only to take one message or batch. The
+    /// other messages stay in their queue, where they can expire, be overtaken or deleted, or go to
+    /// other instances.
     #[inline]
     fn slow_limits(&self) -> Option<&'a Controls> {
         self.limits
             .filter(|limits| limits.is_slow() && self.can_close_freely())
     }
 
-    /// Returns whether the consumer can close without costing its prefetched messages an attempt or their place in the queue.
+    /// Returns whether the consumer can close without costing its prefetched messages an attempt or
+    /// their place in the queue.
     fn can_close_freely(&self) -> bool {
         let settings = &self.worker.shared.settings;
         let broker_redelivers = self
@@ -527,7 +556,8 @@ impl<'a> ReceiveLoop<'a> {
         next
     }
 
-    /// Handles one retried dead letter or stored retry, and then gives the consumer's messages a turn.
+    /// Handles one retried dead letter or stored retry, and then gives the consumer's messages a
+    /// turn.
     async fn retry(&mut self) -> State<'a> {
         let Worker { shared, id } = self.worker;
         if !shared.pending_retries.has_waiting() {
@@ -541,7 +571,8 @@ impl<'a> ReceiveLoop<'a> {
         }
 
         self.next_source = Source::Consumer;
-        // The retry needs a window of its own, but the pool tracks only one window for each worker. Empty the worker's usual window first.
+        // The retry needs a window of its own, but the pool tracks only one window for each worker.
+        // Empty the worker's usual window first.
         self.window.flush().await;
         if self.slow_limits().is_some() {
             close_consumer(&mut self.consumer, self.window).await;
@@ -605,7 +636,8 @@ impl<'a> ReceiveLoop<'a> {
 
     /// Returns whether this many `running` messages fill the whole prefetch window.
     ///
-    /// If they do, no message is buffered and the worker cannot see a backlog. The pool then grows whenever all workers are busy.
+    /// If they do, no message is buffered and the worker cannot see a backlog. The pool then grows
+    /// whenever all workers are busy.
     #[inline]
     fn cannot_detect_backlog(&self, running: usize) -> bool {
         self.consumer
@@ -646,7 +678,8 @@ impl<'a> ReceiveLoop<'a> {
             }
         }
 
-        // Do not handle the batch if the connection was lost, because the broker has already given its messages to other consumers.
+        // Do not handle the batch if the connection was lost, because the broker has already given
+        // its messages to other consumers.
         if !self.session.connection().is_open() && self.worker.shared.settings.outlives_connection()
         {
             return State::Failed(ProviderError::ConnectionLost.into());
@@ -657,7 +690,9 @@ impl<'a> ReceiveLoop<'a> {
 
     async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State<'a> {
         let shared = &self.worker.shared;
-        // Add the message to the window before the worker first suspends. An earlier message can return to the broker only while the worker is suspended. The window must know this message by then, because this message may have to be returned too.
+        // Add the message to the window before the worker first suspends. An earlier message can
+        // return to the broker only while the worker is suspended. The window must know this
+        // message by then, because this message may have to be returned too.
         let mut admitted = dispatch::admit(
             shared,
             self.window,
@@ -691,7 +726,8 @@ impl<'a> ReceiveLoop<'a> {
             shared.grow();
         }
 
-        // Keep the consumer open during a retry if the consumer, rather than the broker, applies the retry delays. Otherwise the message would get no delay if it failed again.
+        // Keep the consumer open during a retry if the consumer, rather than the broker, applies
+        // the retry delays. Otherwise the message would get no delay if it failed again.
         let keeps_consumer =
             admitted.is_redelivered && report::redelivers_in_consumer(shared, self.session);
         if admitted.is_grouped {
@@ -704,7 +740,8 @@ impl<'a> ReceiveLoop<'a> {
                 .backlog
                 .has_new_workers(shared.workers.pool().summary())
         {
-            // Each message group stays with its consumer, so the new workers would get no groups. Closing the consumer redistributes its groups.
+            // Each message group stays with its consumer, so the new workers would get no groups.
+            // Closing the consumer redistributes its groups.
             close_consumer(&mut self.consumer, self.window).await;
         }
         if self.slow_limits().is_some() {
@@ -726,7 +763,9 @@ impl<'a> ReceiveLoop<'a> {
                 .await
         };
 
-        // A blocking handler keeps running after its timeout, and must not join the next message's transaction. A transacted session is therefore replaced. Any other session is kept, because closing it would discard the messages of a non-durable subscription.
+        // A blocking handler keeps running after its timeout, and must not join the next message's
+        // transaction. A transacted session is therefore replaced. Any other session is kept,
+        // because closing it would discard the messages of a non-durable subscription.
         let is_in_use = admitted
             .thread
             .as_ref()
@@ -745,7 +784,8 @@ impl<'a> ReceiveLoop<'a> {
             return State::Leaving(Next::NewSession);
         }
 
-        // Do not yield if the container's state has changed. After a pause or a stop, returning the prefetched messages comes first.
+        // Do not yield if the container's state has changed. After a pause or a stop, returning the
+        // prefetched messages comes first.
         if should_yield && !self.container_state.has_changed().unwrap_or(true) {
             // End the message's span before yielding.
             drop(admitted);

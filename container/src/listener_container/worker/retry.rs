@@ -1,8 +1,13 @@
 //! Lets a listener's workers handle dead letters in between their ordinary messages.
 //!
-//! Resending a dead letter would deliver it to every subscriber of a topic, and to every consumer group on Kafka. The dead letter therefore goes straight to a worker, which opens a separate session for it on a [`Loopback`] connection. Like any other message, it then passes through the middleware, the handler and the settlement machine. The ack that would normally go to the broker becomes the result of the retry.
+//! Resending a dead letter would deliver it to every subscriber of a topic, and to every consumer
+//! group on Kafka. The dead letter therefore goes straight to a worker, which opens a separate
+//! session for it on a [`Loopback`] connection. Like any other message, it then passes through the
+//! middleware, the handler and the settlement machine. The ack that would normally go to the broker
+//! becomes the result of the retry.
 //!
-//! Workers learn of a retry through the signal that also announces a pause, so this feature costs nothing while no retry is running.
+//! Workers learn of a retry through the signal that also announces a pause, so this feature costs
+//! nothing while no retry is running.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,7 +27,8 @@ use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::{ContainerState, ListenerContainer};
 
-/// An ongoing operation that retries one listener's dead letters. A listener must have at most one `Retry` at a time.
+/// An ongoing operation that retries one listener's dead letters. A listener must have at most one
+/// `Retry` at a time.
 #[derive(Debug)]
 pub(crate) struct Retry {
     shared: Arc<Shared>,
@@ -30,7 +36,8 @@ pub(crate) struct Retry {
 }
 
 impl Retry {
-    /// Begins a retry by opening the connection on which the handlers send. The retry does not keep `container` running.
+    /// Begins a retry by opening the connection on which the handlers send. The retry does not keep
+    /// `container` running.
     pub(crate) async fn begin(container: ListenerContainer) -> Result<Self, JmsError> {
         let shared = Arc::clone(container.shared());
         drop(container);
@@ -39,7 +46,8 @@ impl Retry {
         Ok(Self { shared, loopback })
     }
 
-    /// Has a worker handle `message`, and returns the ack that settles it. Returns `None` if nothing has settled it.
+    /// Has a worker handle `message`, and returns the ack that settles it. Returns `None` if
+    /// nothing has settled it.
     pub(crate) async fn attempt(
         &self,
         message: &Arc<Message>,
@@ -58,7 +66,8 @@ impl Retry {
         settled.await.ok()
     }
 
-    /// Makes idle workers look for dead letters to retry. Call this method regularly, because a waiting dead letter can become ready to start at any time.
+    /// Makes idle workers look for dead letters to retry. Call this method regularly, because a
+    /// waiting dead letter can become ready to start at any time.
     pub(crate) fn wake_workers(&self) {
         if self.shared.pending_retries.has_waiting() {
             self.shared.lifecycle.wake_workers();
@@ -75,7 +84,8 @@ impl Retry {
         self.shared.lifecycle.state() == ContainerState::Running
     }
 
-    /// Returns the connection error, if any, that prevents the workers from taking dead letters or prevents their handlers from sending.
+    /// Returns the connection error, if any, that prevents the workers from taking dead letters or
+    /// prevents their handlers from sending.
     pub(crate) fn connection_error(&self) -> Option<String> {
         if !self.loopback.connection.is_open() {
             return Some("the connection to the broker was lost".to_owned());
@@ -93,7 +103,8 @@ impl Drop for Retry {
 
 /// Handles a pending retry on behalf of `worker`, whose own window must be empty.
 ///
-/// The retry's window replaces the worker's window in the pool. The caller must register the worker's window again afterwards.
+/// The retry's window replaces the worker's window in the pool. The caller must register the
+/// worker's window again afterwards.
 pub(crate) async fn handle(
     shared: &Arc<Shared>,
     chain: &Chain,
@@ -148,7 +159,8 @@ pub(crate) async fn handle(
     };
 
     let handled = pin!(with_session(session.clone(), handled));
-    // The session is not closed here, because a `manual` listener may still have a handle to it. The session ends when its last handle is dropped.
+    // The session is not closed here, because a `manual` listener may still have a handle to it.
+    // The session ends when its last handle is dropped.
     settler.run_with(handled).await;
     Ok(())
 }

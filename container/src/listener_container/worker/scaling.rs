@@ -14,14 +14,14 @@ use crate::listener_container::state::pool::{Pool, Summary};
 pub(super) struct Backlog {
     /// The time at which the backlog counts as sustained, or `None` while the buffer is empty.
     sustained_at: Option<Instant>,
-    /// The number of other workers in the pool at the last check. If the number has grown, message groups
-    /// should be rebalanced across the workers.
+    /// The number of other workers in the pool at the last check. If the number has grown, message
+    /// groups should be rebalanced across the workers.
     peers: usize,
 }
 
 impl Backlog {
-    /// Creates the state of a worker that is added because of a backlog. If the new worker finds a backlog too, the pool grows
-    /// again at once.
+    /// Creates the state of a worker that is added because of a backlog. If the new worker finds a
+    /// backlog too, the pool grows again at once.
     fn sustained() -> Self {
         Self {
             sustained_at: Some(Instant::now()),
@@ -29,15 +29,15 @@ impl Backlog {
         }
     }
 
-    /// Returns whether the pool has grown since the last check. Growth is reported only after every worker
-    /// has subscribed.
+    /// Returns whether the pool has grown since the last check. Growth is reported only after every
+    /// worker has subscribed.
     pub(super) fn has_new_workers(&mut self, pool: Summary) -> bool {
         let peers = pool.workers.saturating_sub(1);
         pool.subscribed == pool.workers && std::mem::replace(&mut self.peers, peers) < peers
     }
 
-    /// Returns `true` if the prefetch buffer has been non-empty for `BACKLOG_THRESHOLD`. A `true` result
-    /// restarts the timer, so that the pool grows in steps.
+    /// Returns `true` if the prefetch buffer has been non-empty for `BACKLOG_THRESHOLD`. A `true`
+    /// result restarts the timer, so that the pool grows in steps.
     pub(super) fn is_sustained(&mut self, has_buffered: bool, now: Instant) -> bool {
         if !has_buffered {
             self.sustained_at = None;
@@ -62,7 +62,8 @@ impl Shared {
         }
     }
 
-    /// Starts more workers if the pool is busy and below its maximum size. Returns `true` if any worker was started.
+    /// Starts more workers if the pool is busy and below its maximum size. Returns `true` if any
+    /// worker was started.
     pub(crate) fn grow(self: &Arc<Self>) -> bool {
         if self.lifecycle.is_stopping() || !self.workers.pool().may_grow() {
             return false;
@@ -74,7 +75,8 @@ impl Shared {
         !added.is_empty()
     }
 
-    /// Starts a worker in the place of the worker `id`. The replaced worker exits when its handler has returned.
+    /// Starts a worker in the place of the worker `id`. The replaced worker exits when its handler
+    /// has returned.
     pub(crate) fn replace(self: &Arc<Self>, id: u64) {
         if !self.lifecycle.is_stopping() {
             self.spawn(

@@ -62,7 +62,8 @@ const LISTENER_GAUGES: &[ListenerGauge] = &[
 pub(super) struct Sampler {
     /// The latest status of each listener, or `None` if the listener has been unregistered.
     listeners: Mutex<HashMap<&'static str, Option<ContainerStatus>>>,
-    /// Every reason for which each listener has been held back so far. When a hold ends, its series is kept with the value 0.
+    /// Every reason for which each listener has been held back so far. When a hold ends, its series
+    /// is kept with the value 0.
     holds: Mutex<HashSet<(&'static str, HoldReason)>>,
     /// The latest lag of each subscription, or `None` if it has no consumer any more.
     lags: Mutex<HashMap<LagSeries, Option<f64>>>,
@@ -116,14 +117,16 @@ impl Sampler {
                 ("destination", destination.to_string()),
                 ("subscription", String::from(&**subscription)),
             ];
-            // Report NaN for a subscription without a consumer. A recorder cannot remove the series, and a lag of zero would suggest that a stopped listener has caught up.
+            // Report NaN for a subscription without a consumer. A recorder cannot remove the
+            // series, and a lag of zero would suggest that a stopped listener has caught up.
             gauge!(name, &labels).set(lag.unwrap_or(f64::NAN));
         }
     }
 
     fn sample_listeners(&self, registry: &WeakContainerSet) {
         let mut listeners = self.listeners.lock();
-        // A recorder cannot remove a series, so the gauges of an unregistered listener are set to zero once.
+        // A recorder cannot remove a series, so the gauges of an unregistered listener are set to
+        // zero once.
         listeners.retain(|_, status| status.take().is_some());
         for container in registry.all() {
             listeners.insert(container.listener().id, Some(container.status()));

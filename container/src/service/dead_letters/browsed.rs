@@ -28,13 +28,16 @@ use crate::service::source::{
 const MAX_COUNTED_LETTERS: u64 = 50_000;
 /// The number of dead letters that are counted even after the time limit has passed.
 ///
-/// A minimum is needed because the most recent failures are at the end of the queue, which a slow broker might not reach in time. The minimum is also met once the letters add up to `MAX_PAGE_BYTES`.
+/// A minimum is needed because the most recent failures are at the end of the queue, which a slow
+/// broker might not reach in time. The minimum is also met once the letters add up to
+/// `MAX_PAGE_BYTES`.
 const MIN_COUNTED_LETTERS: u64 = 20_000;
 const MAX_COUNTING_TIME: Duration = Duration::from_millis(500);
 /// How long to wait for the broker to deliver a dead letter that was found by browsing.
 const DELIVERY_WAIT: Duration = Duration::from_secs(3);
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A page ends when its message ids reach this total length. The limit keeps the selector for the page short.
+/// A page ends when its message ids reach this total length. The limit keeps the selector for the
+/// page short.
 const MAX_SELECTOR_BYTES: usize = 16 * 1024;
 
 pub(super) struct BrowsedLetters {
@@ -98,7 +101,9 @@ impl LetterSource for BrowsedLetters {
 
     async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>> {
         let mut factory = self.owner.factory.clone();
-        // PostgreSQL cannot deliver specific messages on request, so the letters are removed by their position instead. A client id serves as a lock against other actions, because only one connection at a time can use that id.
+        // PostgreSQL cannot deliver specific messages on request, so the letters are removed by
+        // their position instead. A client id serves as a lock against other actions, because only
+        // one connection at a time can use that id.
         let is_by_position = self
             .connection
             .capabilities()
@@ -130,7 +135,8 @@ impl LetterSource for BrowsedLetters {
     }
 }
 
-/// Returns an id for `letter`. If the same message is dead-lettered twice, the two letters get different ids.
+/// Returns an id for `letter`. If the same message is dead-lettered twice, the two letters get
+/// different ids.
 fn id_of(letter: &Message) -> String {
     let id = letter
         .headers()
@@ -188,7 +194,8 @@ impl Scan {
                 if let Some(message) = browser.next().await? {
                     *count += 1;
                     self.position += 1;
-                    // Buffered messages arrive without yielding to the runtime, so a long scan would starve other tasks.
+                    // Buffered messages arrive without yielding to the runtime, so a long scan
+                    // would starve other tasks.
                     tokio::task::coop::consume_budget().await;
                     return Ok(Some(message));
                 }
@@ -208,7 +215,8 @@ impl Scan {
                     self.browser = Some((browser, 0));
                     self.has_access = true;
                 }
-                // Tolerate a permission error. The broker may use only some of the possible dead-letter queues, and the broker user needs no permission for the others.
+                // Tolerate a permission error. The broker may use only some of the possible
+                // dead-letter queues, and the broker user needs no permission for the others.
                 Err(JmsError::Provider(ProviderError::Security { .. }))
                     if self.has_access || !self.queues.is_empty() => {}
                 Err(error) => return Err(error.into()),
@@ -225,7 +233,8 @@ struct BrowsedReader {
     is_by_position: bool,
     /// The consumer that holds the current page.
     consumer: Option<(Session, Consumer)>,
-    /// A selected letter that is saved for the next page, because it comes from a different queue than the letters of the previous page.
+    /// A selected letter that is saved for the next page, because it comes from a different queue
+    /// than the letters of the previous page.
     ahead: Option<Message>,
     /// Whether any letter has been taken since the current scan began.
     has_taken: bool,
@@ -245,7 +254,8 @@ impl Reader for BrowsedReader {
                 if !(self.scan.is_truncated && self.has_taken) {
                     return Ok(Vec::new());
                 }
-                // The broker has shown only the beginning of the queue. Some of those letters have since been taken, so a new scan can reach the letters behind them.
+                // The broker has shown only the beginning of the queue. Some of those letters have
+                // since been taken, so a new scan can reach the letters behind them.
                 let connection = self.scan.session.connection();
                 self.scan = Scan::begin(&connection, &self.owner).await?;
                 self.has_taken = false;
@@ -360,7 +370,8 @@ impl BrowsedReader {
 
     /// Returns a selector for the dead letters in `page`.
     ///
-    /// Other subscribers can have dead letters with the same message ids, so the selector excludes their letters.
+    /// Other subscribers can have dead letters with the same message ids, so the selector excludes
+    /// their letters.
     fn selector(&self, page: &[Message]) -> Result<Selector> {
         let ids = Vec::from_iter(
             page.iter()

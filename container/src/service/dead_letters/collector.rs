@@ -1,6 +1,7 @@
 //! Moves the dead letters of the application's listeners from the broker into the data source.
 //!
-//! A *pass* is one attempt to move the dead letters of one listener. A *round* goes through all listeners.
+//! A *pass* is one attempt to move the dead letters of one listener. A *round* goes through all
+//! listeners.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -21,20 +22,24 @@ use crate::service::error::in_time;
 const HIDDEN: &str = "the broker shows only the head of the queue, which has the letters of others; set `dead_letter_queue`";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after a round is at least this many times as long as the round spent on counting. Counting can be slow if a queue is shared.
+/// The pause after a round is at least this many times as long as the round spent on counting.
+/// Counting can be slow if a queue is shared.
 const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The first pause of a `FailureBackoff`. Each further pause is four times as long.
 const FIRST_FAILURE_PAUSE: Duration = Duration::from_secs(30);
-/// How often the table is checked for letters that are stored under a renamed listener's former id. The check is repeated because an instance with the old release may still be adding such letters.
+/// How often the table is checked for letters that are stored under a renamed listener's former id.
+/// The check is repeated because an instance with the old release may still be adding such letters.
 const ADOPTION_INTERVAL: Duration = Duration::from_secs(60);
 const PAGE_LETTERS: usize = 250;
-/// How often the collector rejoins an idle consumer group on Kafka. Kafka deletes a group's offsets after the group has had no members for a week.
+/// How often the collector rejoins an idle consumer group on Kafka. Kafka deletes a group's offsets
+/// after the group has had no members for a week.
 const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
 
 /// Collects dead letters until the future is dropped.
 ///
-/// The listeners are served one at a time. Otherwise, two listeners that share a dead-letter queue could hide each other's letters.
+/// The listeners are served one at a time. Otherwise, two listeners that share a dead-letter queue
+/// could hide each other's letters.
 pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTable) {
     let mut collectors = HashMap::<&'static str, Collector>::new();
     let mut next_adoption = Instant::now();
@@ -121,10 +126,12 @@ fn report(letters: &Letters, listener: &'static str, result: Result<()>) {
 /// The collector's state for one listener's dead-letter queue.
 #[derive(Default)]
 struct Collector {
-    /// The backoff that applies while the queue seems to contain only other listeners' letters. Each pass would have to receive those letters and give them back.
+    /// The backoff that applies while the queue seems to contain only other listeners' letters.
+    /// Each pass would have to receive those letters and give them back.
     shared_queue_backoff: Option<SharedQueueBackoff>,
     failure_backoff: Option<FailureBackoff>,
-    /// Whether other listeners' letters have blocked the latest pass. In that case, this listener's letters cannot be counted.
+    /// Whether other listeners' letters have blocked the latest pass. In that case, this listener's
+    /// letters cannot be counted.
     is_obstructed: bool,
     passed_at: Option<Instant>,
     counting_time: Duration,
@@ -132,14 +139,16 @@ struct Collector {
 
 /// The backoff after a failed pass, for a queue with a delivery limit.
 ///
-/// The failed pass has returned its letters to the queue, and each return counts towards that limit. Repeating the pass quickly would use up the limit.
+/// The failed pass has returned its letters to the queue, and each return counts towards that
+/// limit. Repeating the pass quickly would use up the limit.
 struct FailureBackoff {
     problem: Problem,
     since: Instant,
     pause: Duration,
 }
 
-/// The backoff after a pass that had to receive other listeners' letters. The backoff ends early if the number of letters in the queue differs from `count`.
+/// The backoff after a pass that had to receive other listeners' letters. The backoff ends early if
+/// the number of letters in the queue differs from `count`.
 struct SharedQueueBackoff {
     count: u64,
     since: Instant,
@@ -163,7 +172,8 @@ impl Collector {
         let source = source.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))?;
         let started_at = Instant::now();
         let counts = in_time(source.count_letters()).await?;
-        // Time the count only if the source has full access. With other sources, the first count may include the time to connect.
+        // Time the count only if the source has full access. With other sources, the first count
+        // may include the time to connect.
         if source.access() == Access::Full {
             self.counting_time = started_at.elapsed();
         }
@@ -187,7 +197,8 @@ impl Collector {
             return Ok(());
         }
 
-        // Check that the database is available, so that no letter is taken from the broker during an outage.
+        // Check that the database is available, so that no letter is taken from the broker during
+        // an outage.
         in_time(table.last_id(&owner.key())).await?;
         let mut reader = in_time(source.open(Filter::All, "")).await?;
         let moved = move_all(&mut *reader, table, owner).await;
@@ -229,7 +240,8 @@ impl Collector {
 
     /// Suspends collection until the number of letters in the queue changes.
     ///
-    /// Another collector may have been holding this listener's letters, so the backoff also has a timeout. The timeout grows with each pass that finds nothing.
+    /// Another collector may have been holding this listener's letters, so the backoff also has a
+    /// timeout. The timeout grows with each pass that finds nothing.
     async fn begin_shared_queue_backoff(
         &mut self,
         source: &dyn LetterSource,
@@ -259,13 +271,14 @@ impl Collector {
     }
 }
 
-/// Returns 2 to 6 s, at random, so that two collectors do not keep reading the queue at the same time.
+/// Returns 2 to 6 s, at random, so that two collectors do not keep reading the queue at the same
+/// time.
 fn first_shared_queue_pause() -> Duration {
     POLL_INTERVAL + Duration::from_millis(RandomState::new().hash_one(()) % 4_000)
 }
 
-/// Moves the letters of `reader` into `table`, and returns their number. Each letter is stored before it is removed from the
-/// broker.
+/// Moves the letters of `reader` into `table`, and returns their number. Each letter is stored
+/// before it is removed from the broker.
 async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owner) -> Result<u64> {
     let key = owner.key();
     let mut moved = 0;
@@ -282,10 +295,12 @@ async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owne
             continue;
         }
 
-        // Store the letters one by one. If the database refuses a letter, for example because it is too large, the other letters must still be moved.
+        // Store the letters one by one. If the database refuses a letter, for example because it is
+        // too large, the other letters must still be moved.
         for held in &page {
             if let Err(problem) = move_page(std::slice::from_ref(held), table, &key).await {
-                // Run a simple query to find out whether the database is down or has only refused this letter. An outage ends the pass.
+                // Run a simple query to find out whether the database is down or has only refused
+                // this letter. An outage ends the pass.
                 in_time(table.last_id(&key)).await?;
                 refusal = Some(problem);
             } else {

@@ -1,4 +1,5 @@
-//! The errors of operations on dead letters. `Problem::of` adds the listener's id and makes a `ServiceError`.
+//! The errors of operations on dead letters. `Problem::of` adds the listener's id and makes a
+//! `ServiceError`.
 
 use corriere_core::Destination;
 

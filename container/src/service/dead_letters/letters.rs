@@ -30,7 +30,8 @@ const PARTIAL: &str = "only the oldest letters have been counted; for all of the
 
 const MIN_CAUSES_AGE: Duration = Duration::from_secs(2);
 const MAX_CAUSES_AGE: Duration = Duration::from_secs(60);
-/// The causes are cached for the time that counting them took, multiplied by this factor. This limits the load that polling creates.
+/// The causes are cached for the time that counting them took, multiplied by this factor. This
+/// limits the load that polling creates.
 const CAUSES_AGE_FACTOR: u32 = 100;
 
 #[derive(Debug)]
@@ -89,7 +90,8 @@ impl Letters {
 
     /// Returns a source that lists the dead letters of `listener`.
     ///
-    /// If the broker cannot list the letters, but only deliver them in order, the inner result is an error that says so.
+    /// If the broker cannot list the letters, but only deliver them in order, the inner result is
+    /// an error that says so.
     pub(in crate::service) async fn listed(
         &self,
         listener: &str,
@@ -141,7 +143,8 @@ impl Letters {
         }
     }
 
-    /// Returns the source of the dead letters of `owner`: the table if letters are collected, and otherwise the broker.
+    /// Returns the source of the dead letters of `owner`: the table if letters are collected, and
+    /// otherwise the broker.
     pub(super) async fn source(&self, owner: &Arc<Owner>) -> Result<Box<dyn LetterSource>> {
         if let Some(table) = &self.table {
             return Ok(Box::new(Collected {
@@ -154,7 +157,8 @@ impl Letters {
             .ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))
     }
 
-    /// Returns the source for the dead letters that `owner` has in the broker, or `None` if they cannot be read.
+    /// Returns the source for the dead letters that `owner` has in the broker, or `None` if they
+    /// cannot be read.
     pub(super) async fn broker_source(
         &self,
         owner: &Arc<Owner>,

@@ -1,4 +1,5 @@
-//! Implements `Source` for dead letters, so that they are searched and paged like the messages in other states.
+//! Implements `Source` for dead letters, so that they are searched and paged like the messages in
+//! other states.
 
 use std::fmt;
 use std::sync::Arc;

@@ -15,19 +15,22 @@ use super::error::{Problem, Result};
 pub struct Causes {
     /// The number of dead letters.
     ///
-    /// If the letters [cannot be listed](Self::can_list), the number includes other listeners' letters in the same queue.
+    /// If the letters [cannot be listed](Self::can_list), the number includes other listeners'
+    /// letters in the same queue.
     pub messages: u64,
     /// Whether all letters have been examined. If not, `messages` and `groups` are lower bounds.
     pub is_complete: bool,
     /// Up to 100 causes, the most frequent first. Empty unless the letters can be listed.
     pub groups: Vec<CauseGroup>,
-    /// Whether the letters can be listed, searched and selected. If they cannot, an action can only take them in order, starting with the oldest.
+    /// Whether the letters can be listed, searched and selected. If they cannot, an action can only
+    /// take them in order, starting with the oldest.
     pub can_list: bool,
     /// The dead-letter queues that are searched for the letters.
     pub queues: Vec<Destination>,
     /// Whether the application moves the letters from `queues` into its data source.
     pub is_collected: bool,
-    /// Advice on what to configure or repair, so that more letters can be shown or more actions become possible.
+    /// Advice on what to configure or repair, so that more letters can be shown or more actions
+    /// become possible.
     pub advice: Option<String>,
 }
 
@@ -36,7 +39,8 @@ pub struct Causes {
 pub(super) enum Access {
     /// The letters can be counted, listed, searched, and retried or deleted in any order.
     Full,
-    /// The broker cannot be browsed. The letters can be counted, but can only be retried or deleted in order, starting with the oldest.
+    /// The broker cannot be browsed. The letters can be counted, but can only be retried or deleted
+    /// in order, starting with the oldest.
     Ordered,
 }
 
@@ -98,7 +102,8 @@ pub(in crate::service) enum Filter {
 }
 
 impl Filter {
-    /// Returns the most specific filter. If both `ids` and `cause` are given, the filter uses only `ids`, and the caller must check the cause.
+    /// Returns the most specific filter. If both `ids` and `cause` are given, the filter uses only
+    /// `ids`, and the caller must check the cause.
     pub(in crate::service) fn new(ids: Option<HashSet<String>>, cause: Option<String>) -> Self {
         match (ids, cause) {
             (Some(ids), _) => Self::Ids(ids),
@@ -144,7 +149,8 @@ impl Edit {
     pub(super) fn apply(&self, letter: &mut Message) -> Result<()> {
         let invalid = |error: corriere_core::MessageError| Problem::Invalid(error.to_string());
         if amqp_sections(letter).is_some() && (self.body.is_some() || !self.properties.is_empty()) {
-            // Remove the original AMQP encoding. Otherwise an AMQP consumer would get the message as it was before the edit.
+            // Remove the original AMQP encoding. Otherwise an AMQP consumer would get the message
+            // as it was before the edit.
             set_amqp_sections(letter, None);
         }
 
@@ -153,7 +159,8 @@ impl Edit {
         }
 
         for (name, value) in &self.properties {
-            // These properties must not be edited. The `dlq` properties identify the listener that owns the letter. A listener may rely on `JMSXUserID` having been set by the broker.
+            // These properties must not be edited. The `dlq` properties identify the listener that
+            // owns the letter. A listener may rely on `JMSXUserID` having been set by the broker.
             if name.starts_with("dlq") || name == "JMSXUserID" {
                 return Err(Problem::Invalid(format!(
                     "property `{}` cannot be edited",

@@ -1,8 +1,12 @@
-//! Dead letters in queues that can be consumed but not browsed. These are the queues of Kafka, NATS and RabbitMQ.
+//! Dead letters in queues that can be consumed but not browsed. These are the queues of Kafka, NATS
+//! and RabbitMQ.
 //!
-//! Such a queue can also contain other listeners' letters. On Kafka, each listener reads the queue with a consumer group of its own, and skips the other listeners' letters. On NATS and RabbitMQ, a listener must keep those letters unacknowledged, and give them back when it is done.
+//! Such a queue can also contain other listeners' letters. On Kafka, each listener reads the queue
+//! with a consumer group of its own, and skips the other listeners' letters. On NATS and RabbitMQ,
+//! a listener must keep those letters unacknowledged, and give them back when it is done.
 //!
-//! RabbitMQ can drop a message that is given back too often. A queue with such a delivery limit must therefore belong to one listener.
+//! RabbitMQ can drop a message that is given back too often. A queue with such a delivery limit
+//! must therefore belong to one listener.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -27,12 +31,13 @@ use crate::service::source::MAX_PAGE_BYTES;
 pub(super) const ADVICE: &str = "the broker cannot be browsed, so the letters can only be counted, and retried or deleted \
     from the oldest on; to list, group and edit them, set `collect_dead_letters = true` in `[data_sources.NAME]`";
 
-/// The maximum number of letters that a reader keeps unacknowledged in order to reach the letters behind them.
+/// The maximum number of letters that a reader keeps unacknowledged in order to reach the letters
+/// behind them.
 const MAX_PASSED_LETTERS: usize = 1_000;
 const MAX_PASSED_BYTES: usize = 64 << 20;
 
-/// The queues that a listener has found unsafe to read. The listener does not try again, because each try can count against the
-/// delivery limit of another listener's letter.
+/// The queues that a listener has found unsafe to read. The listener does not try again, because
+/// each try can count against the delivery limit of another listener's letter.
 pub(super) type SharedQueues = Arc<Mutex<HashSet<(&'static str, Destination)>>>;
 
 pub(super) struct Ordered {
@@ -42,7 +47,8 @@ pub(super) struct Ordered {
 }
 
 impl Ordered {
-    /// Returns the consumer group that reads the letters. Its name begins with the name of the listener's own group, so one prefixed ACL can cover both groups.
+    /// Returns the consumer group that reads the letters. Its name begins with the name of the
+    /// listener's own group, so one prefixed ACL can cover both groups.
     fn group(&self) -> Option<Arc<str>> {
         let group = self.owner.log_group.as_ref()?;
         Some(format!("{group}.dlq.{}", self.owner.id).into())
@@ -53,7 +59,8 @@ impl Ordered {
     }
 
     fn reader(&self, action: &str) -> Result<OrderedReader> {
-        // Kafka, NATS and RabbitMQ have no composite destinations, so a listener has one dead-letter queue.
+        // Kafka, NATS and RabbitMQ have no composite destinations, so a listener has one
+        // dead-letter queue.
         let [queue] = self.owner.queues.as_slice() else {
             return Err(Problem::Refused(
                 "the letters are not in one queue; set `dead_letter_queue`".to_owned(),
@@ -124,7 +131,9 @@ impl LetterSource for Ordered {
 
     async fn keep_position(&self) -> Result<()> {
         let mut reader = self.reader("")?;
-        // Join the group only if the topic has records. Counting without a group includes the records that were already consumed. If the topic does not exist, there is no offset to preserve, and subscribing must not create the topic.
+        // Join the group only if the topic has records. Counting without a group includes the
+        // records that were already consumed. If the topic does not exist, there is no offset to
+        // preserve, and subscribing must not create the topic.
         if self.count(&reader.queue, None).await? > 0 {
             let consumer = reader.subscribe().await?;
             // A receive waits until the consumer has joined its group.
@@ -140,13 +149,16 @@ struct OrderedReader {
     action: String,
     queue: Destination,
     cursor: Cursor,
-    /// The consumer, which is opened only if there are letters, because opening it can create the queue.
+    /// The consumer, which is opened only if there are letters, because opening it can create the
+    /// queue.
     consumer: Option<Consumer>,
-    /// The number of letters that were in the queue when the reader was opened, and have not been received yet.
+    /// The number of letters that were in the queue when the reader was opened, and have not been
+    /// received yet.
     unread: u64,
     /// The time at which the reader was opened, if the queue has partitions.
     ///
-    /// This time is used to recognize letters that were added later. The order of arrival is not enough, because new letters from one partition can arrive before old letters from another.
+    /// This time is used to recognize letters that were added later. The order of arrival is not
+    /// enough, because new letters from one partition can arrive before old letters from another.
     started_at: Option<Timestamp>,
     /// The number of letters that the reader has skipped and keeps unacknowledged.
     passed: usize,
@@ -200,7 +212,9 @@ impl OrderedReader {
         if self.owner.claims_queues && !self.has_own_group() {
             return true;
         }
-        // Some letters do not record their original destination: either the message was too large to add that information, or the broker dead-lettered the message itself. The name of the dead-letter queue then has to identify the owner.
+        // Some letters do not record their original destination: either the message was too large
+        // to add that information, or the broker dead-lettered the message itself. The name of the
+        // dead-letter queue then has to identify the owner.
         let is_from_own_queue = !self.has_own_group()
             && !self.owner.destination.is_topic()
             && letter.original_destination().is_none()

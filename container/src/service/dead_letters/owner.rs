@@ -22,17 +22,24 @@ pub(super) struct Owner {
     pub(super) subscriber: Subscriber,
     /// The consumer group, if the dead-letter queue is a log that each group reads for itself.
     pub(super) log_group: Option<String>,
-    /// The queues that can have the letters. If the listener's destination is a wildcard, they are wildcards too.
+    /// The queues that can have the letters. If the listener's destination is a wildcard, they are
+    /// wildcards too.
     pub(super) queues: Vec<Destination>,
-    /// Whether the listener has a `dead_letter_queue`, either because one was configured or because its destination is a wildcard.
+    /// Whether the listener has a `dead_letter_queue`, either because one was configured or because
+    /// its destination is a wildcard.
     has_named_queue: bool,
-    /// Whether `queues` are assumed to contain only this listener's letters. `owns_dead_letter_queue` decides if it is set. Otherwise the answer is inferred from the queues' names.
+    /// Whether `queues` are assumed to contain only this listener's letters.
+    /// `owns_dead_letter_queue` decides if it is set. Otherwise the answer is inferred from the
+    /// queues' names.
     pub(super) owns_queues: bool,
     /// Whether the listener is configured with `owns_dead_letter_queue = true`.
     pub(super) claims_queues: bool,
-    /// Whether the listener also owns the letters that name another listener id. A renamed listener needs this to find its earlier letters.
+    /// Whether the listener also owns the letters that name another listener id. A renamed listener
+    /// needs this to find its earlier letters.
     ///
-    /// This is `true` if the listener is the application's only consumer of its queue or subscription, and has no selector. If the original messages were sent now, this listener would receive them.
+    /// This is `true` if the listener is the application's only consumer of its queue or
+    /// subscription, and has no selector. If the original messages were sent now, this listener
+    /// would receive them.
     is_successor: bool,
     pub(super) policy: RedeliveryPolicy,
     pub(super) clock: Clock,
@@ -110,7 +117,8 @@ impl Owner {
         }
     }
 
-    /// Returns the listener's key in a `LetterTable`. The key also differs between services whose listeners have the same id.
+    /// Returns the listener's key in a `LetterTable`. The key also differs between services whose
+    /// listeners have the same id.
     pub(super) fn key(&self) -> String {
         let parts = self.subscriber.properties().map(|(_, value)| value);
         let destination = self.destination.to_string();
@@ -123,9 +131,11 @@ impl Owner {
         self.is_successor && key != own && key.ends_with(&own[self.id.len()..])
     }
 
-    /// Returns whether a renamed listener also takes the broker's letters that carry one of its former ids.
+    /// Returns whether a renamed listener also takes the broker's letters that carry one of its
+    /// former ids.
     ///
-    /// This is `false` on Kafka. Kafka's log also keeps the letters that have already been processed, and only the former id's consumer group knows which letters those are.
+    /// This is `false` on Kafka. Kafka's log also keeps the letters that have already been
+    /// processed, and only the former id's consumer group knows which letters those are.
     pub(super) fn takes_former_letters(&self) -> bool {
         self.is_successor && self.log_group.is_none()
     }
@@ -144,7 +154,9 @@ impl Owner {
             .and_then(Value::as_str)
         {
             Some(listener) => listener == self.id || self.takes_former_letters(),
-            // A letter names no listener if its message expired, or if the broker dead-lettered the message after repeated crashes. The letter then belongs to the listener that would have received the message.
+            // A letter names no listener if its message expired, or if the broker dead-lettered the
+            // message after repeated crashes. The letter then belongs to the listener that would
+            // have received the message.
             None if origin.is_topic() => self.subscriber.has_subscription(),
             None => self
                 .selector
@@ -174,7 +186,8 @@ impl Owner {
     }
 }
 
-/// Returns whether `queue` is `source` with one word before or after it, such as `DLQ.orders` or `orders-failed`.
+/// Returns whether `queue` is `source` with one word before or after it, such as `DLQ.orders` or
+/// `orders-failed`.
 fn is_named_after(queue: &str, source: &str) -> bool {
     const SEPARATORS: [char; 3] = ['.', '-', '_'];
     let before = queue

@@ -1,4 +1,5 @@
-//! Delegates the retry of dead letters to another instance, if this process does not run their listener.
+//! Delegates the retry of dead letters to another instance, if this process does not run their
+//! listener.
 
 use std::sync::Weak;
 
@@ -24,10 +25,12 @@ use crate::service::model::Progress;
 #[derive(Serialize, Deserialize)]
 struct Request {
     selection: LetterSelection,
-    /// An encoded message that carries the edit's body and property values. Plain JSON would lose their types.
+    /// An encoded message that carries the edit's body and property values. Plain JSON would lose
+    /// their types.
     carrier: Vec<u8>,
     has_body: bool,
-    /// The names of the edited properties. If `carrier` lacks one of these properties, the edit removes that property.
+    /// The names of the edited properties. If `carrier` lacks one of these properties, the edit
+    /// removes that property.
     properties: Vec<String>,
 }
 
@@ -85,11 +88,13 @@ impl Request {
 #[derive(Serialize, Deserialize)]
 struct Answer {
     result: Result<Progress>,
-    /// The last reported progress. If the retry has failed, this is the only record of how far it got.
+    /// The last reported progress. If the retry has failed, this is the only record of how far it
+    /// got.
     progress: Value,
 }
 
-/// Runs `action`, normally in this process. A retry is delegated to another instance if the listener runs there but not in this process.
+/// Runs `action`, normally in this process. A retry is delegated to another instance if the
+/// listener runs there but not in this process.
 pub(in crate::service) async fn run_anywhere(
     letters: &Letters,
     action: LetterAction,
@@ -113,7 +118,8 @@ pub(in crate::service) async fn run_anywhere(
     run::run(letters, action, stop).await
 }
 
-/// Asks an instance that runs the listener to do the retry, and returns its result. Returns `None` if no instance runs the listener.
+/// Asks an instance that runs the listener to do the retry, and returns its result. Returns `None`
+/// if no instance runs the listener.
 async fn retry_elsewhere(
     letters: &Letters,
     action: &LetterAction,
@@ -158,8 +164,8 @@ async fn retry_elsewhere(
 #[derive(Debug)]
 pub(in crate::service) struct Executor {
     pub(in crate::service) letters: Weak<Letters>,
-    /// The tasks of the running retries. The application waits for them when it stops, so that a letter whose handler has
-    /// succeeded is removed.
+    /// The tasks of the running retries. The application waits for them when it stops, so that a
+    /// letter whose handler has succeeded is removed.
     pub(in crate::service) tasks: TaskTracker,
     pub(in crate::service) stopping: CancellationToken,
 }

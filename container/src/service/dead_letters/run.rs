@@ -26,21 +26,28 @@ use crate::listener_container::{ContainerState, Retry};
 use crate::service::error::{self, in_time};
 use crate::service::model::Progress;
 
-/// The maximum total time that one letter waits for its redeliveries. Without this bound, a policy with unlimited redeliveries would never let the retry end.
+/// The maximum total time that one letter waits for its redeliveries. Without this bound, a policy
+/// with unlimited redeliveries would never let the retry end.
 const MAX_TOTAL_DELAY: Duration = Duration::from_secs(60);
-/// Each redelivery adds at least this much to a letter's total delay. Redeliveries without a delay would otherwise never reach `MAX_TOTAL_DELAY`.
+/// Each redelivery adds at least this much to a letter's total delay. Redeliveries without a delay
+/// would otherwise never reach `MAX_TOTAL_DELAY`.
 const MIN_COUNTED_DELAY: Duration = Duration::from_millis(100);
-/// How long to wait for another process's action. That process may have crashed, and its lease then ends within this time.
+/// How long to wait for another process's action. That process may have crashed, and its lease then
+/// ends within this time.
 const MAX_BUSY_WAIT: Duration = Duration::from_secs(20);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SUPERVISION_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a `manual` listener may go without settling a letter. The limit is needed because the listener may be collecting messages before it acknowledges them, and the retry may never supply enough.
+/// How long a `manual` listener may go without settling a letter. The limit is needed because the
+/// listener may be collecting messages before it acknowledges them, and the retry may never supply
+/// enough.
 const MAX_MANUAL_STALL: Duration = Duration::from_secs(300);
 const FIRST_PAGE_LETTERS: usize = 25;
 const MAX_PAGE_LETTERS: usize = 250;
-/// If a page takes longer than this, the next page is made smaller. Pages must be quick, because RabbitMQ takes back a delivery that stays unacknowledged for half an hour.
+/// If a page takes longer than this, the next page is made smaller. Pages must be quick, because
+/// RabbitMQ takes back a delivery that stays unacknowledged for half an hour.
 const MAX_PAGE_TIME: Duration = Duration::from_secs(90);
-/// Limits the letters that have been handled but not yet removed, because those letters are handled again after a crash. The limit is this number plus one letter for each worker.
+/// Limits the letters that have been handled but not yet removed, because those letters are handled
+/// again after a crash. The limit is this number plus one letter for each worker.
 const MAX_UNREMOVED_LETTERS: usize = 16;
 
 pub(in crate::service) type Report = Box<dyn Fn(Progress) + Send + Sync>;
@@ -58,7 +65,8 @@ pub(in crate::service) struct LetterAction {
     pub(in crate::service) report: Report,
 }
 
-/// Runs `action` to its end. If `stop` is cancelled, the action ends when the running handlers have returned.
+/// Runs `action` to its end. If `stop` is cancelled, the action ends when the running handlers have
+/// returned.
 pub(super) async fn run(
     letters: &Letters,
     action: LetterAction,
@@ -164,7 +172,8 @@ fn not_running() -> Problem {
     Problem::Refused("the listener is paused or stopped, so it cannot retry them".to_owned())
 }
 
-/// A guard that marks a listener as busy, so that this process runs one action at a time on the listener's letters.
+/// A guard that marks a listener as busy, so that this process runs one action at a time on the
+/// listener's letters.
 struct BusyGuard<'a> {
     letters: &'a Letters,
     listener: &'static str,
@@ -188,7 +197,8 @@ impl Drop for BusyGuard<'_> {
 }
 
 struct RunningLetterAction<'a> {
-    /// The action's id. A letter that fails again is marked with this id, so that the same action does not take the letter a second time.
+    /// The action's id. A letter that fails again is marked with this id, so that the same action
+    /// does not take the letter a second time.
     id: String,
     owner: &'a Owner,
     action: &'a LetterAction,
@@ -217,7 +227,8 @@ enum RetryOutcome<'a> {
 }
 
 impl RunningLetterAction<'_> {
-    /// Works through the selection page by page, and returns the number of letters that it has taken.
+    /// Works through the selection page by page, and returns the number of letters that it has
+    /// taken.
     async fn take_all(&self, reader: &mut dyn Reader) -> Result<u64> {
         let mut taken = 0;
         let mut size = FIRST_PAGE_LETTERS;
@@ -349,8 +360,8 @@ impl RunningLetterAction<'_> {
                 in_time(held.replace(letter)).await?;
                 self.count(|progress| &mut progress.failed);
             }
-            // If an outage has left the letter unsettled, the action stops, so that later letters of its group do not overtake
-            // it.
+            // If an outage has left the letter unsettled, the action stops, so that later letters
+            // of its group do not overtake it.
             RetryOutcome::Unsettled => {
                 self.supervise();
                 if !self.stop.is_cancelled() {
@@ -362,7 +373,8 @@ impl RunningLetterAction<'_> {
         Ok(())
     }
 
-    /// Delivers `message` to the listener, and retries it according to the listener's redelivery policy.
+    /// Delivers `message` to the listener, and retries it according to the listener's redelivery
+    /// policy.
     async fn deliver(&self, retry: &Retry, message: &Arc<Message>) -> RetryOutcome<'_> {
         let policy = &self.owner.policy;
         let mut attempts = Attempts::new(0);
@@ -393,7 +405,8 @@ impl RunningLetterAction<'_> {
             };
             drop(permit);
 
-            // If a shutdown has interrupted the handler, the letter must keep its original failure cause.
+            // If a shutdown has interrupted the handler, the letter must keep its original failure
+            // cause.
             self.supervise();
             if self.stop.is_cancelled() {
                 return RetryOutcome::Stopped;
@@ -410,7 +423,8 @@ impl RunningLetterAction<'_> {
                 };
             }
 
-            // The delay uses real time, because a test that awaits the retry cannot advance its manual clock.
+            // The delay uses real time, because a test that awaits the retry cannot advance its
+            // manual clock.
             self.stop.run_until_cancelled(sleep(delay)).await;
         }
     }
@@ -425,8 +439,8 @@ impl RunningLetterAction<'_> {
     }
 }
 
-/// Divides a page into sequences that can be processed concurrently: one for each message group, and one for each letter
-/// without a group.
+/// Divides a page into sequences that can be processed concurrently: one for each message group,
+/// and one for each letter without a group.
 fn into_sequences(page: Vec<Box<dyn HeldLetter>>) -> Vec<Vec<Box<dyn HeldLetter>>> {
     let mut sequences = Vec::<Vec<_>>::new();
     let mut of_group = HashMap::new();

@@ -18,12 +18,14 @@ pub(super) trait LetterSource: Send + Sync {
     /// Counts the letters, or as many as can be examined quickly.
     async fn count_letters(&self) -> Result<LetterCounts>;
 
-    /// Calls `visit` for each letter that `filter` selects after the position `after`, until `visit` returns `false`.
+    /// Calls `visit` for each letter that `filter` selects after the position `after`, until
+    /// `visit` returns `false`.
     ///
     /// Returns whether the broker may have ended the list early.
     async fn visit(&self, filter: &Filter, after: u64, visit: &mut Visitor<'_>) -> Result<bool>;
 
-    /// Opens a reader for the letters that exist now. The reader leaves out the letters that fail again during `action`.
+    /// Opens a reader for the letters that exist now. The reader leaves out the letters that fail
+    /// again during `action`.
     async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>>;
 
     /// Keeps the broker from forgetting which letters have been removed.
@@ -32,13 +34,16 @@ pub(super) trait LetterSource: Send + Sync {
     }
 }
 
-/// The callback of `LetterSource::visit`. It gets a letter's position, its id and the letter, and returns whether to continue.
+/// The callback of `LetterSource::visit`. It gets a letter's position, its id and the letter, and
+/// returns whether to continue.
 pub(super) type Visitor<'a> = dyn FnMut(u64, String, &Message) -> bool + Send + 'a;
 
-/// Takes letters for an action, so that no other action gets them. Dropping the reader leaves the letters where they are.
+/// Takes letters for an action, so that no other action gets them. Dropping the reader leaves the
+/// letters where they are.
 #[async_trait]
 pub(super) trait Reader: Send {
-    /// Returns up to `limit` further letters, oldest first. The result is empty if no letters are left.
+    /// Returns up to `limit` further letters, oldest first. The result is empty if no letters are
+    /// left.
     ///
     /// The caller must be done with the letters from the previous call.
     async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn HeldLetter>>>;
@@ -61,7 +66,8 @@ pub(super) struct ReadOutcome {
     pub(super) has_unseen: bool,
     /// Whether the reader had to receive and return the letters of other listeners.
     pub(super) has_returned_foreign: bool,
-    /// Whether the reader has given up, because it had to keep too many other letters unacknowledged in order to reach the selected letters.
+    /// Whether the reader has given up, because it had to keep too many other letters
+    /// unacknowledged in order to reach the selected letters.
     pub(super) is_obstructed: bool,
 }
 
@@ -72,7 +78,8 @@ pub(super) trait HeldLetter: Send + Sync {
 
     async fn remove(&self) -> Result<()>;
 
-    /// Stores `letter`, and then removes the held letter. A crash between the two steps leaves both letters.
+    /// Stores `letter`, and then removes the held letter. A crash between the two steps leaves both
+    /// letters.
     async fn replace(&self, letter: Message) -> Result<()>;
 }
 
@@ -106,7 +113,8 @@ pub(super) async fn send_back(session: &Session, mut letter: Message) -> Result<
     Ok(())
 }
 
-/// Returns the options for a consumer of dead letters. The consumer has no prefetch, and never dead-letters a message that it gives back.
+/// Returns the options for a consumer of dead letters. The consumer has no prefetch, and never
+/// dead-letters a message that it gives back.
 pub(super) fn consumer_options() -> ConsumerOptions {
     let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
     ConsumerOptions::default()

@@ -35,7 +35,8 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     /// Returns the highest id among the letters of `owner`, or 0 if there are none.
     async fn last_id(&self, owner: &str) -> anyhow::Result<u64>;
 
-    /// Returns the matching letters with their ids, in ascending order of id. The result ends early when it reaches `MAX_PAGE_BYTES`.
+    /// Returns the matching letters with their ids, in ascending order of id. The result ends early
+    /// when it reaches `MAX_PAGE_BYTES`.
     async fn read(
         &self,
         owner: &str,
@@ -48,7 +49,8 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     /// Deletes a letter.
     async fn remove(&self, id: u64) -> anyhow::Result<()>;
 
-    /// Returns the data source's leases. A lease ensures that only one process at a time works on a listener's letters.
+    /// Returns the data source's leases. A lease ensures that only one process at a time works on a
+    /// listener's letters.
     fn leases(&self) -> &dyn Leases;
 }
 

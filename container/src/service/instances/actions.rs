@@ -37,7 +37,8 @@ pub struct ActionSummary {
     pub progress: Progress,
     /// Whether the action is still running.
     pub is_running: bool,
-    /// Whether the action has been asked to stop. The action ends when its running handlers have returned.
+    /// Whether the action has been asked to stop. The action ends when its running handlers have
+    /// returned.
     pub is_stopped: bool,
     /// The error that has ended the action.
     pub error: Option<String>,

@@ -10,7 +10,8 @@ use crate::listener_container::ListenerContainer;
 use crate::service::model::{Operation, QueuedMessage};
 use crate::service::source::{Listing, ListingBuilder, Query};
 
-/// The size at which a page ends. The limit is small, because a page is passed to another instance through a row of the data source.
+/// The size at which a page ends. The limit is small, because a page is passed to another instance
+/// through a row of the data source.
 const MAX_PAGE_BYTES: usize = 1 << 20;
 const CAUSE: &str = "an operator has given up on the message while it waited for a retry";
 
@@ -33,7 +34,8 @@ struct EncodedRetry {
 }
 
 impl EncodedListing {
-    /// Decodes the listing, and marks its messages as waiting in the instance with the name `instance`.
+    /// Decodes the listing, and marks its messages as waiting in the instance with the name
+    /// `instance`.
     pub(in crate::service) fn decode(self, instance: &str) -> Listing {
         let decode = |retry: EncodedRetry| {
             Some(QueuedMessage {

@@ -1,9 +1,11 @@
 //! Coordinates this process with the other instances of the service.
 //!
-//! The process applies the stored pauses, and publishes a summary of itself. It also sends and carries out orders, which are requests from one instance to another.
+//! The process applies the stored pauses, and publishes a summary of itself. It also sends and
+//! carries out orders, which are requests from one instance to another.
 //!
-//! The instances communicate only through the [`ServiceStore`]. Without a store, this process is the whole service. This folder
-//! may touch that store, the listeners' containers and their tables of stored retries. It opens no connection to a broker.
+//! The instances communicate only through the [`ServiceStore`]. Without a store, this process is
+//! the whole service. This folder may touch that store, the listeners' containers and their tables
+//! of stored retries. It opens no connection to a broker.
 
 mod actions;
 mod local_retries;
@@ -53,11 +55,12 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 const SUMMARY_LIFETIME: Duration = Duration::from_secs(15);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
-/// How long a summary waits for a connection to count its retries. The wait needs a limit, because a connection does not answer while it is subscribing.
+/// How long a summary waits for a connection to count its retries. The wait needs a limit, because
+/// a connection does not answer while it is subscribing.
 const RETRY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Retries dead letters for another instance. Only the implementation knows the format of the request, the progress and the
-/// result.
+/// Retries dead letters for another instance. Only the implementation knows the format of the
+/// request, the progress and the result.
 #[async_trait]
 pub(super) trait RetryExecutor: Debug + Send + Sync {
     async fn execute(
@@ -80,8 +83,8 @@ pub(super) struct StoredPause {
     pub(super) author: String,
     #[serde(default)]
     pub(super) since: Timestamp,
-    /// The destination and the subscription, if the pause stops all work on a queue in PostgreSQL. The function
-    /// `queue_demand` reads this field.
+    /// The destination and the subscription, if the pause stops all work on a queue in PostgreSQL.
+    /// The function `queue_demand` reads this field.
     #[serde(default)]
     pub(super) database_queue: Option<Value>,
 }
@@ -167,7 +170,8 @@ impl Member {
         Some(Hold::paused_by(&pause.author, pause.since))
     }
 
-    /// Returns whether a listener of `service` was paused under `key` when the pauses were last read.
+    /// Returns whether a listener of `service` was paused under `key` when the pauses were last
+    /// read.
     pub(super) fn has_pause(&self, key: &str, service: &str) -> bool {
         self.pauses
             .lock()
@@ -220,7 +224,8 @@ impl Member {
         }
     }
 
-    /// Returns this instance and every instance that has a listener in common with it, ordered by name.
+    /// Returns this instance and every instance that has a listener in common with it, ordered by
+    /// name.
     pub(super) async fn instances(&self) -> Result<Vec<Instance>> {
         let mut instances = vec![self.summary().await];
         let Some(store) = &self.store else {
@@ -243,7 +248,8 @@ impl Member {
         Ok(instances)
     }
 
-    /// Finds another instance that has the same `listener`, possibly under another id, and in which that listener satisfies `matches`.
+    /// Finds another instance that has the same `listener`, possibly under another id, and in which
+    /// that listener satisfies `matches`.
     pub(super) async fn find_other(
         &self,
         listener: &str,
@@ -285,7 +291,8 @@ impl Member {
         Ok(serde_json::from_value(answer.unwrap_or_default())?)
     }
 
-    /// Asks another instance to carry out `command`. Returns `None` if that instance has left the service without taking the order.
+    /// Asks another instance to carry out `command`. Returns `None` if that instance has left the
+    /// service without taking the order.
     pub(super) async fn send_order(
         &self,
         instance: &str,
@@ -340,9 +347,11 @@ impl Member {
         Ok(orders)
     }
 
-    /// Polls for pauses and orders, publishes the summary, and checks the stored retries. Never returns.
+    /// Polls for pauses and orders, publishes the summary, and checks the stored retries. Never
+    /// returns.
     ///
-    /// During an outage of the data source, the pauses stay as they were. The data source reports the outage itself.
+    /// During an outage of the data source, the pauses stay as they were. The data source reports
+    /// the outage itself.
     pub(super) async fn run(self: Arc<Self>, store: Arc<dyn ServiceStore>) {
         let clean = async {
             loop {
@@ -357,7 +366,9 @@ impl Member {
     async fn follow(self: &Arc<Self>, store: &Arc<dyn ServiceStore>) {
         let mut taken = HashMap::<String, DropGuard>::new();
         let mut tasks = JoinSet::new();
-        // Poll immediately the first time. Someone may have paused a listener while this instance was starting, and could not wait for a confirmation from an instance that was not listed yet.
+        // Poll immediately the first time. Someone may have paused a listener while this instance
+        // was starting, and could not wait for a confirmation from an instance that was not listed
+        // yet.
         let mut polls = interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
 

@@ -1,6 +1,8 @@
 //! Orders, with which one instance asks another instance to do something.
 //!
-//! The sender keeps renewing its [`Order`] in the store, and the recipient keeps renewing its reply. The sender removes the order to ask the recipient to stop. If either instance dies, its entry expires.
+//! The sender keeps renewing its [`Order`] in the store, and the recipient keeps renewing its
+//! reply. The sender removes the order to ask the recipient to stop. If either instance dies, its
+//! entry expires.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -25,26 +27,31 @@ pub(super) struct Order {
     pub(super) id: String,
     /// The id of the instance that should carry out the order.
     pub(super) recipient: String,
-    /// The [`Command`], as JSON. It is decoded separately, so that an instance with another release can refuse a command that it does not know.
+    /// The [`Command`], as JSON. It is decoded separately, so that an instance with another release
+    /// can refuse a command that it does not know.
     pub(super) command: Value,
 }
 
 /// A request that an instance can carry out.
 ///
-/// `listener` is the listener's id in the receiving instance. That instance may run another release, in which the listener has been renamed.
+/// `listener` is the listener's id in the receiving instance. That instance may run another
+/// release, in which the listener has been renamed.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::service) enum Command {
-    /// Cancels a running handler. The answer says whether the message was running, or why it cannot be cancelled.
+    /// Cancels a running handler. The answer says whether the message was running, or why it cannot
+    /// be cancelled.
     Cancel {
         listener: String,
         message_id: String,
     },
-    /// Retries dead letters. The request, the progress and the answer are those of the [`RetryExecutor`](super::RetryExecutor).
+    /// Retries dead letters. The request, the progress and the answer are those of the
+    /// [`RetryExecutor`](super::RetryExecutor).
     RetryDeadLetters { listener: String, request: Value },
     /// Lists the retries in the instance's memory. The answer is an `EncodedListing`.
     SelectRetries { listener: String, query: Query },
-    /// Applies `operation` to retries in the instance's memory. The answer is the number that were changed.
+    /// Applies `operation` to retries in the instance's memory. The answer is the number that were
+    /// changed.
     ChangeRetries {
         listener: String,
         operation: Operation,
@@ -74,7 +81,8 @@ impl Order {
 
     /// Sends the order, and returns the recipient's result.
     ///
-    /// The method waits for the result even after `stop` has been cancelled. It returns `None` if the recipient has left the service without taking the order.
+    /// The method waits for the result even after `stop` has been cancelled. It returns `None` if
+    /// the recipient has left the service without taking the order.
     pub(super) async fn send(
         &self,
         store: &dyn ServiceStore,
@@ -144,7 +152,8 @@ pub(super) async fn refuse(store: &dyn ServiceStore, id: &str) -> Result<()> {
         .await
 }
 
-/// Runs `work` for the order `id`, and publishes its progress and its result. Does nothing if the order has already been answered.
+/// Runs `work` for the order `id`, and publishes its progress and its result. Does nothing if the
+/// order has already been answered.
 pub(super) async fn answer(
     store: &dyn ServiceStore,
     id: &str,

@@ -1,6 +1,7 @@
 //! Finds stored retries that no longer belong to any listener.
 //!
-//! A stored retry is a failed message that waits in a data source for its next attempt. It loses its listener if that listener's destination, subscription, group or selector changes.
+//! A stored retry is a failed message that waits in a data source for its next attempt. It loses
+//! its listener if that listener's destination, subscription, group or selector changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +32,8 @@ pub(super) struct StrandedRetries(Mutex<Option<String>>);
 impl StrandedRetries {
     /// Checks periodically for stored retries without a listener. Never returns.
     ///
-    /// During an outage of the data source, the previous result is kept. The data source reports the outage itself.
+    /// During an outage of the data source, the previous result is kept. The data source reports
+    /// the outage itself.
     pub(super) async fn watch(&self, listeners: &WeakContainerSet, store: &dyn ServiceStore) {
         while record_ownership(listeners, store).await.is_err() {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -63,7 +65,8 @@ impl StrandedRetries {
 
 /// Records which stored retries belong to this service.
 ///
-/// Other services that use the same table can then tell these rows from their own, even while this service is stopped.
+/// Other services that use the same table can then tell these rows from their own, even while this
+/// service is stopped.
 async fn record_ownership(listeners: &WeakContainerSet, store: &dyn ServiceStore) -> Result<()> {
     let mut entries = Vec::new();
     for container in listeners.all() {
@@ -106,7 +109,8 @@ async fn owners_without_listener(
         return Ok(Vec::new());
     }
 
-    // Rows without a listener in this process may still have an owner: another release of this service, another program of this service, or a different service.
+    // Rows without a listener in this process may still have an owner: another release of this
+    // service, another program of this service, or a different service.
     for (_, content) in store
         .list(&[EntryKind::Instance, EntryKind::RetryOwner])
         .await?

@@ -43,7 +43,8 @@ pub struct ListenerSummary {
     pub id: String,
     /// The listener's destination, such as `queue://orders`.
     pub destination: String,
-    /// The name under which the listener's pause and shared limits are stored. Listeners with the same key count as the same listener across instances, even if their ids differ.
+    /// The name under which the listener's pause and shared limits are stored. Listeners with the
+    /// same key count as the same listener across instances, even if their ids differ.
     key: String,
     /// The owner name under which the listener's retries are stored in the data source.
     pub(super) retry_owner: Option<String>,
@@ -53,7 +54,8 @@ pub struct ListenerSummary {
     pub problem: Option<String>,
     /// Whether the listener takes messages as fast as its handlers and its limits allow.
     ///
-    /// This is `false` while the listener is paused, disconnected or behind an open circuit breaker.
+    /// This is `false` while the listener is paused, disconnected or behind an open circuit
+    /// breaker.
     #[serde(default)]
     pub is_receiving: bool,
     /// The reason why the listener is not starting more messages, such as a pause or a rate limit.
@@ -73,13 +75,15 @@ pub struct ListenerSummary {
     pub handled_per_s: f64,
     /// The failures per second, over the last few seconds.
     pub failed_per_s: f64,
-    /// The median and the 99th percentile of the time to handle and settle a message, over the latest 512 samples.
+    /// The median and the 99th percentile of the time to handle and settle a message, over the
+    /// latest 512 samples.
     #[serde(default)]
     pub latency: Option<[Duration; 2]>,
     /// The number of failed messages that wait for their retries in this instance's memory.
     #[serde(default)]
     pub waiting_retries: u64,
-    /// The messages whose handlers are running. The list is limited to the 100 messages that have been running longest.
+    /// The messages whose handlers are running. The list is limited to the 100 messages that have
+    /// been running longest.
     pub running: Vec<RunningMessage>,
     /// The latest six failures, newest first.
     pub errors: Vec<RecentError>,
@@ -114,7 +118,8 @@ pub struct RecentError {
 }
 
 impl Instance {
-    /// Returns this instance's counterpart of `container`, which is the listener that consumes the same messages.
+    /// Returns this instance's counterpart of `container`, which is the listener that consumes the
+    /// same messages.
     #[must_use]
     pub fn listener(&self, container: &ListenerContainer) -> Option<&ListenerSummary> {
         self.listeners.iter().find(|it| it.key == key_of(container))
@@ -129,7 +134,8 @@ fn key_of(container: &ListenerContainer) -> &str {
         .map_or(container.listener().id, |controls| &controls.key)
 }
 
-/// Creates the summaries of listeners. It remembers their recent counters in order to compute rates.
+/// Creates the summaries of listeners. It remembers their recent counters in order to compute
+/// rates.
 #[derive(Debug, Default)]
 pub(super) struct Summarizer(HashMap<&'static str, VecDeque<Sample>>);
 

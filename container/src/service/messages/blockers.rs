@@ -1,6 +1,7 @@
 //! Detects that an operator has deleted the retry for which a listener's only worker is waiting.
 //!
-//! The worker itself notices the deletion only when its next message arrives. On a quiet queue, it would keep reporting that it is held up.
+//! The worker itself notices the deletion only when its next message arrives. On a quiet queue, it
+//! would keep reporting that it is held up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use crate::service::model::{Operation, State};
 use crate::service::source::Query;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum age of the cached message counts. The check reads the queue summaries only to find where the messages are stored, so stale counts do no harm.
+/// The maximum age of the cached message counts. The check reads the queue summaries only to find
+/// where the messages are stored, so stale counts do no harm.
 const MAX_COUNT_AGE: Duration = Duration::from_hours(24);
 
 pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
@@ -40,7 +42,8 @@ pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
     }
 }
 
-/// Returns whether the listener's queue has no waiting, retrying or running message. This function lists the messages, because the cached counts may date from before the retry.
+/// Returns whether the listener's queue has no waiting, retrying or running message. This function
+/// lists the messages, because the cached counts may date from before the retry.
 async fn has_empty_queue(queues: &Arc<QueueFinder>, listener: &'static str) -> Result<bool> {
     let all = queues.all(MAX_COUNT_AGE).await?;
     let Some(queue) = all.iter().find(|queue| queue.listeners.contains(&listener)) else {
@@ -52,8 +55,8 @@ async fn has_empty_queue(queues: &Arc<QueueFinder>, listener: &'static str) -> R
         is_count: true,
         ..Query::default()
     };
-    // The states are checked in the order in which a retry passes through them, so that a message that gets another attempt
-    // meanwhile is still found.
+    // The states are checked in the order in which a retry passes through them, so that a message
+    // that gets another attempt meanwhile is still found.
     for state in [
         State::Retrying,
         State::Waiting,

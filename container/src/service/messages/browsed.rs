@@ -1,4 +1,5 @@
-//! The messages that any client of a broker can see: those that it can browse, and the scheduled ones.
+//! The messages that any client of a broker can see: those that it can browse, and the scheduled
+//! ones.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -27,11 +28,13 @@ use crate::service::source::{
 const DELIVERY_WAIT: Duration = Duration::from_secs(3);
 /// The maximum number of scheduled messages that are read for one request.
 const MAX_SCHEDULED_MESSAGES: u64 = 100_000;
-/// The maximum number of messages in one step of an action. The limit keeps a selector short, and lets a series of cancellations finish before the timeout.
+/// The maximum number of messages in one step of an action. The limit keeps a selector short, and
+/// lets a series of cancellations finish before the timeout.
 const STEP_MESSAGES: usize = 200;
 /// The prefix that a listing adds to the id of a retry or of a message that was sent with a delay.
 ///
-/// If a message is listed without this prefix and later fails, the listed id no longer selects the message.
+/// If a message is listed without this prefix and later fails, the listed id no longer selects the
+/// message.
 const DELAYED_PREFIX: &str = "delayed:";
 
 #[derive(Debug)]
@@ -51,7 +54,8 @@ impl Browsed {
             .await?)
     }
 
-    /// Converts the listed `ids` to message ids. Leaves out the messages that have become retries since they were listed.
+    /// Converts the listed `ids` to message ids. Leaves out the messages that have become retries
+    /// since they were listed.
     async fn still_selected(&self, session: &Session, ids: &[String]) -> Result<Vec<String>> {
         let mut selected = Vec::new();
         let mut unchecked = HashSet::new();
@@ -113,10 +117,12 @@ impl Source for Browsed {
 
         while let Some(message) = browser.next().await? {
             position += 1;
-            // Buffered messages arrive without yielding to the runtime, so a long listing would starve other tasks.
+            // Buffered messages arrive without yielding to the runtime, so a long listing would
+            // starve other tasks.
             consume_budget().await;
 
-            // Retries and delayed messages are listed here, because no other source shows them. A count leaves them out, so that a bulk action does not touch them.
+            // Retries and delayed messages are listed here, because no other source shows them. A
+            // count leaves them out, so that a bulk action does not touch them.
             let is_delayed = has_been_delayed(&message);
             if !is_selected_by(self.selector.as_ref(), &message) || (query.is_count && is_delayed) {
                 continue;
@@ -197,7 +203,9 @@ impl Source for Scheduled {
     }
 
     fn operations(&self) -> &'static [Operation] {
-        // Scheduled messages of a topic cannot be deleted here. Such a message is copied to the subscriptions only when it is due, so deleting it earlier would delete it for every subscriber.
+        // Scheduled messages of a topic cannot be deleted here. Such a message is copied to the
+        // subscriptions only when it is due, so deleting it earlier would delete it for every
+        // subscriber.
         if self.destination.is_topic() {
             &[Operation::List]
         } else {

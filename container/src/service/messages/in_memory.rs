@@ -1,4 +1,5 @@
-//! The retries that wait in the memory of an instance, because neither their broker nor a data source keeps them.
+//! The retries that wait in the memory of an instance, because neither their broker nor a data
+//! source keeps them.
 
 use std::sync::Arc;
 
@@ -21,7 +22,8 @@ struct InMemory {
     listener: String,
 }
 
-/// Adds sources for the in-memory retries of `container` to `queue`: one for this instance, and one for each other instance that has such retries.
+/// Adds sources for the in-memory retries of `container` to `queue`: one for this instance, and one
+/// for each other instance that has such retries.
 pub(super) fn add_to(
     queue: &mut QueueSummary,
     container: &ListenerContainer,

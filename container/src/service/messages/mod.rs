@@ -1,7 +1,8 @@
-//! Finds the queues of an application, and the sources of their messages in every state except `Dead`.
+//! Finds the queues of an application, and the sources of their messages in every state except
+//! `Dead`.
 //!
-//! This folder may use the brokers' client API, the listeners' containers and `instances`, but not `dead_letters`. It reaches a
-//! database only through traits such as `Catalog` and `RetryStore`.
+//! This folder may use the brokers' client API, the listeners' containers and `instances`, but not
+//! `dead_letters`. It reaches a database only through traits such as `Catalog` and `RetryStore`.
 //!
 //! | Source | Messages |
 //! | --- | --- |

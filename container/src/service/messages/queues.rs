@@ -48,7 +48,9 @@ impl QueueFinder {
             locks,
             catalogs: Mutex::default(),
         };
-        // Only an application without listeners shows the queues of all its factories. In an application with listeners, a factory that is used only for sending is assumed to point to another service's queues.
+        // Only an application without listeners shows the queues of all its factories. In an
+        // application with listeners, a factory that is used only for sending is assumed to point
+        // to another service's queues.
         if queues.member.listeners.all().is_empty() {
             for (_, factory) in factories {
                 queues.add_catalog(factory);
@@ -69,7 +71,8 @@ impl QueueFinder {
         )
     }
 
-    /// Returns all queues, with counts that can be `max_age` old. Asks only databases, never a broker.
+    /// Returns all queues, with counts that can be `max_age` old. Asks only databases, never a
+    /// broker.
     pub(in crate::service) async fn all(
         self: &Arc<Self>,
         max_age: Duration,
@@ -116,7 +119,8 @@ impl QueueFinder {
         }
 
         queues.extend(stored::without_listener(&containers).await?);
-        // Make the names unique. The same name can occur on two brokers, and two listeners with selectors can read the same queue.
+        // Make the names unique. The same name can occur on two brokers, and two listeners with
+        // selectors can read the same queue.
         let mut names = HashSet::new();
         for queue in &mut queues {
             while !names.insert(queue.name.clone()) {
@@ -207,7 +211,8 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
     Ok(queue)
 }
 
-/// Returns whether the messages that wait for their delivery time can be listed, in the broker or else in an outbox.
+/// Returns whether the messages that wait for their delivery time can be listed, in the broker or
+/// else in an outbox.
 fn can_list_scheduled(factory: &ConnectionFactory) -> bool {
     if !factory.may_have(Capability::Scheduling) {
         return !outboxes::publishing_to(factory).is_empty();
@@ -220,7 +225,8 @@ fn can_list_scheduled(factory: &ConnectionFactory) -> bool {
     provider.check_destination(&topic, None).is_ok()
 }
 
-/// Returns the backlog if the embedded broker has it, or if the provider measures it for the metrics.
+/// Returns the backlog if the embedded broker has it, or if the provider measures it for the
+/// metrics.
 fn known_backlog(settings: &ContainerSettings) -> Option<Count> {
     let subscription = subscription_of(settings);
     if let Some(messages) = settings

@@ -30,7 +30,8 @@ pub(super) struct StoredRetries {
 }
 
 impl StoredRetries {
-    /// Adds the stored retries to `queue` as its retrying messages. The caller has already set the queue's listeners.
+    /// Adds the stored retries to `queue` as its retrying messages. The caller has already set the
+    /// queue's listeners.
     pub(super) async fn add_to(self, queue: &mut QueueSummary, now: Timestamp) -> Result<()> {
         let messages = self.table.recent_count(&self.owner).await?;
         let first = if messages > 0 {
@@ -54,7 +55,8 @@ impl StoredRetries {
     }
 }
 
-/// Describes the stored retries that are in the tables of `containers`, but belong to none of these listeners.
+/// Describes the stored retries that are in the tables of `containers`, but belong to none of these
+/// listeners.
 pub(super) async fn without_listener(
     containers: &[ListenerContainer],
 ) -> Result<Vec<QueueSummary>> {

@@ -21,33 +21,39 @@ pub struct QueueSummary {
     pub name: String,
     /// The queue or the topic.
     ///
-    /// This is `None` in two kinds of summary: the summary of the scheduled messages of all topics, and a summary of stored retries that have no listener.
+    /// This is `None` in two kinds of summary: the summary of the scheduled messages of all topics,
+    /// and a summary of stored retries that have no listener.
     pub destination: Option<Destination>,
     /// The name of the subscription.
     pub subscription: Option<String>,
-    /// The ids of this application's listeners that consume the queue, even if they are paused or stopped.
+    /// The ids of this application's listeners that consume the queue, even if they are paused or
+    /// stopped.
     pub listeners: Vec<&'static str>,
-    /// Whether nothing consumes the queue: neither a listener of this application nor any other consumer. Always `false` for a dead-letter queue.
+    /// Whether nothing consumes the queue: neither a listener of this application nor any other
+    /// consumer. Always `false` for a dead-letter queue.
     pub is_unconsumed: bool,
     /// Whether the queue is a dead-letter queue.
     pub is_dead_letter_queue: bool,
     /// An explanation of which information about this queue the broker cannot provide.
     pub advice: Option<String>,
     counts: [Option<Count>; State::ALL.len()],
-    /// The sources of the messages in each state. Each source has a key, by which a page cursor refers to it.
+    /// The sources of the messages in each state. Each source has a key, by which a page cursor
+    /// refers to it.
     sources: [BTreeMap<String, Arc<dyn Source>>; State::ALL.len()],
 }
 
 impl QueueSummary {
     /// Returns the number of messages in `state`, or `None` if the number is unknown.
     ///
-    /// Dead letters are not counted here, because counting them can put load on the broker. Use [`Selection::causes`](crate::service::Selection::causes) to count them.
+    /// Dead letters are not counted here, because counting them can put load on the broker. Use
+    /// [`Selection::causes`](crate::service::Selection::causes) to count them.
     #[must_use]
     pub fn count(&self, state: State) -> Option<Count> {
         self.counts[state as usize]
     }
 
-    /// Adds a further source of the messages in `state`, and adds its number of `messages` to the count.
+    /// Adds a further source of the messages in `state`, and adds its number of `messages` to the
+    /// count.
     pub(super) fn add(
         &mut self,
         state: State,
@@ -98,18 +104,20 @@ pub impl QueueSummary {
 /// A broker that can list all of its queues.
 #[async_trait]
 pub trait Catalog: Debug + Send + Sync {
-    /// Returns a key that identifies the catalog. All factories that reach the same queues have the same key.
+    /// Returns a key that identifies the catalog. All factories that reach the same queues have the
+    /// same key.
     fn key(&self) -> String;
 
-    /// Returns the queues that are in use, and the `expected` ones. Their counts can be `max_age` old.
+    /// Returns the queues that are in use, and the `expected` ones. Their counts can be `max_age`
+    /// old.
     async fn queues(&self, expected: &[String], max_age: Duration) -> Result<Vec<QueueSummary>>;
 
     /// Returns whether a queue has ever had a consumer, or a topic has a subscription.
     async fn has_receiver(&self, destination: &Destination) -> Result<bool>;
 }
 
-/// A function that returns the catalog of a factory without connecting, or `None` if it does not know the factory's broker.
-/// Register it with `inventory::submit!`.
+/// A function that returns the catalog of a factory without connecting, or `None` if it does not
+/// know the factory's broker. Register it with `inventory::submit!`.
 #[derive(Debug)]
 pub struct CatalogProvider(pub fn(&ConnectionFactory) -> Option<Arc<dyn Catalog>>);
 

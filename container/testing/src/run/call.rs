@@ -7,8 +7,8 @@ use tokio::task;
 /// The position of a call in its run.
 pub(crate) type CallId = usize;
 
-/// The record of one handler call, which lasts until its messages have an outcome. An outbox's send and a call by the test
-/// have such a record too.
+/// The record of one handler call, which lasts until its messages have an outcome. An outbox's send
+/// and a call by the test have such a record too.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) owner: &'static str,
@@ -16,7 +16,8 @@ pub(super) struct Call {
     pub(super) worker: Option<task::Id>,
     /// The connection that delivered the messages.
     pub(super) connection: Option<ConnectionId>,
-    /// The worker's session while the handler runs. It identifies a handler that runs on another thread.
+    /// The worker's session while the handler runs. It identifies a handler that runs on another
+    /// thread.
     pub(super) session: Option<Session>,
     pub(super) messages: Vec<MessageId>,
     /// The bodies of the messages, in the order of `messages`.
@@ -29,13 +30,15 @@ pub(super) struct Call {
     /// The messages that have been neither acknowledged nor returned to the broker.
     pub(super) unsettled: Vec<MessageId>,
     pub(super) has_atomic_commits: bool,
-    /// The events of the call, in the words of the report. The list is empty if the handler was never called.
+    /// The events of the call, in the words of the report. The list is empty if the handler was
+    /// never called.
     pub(super) events: Vec<String>,
     /// The outside calls and the sends that have taken effect, in the words of the report.
     pub(super) effects: Vec<String>,
     /// The name of the latest outside call, which may not have taken effect.
     pub(super) outside_call: String,
-    /// One entry for each suspension of the call. The entry is the number of `events` that came before the suspension.
+    /// One entry for each suspension of the call. The entry is the number of `events` that came
+    /// before the suspension.
     pub(super) suspensions: Vec<usize>,
     pub(super) has_failed: bool,
     /// Whether the fault has affected the call.

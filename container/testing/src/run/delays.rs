@@ -2,7 +2,10 @@
 //!
 //! The test does not know about these delays, so it would never advance the clock for them.
 //!
-//! A delay ends only after the application has done all its other work. This lets later messages overtake the delayed message wherever they can. The delay of a late retry also lasts through further stages of the test. It ends early if the test waits for something other than idle listeners, such as a reply.
+//! A delay ends only after the application has done all its other work. This lets later messages
+//! overtake the delayed message wherever they can. The delay of a late retry also lasts through
+//! further stages of the test. It ends early if the test waits for something other than idle
+//! listeners, such as a reply.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,17 +19,19 @@ use super::{CallId, TestRun};
 const QUIET_TIME: Duration = Duration::from_millis(25);
 /// Replaces [`QUIET_TIME`] for a late retry, which must outlast the test's own queries and calls.
 const LATE_QUIET_TIME: Duration = Duration::from_millis(200);
-/// The longest time for which [`TestRun::keep_delays`] keeps a delay. The limit is needed because the test may be waiting for a result that depends on the delayed message.
+/// The longest time for which [`TestRun::keep_delays`] keeps a delay. The limit is needed because
+/// the test may be waiting for a result that depends on the delayed message.
 const MAX_HOLD_TIME: Duration = Duration::from_secs(5);
 
 impl TestRun {
-    /// Returns whether the message of `call`, which has failed because of the fault, waits for its retry. Otherwise the message is redelivered at once.
+    /// Returns whether the message of `call`, which has failed because of the fault, waits for its
+    /// retry. Otherwise the message is redelivered at once.
     pub(crate) fn delays_retry(&self, call: CallId) -> bool {
         self.state.lock().delays_retry(call)
     }
 
-    /// Ends the test's stage now that the application is idle. Returns `false` if the stage goes on, because a delay has
-    /// been skipped.
+    /// Ends the test's stage now that the application is idle. Returns `false` if the stage goes
+    /// on, because a delay has been skipped.
     pub(crate) fn end_stage(&self) -> bool {
         let outlasts_stage = self.state.lock().outlasts_stage();
         if !outlasts_stage && self.skip_delay() {
@@ -36,13 +41,14 @@ impl TestRun {
         true
     }
 
-    /// Records that the test moves the clock. A late retry cannot wait beyond this point, because its handler's timers
-    /// would start later than the test has planned.
+    /// Records that the test moves the clock. A late retry cannot wait beyond this point, because
+    /// its handler's timers would start later than the test has planned.
     pub(crate) fn on_advance(&self) {
         self.state.lock().can_be_late = false;
     }
 
-    /// Moves the clock towards the end of a delay that the fault has caused. Returns `false` if there is none.
+    /// Moves the clock towards the end of a delay that the fault has caused. Returns `false` if
+    /// there is none.
     fn skip_delay(&self) -> bool {
         let Some((_, clock)) = self.application.lock().clone() else {
             return false;
@@ -61,7 +67,9 @@ impl TestRun {
 
     /// Ends the fault's delays whenever the application is quiet.
     ///
-    /// A test needs this if it waits for something other than idle listeners, such as a reply. Poll the future in the test's own task, so that it cannot end a delay between two consecutive sends.
+    /// A test needs this if it waits for something other than idle listeners, such as a reply. Poll
+    /// the future in the test's own task, so that it cannot end a delay between two consecutive
+    /// sends.
     pub(crate) async fn skip_delays_when_quiet(&self) -> Infallible {
         let quiet_time = if self.state.lock().is_late() {
             LATE_QUIET_TIME
@@ -87,7 +95,8 @@ impl TestRun {
         }
     }
 
-    /// Returns the number of calls that have begun, and the number of the test's stages that have ended.
+    /// Returns the number of calls that have begun, and the number of the test's stages that have
+    /// ended.
     fn progress(&self) -> (usize, u32) {
         let state = self.state.lock();
         (state.calls.len(), state.ended_stages)

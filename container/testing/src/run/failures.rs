@@ -1,4 +1,5 @@
-//! Tracks the messages that are failing or dead-lettered. If a run ends with more such messages than a run without a fault, it fails even if the test's assertions pass.
+//! Tracks the messages that are failing or dead-lettered. If a run ends with more such messages
+//! than a run without a fault, it fails even if the test's assertions pass.
 
 use std::collections::{HashMap, HashSet};
 
@@ -52,8 +53,8 @@ impl FailedMessages {
         });
     }
 
-    /// Counts the failed messages of `listener`. Equal bodies count once, because a fault may duplicate a message that is
-    /// meant to fail.
+    /// Counts the failed messages of `listener`. Equal bodies count once, because a fault may
+    /// duplicate a message that is meant to fail.
     fn count(&self, listener: &str) -> usize {
         let mut bodies = Vec::new();
         for failed in self
@@ -86,19 +87,22 @@ impl Baseline {
         }
     }
 
-    /// Returns whether the test makes `listener` retry on purpose. Such a test may count the attempts, and advance the clock for them.
+    /// Returns whether the test makes `listener` retry on purpose. Such a test may count the
+    /// attempts, and advance the clock for them.
     pub(crate) fn has_retries(&self, listener: &str) -> bool {
         self.retrying.contains(listener)
     }
 
-    /// Returns whether a message of `run` is waiting for a retry that the test does not expect. The test will not advance the clock for such a retry.
+    /// Returns whether a message of `run` is waiting for a retry that the test does not expect. The
+    /// test will not advance the clock for such a retry.
     pub(super) fn has_unplanned_retry(&self, run: &FailedMessages) -> bool {
         run.messages.iter().any(|failed| {
             failed.status != FailureStatus::Dead && !self.has_retries(failed.listener)
         })
     }
 
-    /// Returns the latest failed message of a listener that has more failed messages in `run` than in the baseline.
+    /// Returns the latest failed message of a listener that has more failed messages in `run` than
+    /// in the baseline.
     pub(crate) fn excess<'a>(&self, run: &'a FailedMessages) -> Option<&'a FailedMessage> {
         let intended = |listener: &str| self.counts.get(listener).copied().unwrap_or(0);
         run.messages

@@ -1,6 +1,8 @@
 //! One run of a test: what its application has done, and the fault that it gets.
 //!
-//! The probe reports each call of a handler, and the interceptor reports each command. This module assigns the commands to calls, counts the steps, and decides which step gets the fault. It submits no command itself.
+//! The probe reports each call of a handler, and the interceptor reports each command. This module
+//! assigns the commands to calls, counts the steps, and decides which step gets the fault. It
+//! submits no command itself.
 
 mod call;
 mod delays;
@@ -34,22 +36,24 @@ use super::groups::{self, Groups};
 
 /// The default timeout of the harness's waits. The test fails if it expires.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the harness waits for the messages that a fault has interrupted. They may never come, for example if the
-/// test has paused their listener.
+/// How long the harness waits for the messages that a fault has interrupted. They may never come,
+/// for example if the test has paused their listener.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(3);
 pub(super) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The redelivery delay of an attempt that fails because of the fault. The delay lasts until the clock moves, and is too
-/// short to upset the test's timers.
+/// The redelivery delay of an attempt that fails because of the fault. The delay lasts until the
+/// clock moves, and is too short to upset the test's timers.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(super) struct TestRun {
-    /// Whether the test has `faults`. Otherwise the run keeps only the notes for a failure's report.
+    /// Whether the test has `faults`. Otherwise the run keeps only the notes for a failure's
+    /// report.
     pub(super) is_recording: bool,
     /// The timeout of the harness's waits.
     pub(super) wait_timeout: Duration,
     pub(super) groups: Groups,
-    /// The bookkeeping of the run. While holding this lock, never submit a command or drop the last handle of a session.
+    /// The bookkeeping of the run. While holding this lock, never submit a command or drop the last
+    /// handle of a session.
     state: Mutex<State>,
     /// Whether the application has learned of the lost connection.
     is_loss_complete: watch::Sender<bool>,
@@ -70,7 +74,8 @@ pub(super) struct BegunCall {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     AsReported,
-    /// The broker has received the acknowledgement, but the fault has prevented the listener from getting the confirmation.
+    /// The broker has received the acknowledgement, but the fault has prevented the listener from
+    /// getting the confirmation.
     Acknowledged,
     /// The fault has caused the failure, so the failure is not counted.
     CausedByFault,
@@ -108,7 +113,8 @@ impl TestRun {
         self.state.lock().excluded.push(kind);
     }
 
-    /// Records that the application's queues, if they are in PostgreSQL, share a database with its data source.
+    /// Records that the application's queues, if they are in PostgreSQL, share a database with its
+    /// data source.
     pub(super) fn on_shared_database(&self) {
         self.state.lock().shares_database = true;
     }
@@ -164,7 +170,8 @@ impl TestRun {
             return true;
         }
 
-        // A delayed message is among the awaited messages, and the others may be queued behind it. So do not wait for any of them during the delay.
+        // A delayed message is among the awaited messages, and the others may be queued behind it.
+        // So do not wait for any of them during the delay.
         let is_awaiting = !state.awaited.is_empty() && state.delayed.is_none();
         state
             .recovering_since
@@ -181,8 +188,8 @@ impl TestRun {
             .any(|call| call.is_under_way() && !call.is_running() && !call.has_crashed)
     }
 
-    /// Waits until the messages of the handlers that have returned are settled, and the application has recovered from any
-    /// fault during their settlement.
+    /// Waits until the messages of the handlers that have returned are settled, and the application
+    /// has recovered from any fault during their settlement.
     pub(super) async fn recovered(&self) {
         let deadline = Instant::now() + MAX_RECOVERY_TIME;
         let is_busy = || self.is_settling() || self.state.lock().delayed.is_some();
@@ -248,8 +255,8 @@ impl TestRun {
         self.state.lock().calls[call].events.push(event.into());
     }
 
-    /// Counts a step that all of the call's messages take, and that can have the given `faults`. Returns the fault that the
-    /// step gets in this run, if any.
+    /// Counts a step that all of the call's messages take, and that can have the given `faults`.
+    /// Returns the fault that the step gets in this run, if any.
     pub(super) fn take_step(
         &self,
         call: CallId,
@@ -261,8 +268,8 @@ impl TestRun {
         state.take_step(call, action, count, faults)
     }
 
-    /// Counts a point inside a call, at which the process can crash or an outside call can fail. Returns which of the given
-    /// `faults` the point gets in this run, if any.
+    /// Counts a point inside a call, at which the process can crash or an outside call can fail.
+    /// Returns which of the given `faults` the point gets in this run, if any.
     pub(super) fn pass_point(
         &self,
         id: CallId,
@@ -272,9 +279,11 @@ impl TestRun {
         let mut state = self.state.lock();
         let call = &state.calls[id];
 
-        // Inject no crash once all of the call's messages are acknowledged. Another run crashes at the acknowledgement itself, which already tests the loss of everything after it.
+        // Inject no crash once all of the call's messages are acknowledged. Another run crashes at
+        // the acknowledgement itself, which already tests the loss of everything after it.
         let may_crash = !(call.is_acknowledged && call.unsettled.is_empty());
-        // A listener is meant to give up if its last attempt fails, so no outside call fails in that attempt.
+        // A listener is meant to give up if its last attempt fails, so no outside call fails in
+        // that attempt.
         let may_fail = !state
             .affected_by(id)
             .into_iter()
@@ -297,7 +306,8 @@ impl TestRun {
         self.stops(id)
     }
 
-    /// Counts the crash point of a call that is about to resume. Returns whether the call ends there.
+    /// Counts the crash point of a call that is about to resume. Returns whether the call ends
+    /// there.
     pub(super) fn crashes_at_suspension(&self, id: CallId, action: StepKind) -> bool {
         {
             let call = &mut self.state.lock().calls[id];
@@ -321,7 +331,8 @@ impl TestRun {
         self.state.lock().spares_caller()
     }
 
-    /// Returns the call that an outside call on the current thread belongs to, or `None` if it gets no fault.
+    /// Returns the call that an outside call on the current thread belongs to, or `None` if it gets
+    /// no fault.
     pub(super) fn begin_outside_call(&self, role: ThreadRole, name: &str) -> Option<CallId> {
         let id = self.find_outside_caller(role)?;
         name.clone_into(&mut self.state.lock().calls[id].outside_call);
@@ -350,7 +361,8 @@ impl TestRun {
         }
     }
 
-    /// Begins a call by the test. Until [`Self::end_caller`], the sends outside listeners count as steps of that call.
+    /// Begins a call by the test. Until [`Self::end_caller`], the sends outside listeners count as
+    /// steps of that call.
     pub(super) fn begin_caller(&self) -> CallId {
         self.state.lock().add(Call::new(CALLER))
     }
@@ -373,7 +385,8 @@ impl TestRun {
         verdict
     }
 
-    /// Advances the clock past the pause of a rate limit or a circuit breaker. The test does not expect this pause, which comes from a call that failed because of the fault.
+    /// Advances the clock past the pause of a rate limit or a circuit breaker. The test does not
+    /// expect this pause, which comes from a call that failed because of the fault.
     pub(super) fn skip_pause(&self, listener: &str) {
         let Some((listeners, clock)) = self.application.lock().clone() else {
             return;
@@ -388,7 +401,8 @@ impl TestRun {
 
 /// The methods that record the commands of the application's connections.
 impl TestRun {
-    /// Returns the call on whose behalf the current task submits a command. `messages` are those that the command settles.
+    /// Returns the call on whose behalf the current task submits a command. `messages` are those
+    /// that the command settles.
     pub(super) fn find_call(
         &self,
         connection: &ConnectionId,
@@ -441,8 +455,8 @@ impl TestRun {
         self.state.lock().on_operation(call, operation)
     }
 
-    /// Records the send of an outbox row. Returns the id of a second copy if the fault strikes now, because the relay
-    /// would then send the row again.
+    /// Records the send of an outbox row. Returns the id of a second copy if the fault strikes now,
+    /// because the relay would then send the row again.
     pub(super) fn on_publish(&self, destination: &Destination) -> Option<MessageId> {
         let mut state = self.state.lock();
         let events = vec![sent_to(destination)];
@@ -452,7 +466,8 @@ impl TestRun {
             ..Call::new(OUTBOX)
         });
 
-        // A destination without a listener gets no duplicate. Only the test reads that destination, in place of another service. Skipping the outbox's duplicates is that service's job.
+        // A destination without a listener gets no duplicate. Only the test reads that destination,
+        // in place of another service. Skipping the outbox's duplicates is that service's job.
         if !state.is_consumed(destination) {
             return None;
         }
@@ -474,7 +489,8 @@ impl TestRun {
         Some(state.copy.insert(copy).clone())
     }
 
-    /// Records that `messages` go back to the broker. Returns their call if the fault has interrupted it.
+    /// Records that `messages` go back to the broker. Returns their call if the fault has
+    /// interrupted it.
     pub(super) fn on_release(
         &self,
         connection: &ConnectionId,
@@ -512,12 +528,14 @@ impl TestRun {
             .any(|call| is_other_worker(call) && call.is_under_way())
     }
 
-    /// Interrupts each call of the connection that has unsettled messages, and returns those messages.
+    /// Interrupts each call of the connection that has unsettled messages, and returns those
+    /// messages.
     pub(super) fn interrupt_calls(&self, connection: &ConnectionId) -> Vec<MessageId> {
         self.state.lock().interrupt_calls(connection)
     }
 
-    /// Records that the application has learned of the lost connection, which resumes the calls in `loss_completed`.
+    /// Records that the application has learned of the lost connection, which resumes the calls in
+    /// `loss_completed`.
     pub(super) fn complete_loss(&self) {
         self.is_loss_complete.send_replace(true);
     }
@@ -537,7 +555,8 @@ pub(super) fn sent_to(destination: &Destination) -> String {
     format!("sent to {}", display_name(destination))
 }
 
-/// Returns the name of `destination` in a report. The generated name of a temporary destination would tell the reader nothing.
+/// Returns the name of `destination` in a report. The generated name of a temporary destination
+/// would tell the reader nothing.
 fn display_name(destination: &Destination) -> &str {
     if destination.is_temporary() {
         "the reply queue"

@@ -1,6 +1,7 @@
 //! Simulates the application's process in a test with `faults`.
 //!
-//! The application runs on a runtime of its own, so that a crash can end every task that the application has spawned.
+//! The application runs on a runtime of its own, so that a crash can end every task that the
+//! application has spawned.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Weak};
@@ -67,8 +68,8 @@ impl TestRun {
         }
     }
 
-    /// Turns off crashes. Call this method before the test stops the application itself, because nothing would restart the
-    /// application after a crash.
+    /// Turns off crashes. Call this method before the test stops the application itself, because
+    /// nothing would restart the application after a crash.
     pub(crate) fn prevent_crash(&self) {
         self.state.lock().can_crash = false;
     }
@@ -78,7 +79,8 @@ impl TestRun {
         self.state.lock().calls[call].has_crashed
     }
 
-    /// Waits until the process is in the state `expected`. The receiver shows the changes that follow.
+    /// Waits until the process is in the state `expected`. The receiver shows the changes that
+    /// follow.
     pub(crate) async fn reach(&self, expected: ProcessState) -> watch::Receiver<ProcessState> {
         let mut process_state = self.state.lock().process_state.subscribe();
         // `self` keeps the sender alive.
@@ -88,8 +90,8 @@ impl TestRun {
         process_state
     }
 
-    /// Records that the crashed process is gone. Returns the listener of each message that the process has acknowledged
-    /// without reporting the outcome.
+    /// Records that the crashed process is gone. Returns the listener of each message that the
+    /// process has acknowledged without reporting the outcome.
     pub(crate) fn on_process_ended(&self) -> Vec<&'static str> {
         self.state.lock().on_process_ended()
     }
@@ -98,8 +100,8 @@ impl TestRun {
         self.state.lock().on_restarted(result);
     }
 
-    /// Waits until the application has failed to start after the crash, and returns the reason. If the restart succeeds,
-    /// the wait never ends.
+    /// Waits until the application has failed to start after the crash, and returns the reason. If
+    /// the restart succeeds, the wait never ends.
     pub(crate) async fn restart_failure(&self) -> String {
         self.reach(ProcessState::Dead).await;
         self.state.lock().restart_failure.clone()

@@ -15,7 +15,9 @@ use crate::case::{BACKGROUND, CALLER, Case, FaultKind, StepId, StepKind, Timing}
 
 /// The number of different refusals, and of different failures, that a report shows.
 const MAX_NOTES: usize = 5;
-/// The maximum number of times that the clock is advanced for a retry that the test has not planned. The first advance is 1 s and each further advance doubles, so together they cover about an hour.
+/// The maximum number of times that the clock is advanced for a retry that the test has not
+/// planned. The first advance is 1 s and each further advance doubles, so together they cover about
+/// an hour.
 const MAX_SKIPS: u32 = 12;
 
 /// The state of the application's process.
@@ -47,9 +49,12 @@ pub(crate) struct InjectedFault {
     pub(crate) call: CallId,
     pub(crate) kind: FaultKind,
     pub(crate) timing: Timing,
-    /// Whether the fault ends the whole connection. This is the case for a listener's own connection. Any other connection belongs to a template that the test may be using too, so only the affected call loses that connection.
+    /// Whether the fault ends the whole connection. This is the case for a listener's own
+    /// connection. Any other connection belongs to a template that the test may be using too, so
+    /// only the affected call loses that connection.
     pub(crate) ends_connection: bool,
-    /// Whether the messages that the step would have acknowledged must come again only after a delay.
+    /// Whether the messages that the step would have acknowledged must come again only after a
+    /// delay.
     pub(crate) is_late: bool,
 }
 
@@ -67,7 +72,8 @@ pub(crate) struct RunRecord {
     pub(crate) lines: Vec<Line>,
     /// The faults that the run could have had, in order.
     pub(crate) cases: Vec<Case>,
-    /// The listeners whose steps get no outage, because they miss messages by design while they are disconnected.
+    /// The listeners whose steps get no outage, because they miss messages by design while they are
+    /// disconnected.
     pub(crate) volatile_listeners: Vec<&'static str>,
     /// The effects of the call that each step belongs to, in a run without a fault.
     pub(crate) effects: HashMap<StepId, Vec<String>>,
@@ -76,12 +82,17 @@ pub(crate) struct RunRecord {
     pub(crate) position: Position,
     /// The effects of the call that got the fault, and of each call that has repeated it.
     pub(crate) attempts: Vec<Vec<String>>,
-    /// The later stages of the test whose calls could overtake the affected message if its retry were late. If the retry is late in this run, these are the stages that ran while the message waited.
+    /// The later stages of the test whose calls could overtake the affected message if its retry
+    /// were late. If the retry is late in this run, these are the stages that ran while the message
+    /// waited.
     pub(crate) later_stages: BTreeSet<u32>,
-    /// Whether the harness has ended the delay of a late retry after one of the `later_stages`. If not, a failed assertion only shows that the message was still waiting, and does not reveal a bug.
+    /// Whether the harness has ended the delay of a late retry after one of the `later_stages`. If
+    /// not, a failed assertion only shows that the message was still waiting, and does not reveal a
+    /// bug.
     pub(crate) was_overtaken: bool,
     pub(crate) failed: FailedMessages,
-    /// The production brokers whose rules have applied. `refusals` has the commands that those rules have refused.
+    /// The production brokers whose rules have applied. `refusals` has the commands that those
+    /// rules have refused.
     pub(crate) brokers: Vec<&'static str>,
     pub(crate) refusals: Vec<String>,
     /// The errors of the listeners.
@@ -95,7 +106,8 @@ pub(super) struct State {
     baseline: Baseline,
     /// The kinds of fault that the test has turned off.
     pub(super) excluded: Vec<FaultKind>,
-    /// Whether the queues are in the application's own database, provided that they are in PostgreSQL.
+    /// Whether the queues are in the application's own database, provided that they are in
+    /// PostgreSQL.
     pub(super) shares_database: bool,
     /// The faults that each call could have had. They are collected only in a run without a fault.
     candidates: Vec<(CallId, Case)>,
@@ -103,7 +115,8 @@ pub(super) struct State {
     pub(super) calls: Vec<Call>,
     /// The number of messages that have taken a step, by the step's owner and kind.
     counts: HashMap<(&'static str, StepKind), u64>,
-    /// The number of each message within its destination, in the order in which handlers have first seen them.
+    /// The number of each message within its destination, in the order in which handlers have first
+    /// seen them.
     numbers: HashMap<Option<Destination>, HashMap<MessageId, usize>>,
     received: HashSet<(&'static str, MessageId)>,
     /// The destinations that the application has consumed from.
@@ -120,11 +133,13 @@ pub(super) struct State {
     pub(super) awaited: HashSet<MessageId>,
     /// The id of the outbox's second copy of a row.
     pub(super) copy: Option<MessageId>,
-    /// The message that the fault has sent back to the broker, and its listener. This is set while the broker delays the message.
+    /// The message that the fault has sent back to the broker, and its listener. This is set while
+    /// the broker delays the message.
     pub(super) delayed: Option<(&'static str, MessageId)>,
     /// The number of stages of the test that have ended.
     pub(super) ended_stages: u32,
-    /// Whether the affected message can wait for later stages of the test. This becomes `false` when the test advances the clock.
+    /// Whether the affected message can wait for later stages of the test. This becomes `false`
+    /// when the test advances the clock.
     pub(super) can_be_late: bool,
     /// How often the clock has moved for retries that the test has not planned.
     skips: u32,
@@ -162,7 +177,8 @@ impl State {
 
         for (id, case) in &self.candidates {
             let call = &self.calls[*id];
-            // Skip these faults in a call that the test makes fail on purpose. They would replace the intended failure, and the test may count its failures.
+            // Skip these faults in a call that the test makes fail on purpose. They would replace
+            // the intended failure, and the test may count its failures.
             if !(call.has_failed
                 && matches!(
                     case.kind,
@@ -179,8 +195,9 @@ impl State {
         record
     }
 
-    /// Returns the effects of the call that has the fault, and of each call that repeats it. The list is empty for the
-    /// outbox and for background tasks, because nothing says which of their later calls is a repeat.
+    /// Returns the effects of the call that has the fault, and of each call that repeats it. The
+    /// list is empty for the outbox and for background tasks, because nothing says which of their
+    /// later calls is a repeat.
     fn attempts(&self) -> Vec<Vec<String>> {
         let Some(id) = self.struck_call else {
             return Vec::new();
@@ -221,9 +238,11 @@ impl State {
         self.calls.len() - 1
     }
 
-    /// Adds a handler's call. Also returns whether it comes too late, because its connection or its process is ending.
+    /// Adds a handler's call. Also returns whether it comes too late, because its connection or its
+    /// process is ending.
     pub(super) fn begin(&mut self, mut call: Call, deliveries: &[Delivery]) -> (CallId, bool) {
-        // The worker's previous call is over. A batch that goes back to the broker has no report that would say so.
+        // The worker's previous call is over. A batch that goes back to the broker has no report
+        // that would say so.
         if let Some(previous) = self
             .calls
             .iter_mut()
@@ -287,7 +306,8 @@ impl State {
         text
     }
 
-    /// Returns the call that the current task is working on. `session` is the task's current session.
+    /// Returns the call that the current task is working on. `session` is the task's current
+    /// session.
     pub(super) fn current(&self, session: Option<&Session>) -> Option<CallId> {
         let has_session = |call: &Call| match (&call.session, session) {
             (Some(own), Some(session)) => own.is_same(session),
@@ -298,7 +318,8 @@ impl State {
             .rposition(|call| !call.is_over && (call.is_on_this_task() || has_session(call)))
     }
 
-    /// Returns the call that has `message`. Two subscriptions of one connection can have the same message.
+    /// Returns the call that has `message`. Two subscriptions of one connection can have the same
+    /// message.
     pub(super) fn holder(&self, connection: &ConnectionId, message: &MessageId) -> Option<CallId> {
         let holds = |call: &Call| {
             call.connection.as_ref() == Some(connection) && call.unsettled.contains(message)
@@ -310,7 +331,8 @@ impl State {
         own.or_else(|| self.calls.iter().rposition(holds))
     }
 
-    /// Returns whether a listener gets what is sent to `destination`, directly or as a virtual topic's consumer.
+    /// Returns whether a listener gets what is sent to `destination`, directly or as a virtual
+    /// topic's consumer.
     pub(super) fn is_consumed(&self, destination: &Destination) -> bool {
         let is_virtual_consumer = |source: &Destination| {
             destination.is_topic()
@@ -370,7 +392,8 @@ impl State {
 
     fn inject_fault(&mut self, id: CallId, operation: &Operation<'_>) -> Option<InjectedFault> {
         let call = &self.calls[id];
-        // The commands after a handler's failure are the container's own work, and get no fault. Repeating the call would only repeat the failure.
+        // The commands after a handler's failure are the container's own work, and get no fault.
+        // Repeating the call would only repeat the failure.
         if call.has_failed {
             return None;
         }
@@ -380,7 +403,8 @@ impl State {
         }
 
         let mut faults = vec![(FaultKind::Disconnect, Timing::Before)];
-        // Once the handler has returned, a crash before this step needs no case of its own. It is the same as the crash after the return, or after the previous step.
+        // Once the handler has returned, a crash before this step needs no case of its own. It is
+        // the same as the crash after the return, or after the previous step.
         if call.is_running() || call.worker.is_none() {
             faults.push((FaultKind::Crash, Timing::Before));
         }
@@ -400,7 +424,8 @@ impl State {
             self.take_step(id, operation.action, operation.messages.len(), &faults)?;
         if ends_connection && kind == FaultKind::Disconnect {
             self.loss = Some(id);
-            // If the acknowledgement is lost, the message is redelivered although all of its work is done. This redelivery can also be tested as a late retry.
+            // If the acknowledgement is lost, the message is redelivered although all of its work
+            // is done. This redelivery can also be tested as a late retry.
             if let Some(message) = operation.messages.first()
                 && timing == Timing::Before
                 && self.may_delay(id)
@@ -420,8 +445,8 @@ impl State {
         })
     }
 
-    /// Counts a step that a number of `messages` take together, and that can have the given `faults`. Returns the fault
-    /// that the step gets in this run, if any.
+    /// Counts a step that a number of `messages` take together, and that can have the given
+    /// `faults`. Returns the fault that the step gets in this run, if any.
     pub(super) fn take_step(
         &mut self,
         id: CallId,
@@ -434,7 +459,8 @@ impl State {
             ref connection,
             ..
         } = self.calls[id];
-        // If the call's connection has no listeners, the call is an operator's retry of a dead letter. It gets no fault, because nothing would repeat it automatically.
+        // If the call's connection has no listeners, the call is an operator's retry of a dead
+        // letter. It gets no fault, because nothing would repeat it automatically.
         if connection
             .as_ref()
             .is_some_and(|connection| !self.listener_connections.contains(connection))
@@ -442,7 +468,8 @@ impl State {
             return None;
         }
 
-        // Count messages instead of calls. Batch sizes vary between runs, but each step must have the same number in every run.
+        // Count messages instead of calls. Batch sizes vary between runs, but each step must have
+        // the same number in every run.
         let count = self.counts.entry((owner, action)).or_default();
         let numbers = *count + 1..=*count + messages.max(1) as u64;
         *count = *numbers.end();
@@ -502,7 +529,8 @@ impl State {
         self.excluded.contains(&case.kind) || self.excluded.contains(&case.accepted_as())
     }
 
-    /// Returns the calls that a fault in the call `id` can fail. Any running handler may be awaiting a background task.
+    /// Returns the calls that a fault in the call `id` can fail. Any running handler may be
+    /// awaiting a background task.
     pub(super) fn affected_by(&self, id: CallId) -> Vec<CallId> {
         if self.calls[id].owner != BACKGROUND {
             return vec![id];
@@ -540,8 +568,8 @@ impl State {
         Some(holder)
     }
 
-    /// Records that `messages` have been returned to the broker or dead-lettered. Returns their call if the fault has
-    /// interrupted it.
+    /// Records that `messages` have been returned to the broker or dead-lettered. Returns their
+    /// call if the fault has interrupted it.
     pub(super) fn on_release(
         &mut self,
         connection: &ConnectionId,
@@ -653,14 +681,17 @@ impl State {
             id: message.clone(),
             body,
         });
-        // If the retry has no delay, another worker can receive the message before the first worker has reported its failure.
+        // If the retry has no delay, another worker can receive the message before the first worker
+        // has reported its failure.
         let is_retry = |later: &Call| later.owner == call.owner && later.messages.contains(message);
         if status == FailureStatus::Retrying && self.calls[id + 1..].iter().any(is_retry) {
             self.record.failed.forget_latest();
         }
     }
 
-    /// Returns whether the message of a call may use up an attempt and be overtaken. It may not if the test makes the listener retry on purpose, because the test would not expect the extra attempt.
+    /// Returns whether the message of a call may use up an attempt and be overtaken. It may not if
+    /// the test makes the listener retry on purpose, because the test would not expect the extra
+    /// attempt.
     fn may_delay(&self, id: CallId) -> bool {
         let call = &self.calls[id];
         call.is_retriable
@@ -668,7 +699,8 @@ impl State {
             && !self.baseline.has_retries(call.owner)
     }
 
-    /// Returns whether the call has failed because of the fault, and has a single message that now waits for its retry.
+    /// Returns whether the call has failed because of the fault, and has a single message that now
+    /// waits for its retry.
     ///
     /// All other messages that the fault has interrupted are redelivered at once.
     pub(super) fn delays_retry(&self, id: CallId) -> bool {
@@ -704,7 +736,8 @@ impl State {
 
         let is_waiting =
             self.record.fault.is_some() && self.baseline.has_unplanned_retry(&self.record.failed);
-        // Do not advance the clock while a handler is running. That handler may be about to fix whatever made the message fail.
+        // Do not advance the clock while a handler is running. That handler may be about to fix
+        // whatever made the message fail.
         if !is_waiting || self.skips == MAX_SKIPS || self.calls.iter().any(Call::is_under_way) {
             return None;
         }
@@ -721,7 +754,8 @@ impl State {
         *self.process_state.borrow() == ProcessState::Dying
     }
 
-    /// Returns whether the test has turned off `repeat`. A listener's crash then must not make the test repeat a call either.
+    /// Returns whether the test has turned off `repeat`. A listener's crash then must not make the
+    /// test repeat a call either.
     pub(super) fn spares_caller(&self) -> bool {
         self.excluded.contains(&FaultKind::Repeat)
     }
@@ -764,7 +798,8 @@ pub(super) fn add_note(notes: &mut Vec<String>, text: String) {
     }
 }
 
-/// Returns the text with which a report shows `operation`. `timing` says when the operation fails, and is `None` if it succeeds.
+/// Returns the text with which a report shows `operation`. `timing` says when the operation fails,
+/// and is `None` if it succeeds.
 fn describe(operation: &Operation<'_>, timing: Option<Timing>) -> Option<String> {
     Some(match (operation.action, operation.destination, timing) {
         (StepKind::Send, Some(to), None) => sent_to(to),

@@ -1,8 +1,14 @@
-//! The rules for leases, which the PostgreSQL provider and the data sources share. The rules do no I/O.
+//! The rules for leases, which the PostgreSQL provider and the data sources share. The rules do no
+//! I/O.
 //!
-//! A *lease* is a database row that its holder renews regularly. The lease ends only when somebody deletes the row, so only the database knows whether the lease is still valid. The rules decide what a holder may do between two answers from the database, and when another instance may delete the row.
+//! A *lease* is a database row that its holder renews regularly. The lease ends only when somebody
+//! deletes the row, so only the database knows whether the lease is still valid. The rules decide
+//! what a holder may do between two answers from the database, and when another instance may delete
+//! the row.
 //!
-//! The rules do not distinguish between kinds of failure. A lost socket, for example, matters only if it delays the next renewal. The database's clock can jump, so each instance measures time with its own monotonic clock.
+//! The rules do not distinguish between kinds of failure. A lost socket, for example, matters only
+//! if it delays the next renewal. The database's clock can jump, so each instance measures time
+//! with its own monotonic clock.
 
 #[cfg(test)]
 mod simulation;
@@ -27,7 +33,8 @@ pub fn renewal_interval(length: Duration) -> Duration {
     (length / 5).min(MAX_RENEWAL_INTERVAL)
 }
 
-/// Returns how long a renewal may go unanswered before a second renewal starts in parallel, on a new connection.
+/// Returns how long a renewal may go unanswered before a second renewal starts in parallel, on a
+/// new connection.
 #[must_use]
 pub fn patience(length: Duration) -> Duration {
     2 * renewal_interval(length)
@@ -35,15 +42,19 @@ pub fn patience(length: Duration) -> Duration {
 
 /// Returns the longest gap between renewals that still counts as on time.
 ///
-/// The gap is measured from sending one renewal to receiving the answer to the next renewal. After an outage, a live instance also renews within this time.
+/// The gap is measured from sending one renewal to receiving the answer to the next renewal. After
+/// an outage, a live instance also renews within this time.
 #[must_use]
 pub fn max_gap(length: Duration) -> Duration {
     renewal_interval(length) + patience(length)
 }
 
-/// Returns how long a lease must be overdue (see [`LeaseRow::missed_for`]) before any instance may end it.
+/// Returns how long a lease must be overdue (see [`LeaseRow::missed_for`]) before any instance may
+/// end it.
 ///
-/// Normally, an instance must watch a lease for the lease's whole length before ending it. Instances that keep crashing never live that long, so without this limit they would never take over from each other.
+/// Normally, an instance must watch a lease for the lease's whole length before ending it.
+/// Instances that keep crashing never live that long, so without this limit they would never take
+/// over from each other.
 #[must_use]
 pub fn max_missed(length: Duration) -> Duration {
     length.saturating_mul(MAX_MISSED_LEASES)
@@ -54,12 +65,14 @@ pub fn max_missed(length: Duration) -> Duration {
 pub struct Renewal {
     /// The length of the lease.
     pub length: Duration,
-    /// When the latest successful renewal was sent. No other instance can have seen the renewal before this time.
+    /// When the latest successful renewal was sent. No other instance can have seen the renewal
+    /// before this time.
     pub sent_at: Instant,
 }
 
 impl Renewal {
-    /// Returns the time from which the holder must not start new work. This time is well before any other instance can end the lease.
+    /// Returns the time from which the holder must not start new work. This time is well before any
+    /// other instance can end the lease.
     #[must_use]
     pub fn in_doubt_from(&self) -> Instant {
         self.sent_at + (self.length * 4 / 5).min(MAX_TIME_UNTIL_DOUBT)
@@ -71,7 +84,8 @@ impl Renewal {
         now >= self.in_doubt_from()
     }
 
-    /// Returns the time at which the holder cancels work that must never run on two instances at once.
+    /// Returns the time at which the holder cancels work that must never run on two instances at
+    /// once.
     ///
     /// The last tenth of the lease is left for the cancellation to complete.
     #[must_use]
@@ -80,7 +94,8 @@ impl Renewal {
     }
 }
 
-/// The row of a lease. An instance reads the rows of the other instances each time that it renews its own lease.
+/// The row of a lease. An instance reads the rows of the other instances each time that it renews
+/// its own lease.
 #[derive(Clone, Debug)]
 pub struct LeaseRow<Id> {
     /// The row's key.
@@ -91,7 +106,8 @@ pub struct LeaseRow<Id> {
     pub length: Duration,
     /// How long the lease has been known to be overdue, by the database's clock.
     ///
-    /// The time starts when an instance first notices that a whole lease length has passed without a renewal. An outage that has prevented the renewal does not count.
+    /// The time starts when an instance first notices that a whole lease length has passed without
+    /// a renewal. An outage that has prevented the renewal does not count.
     pub missed_for: Duration,
 }
 
@@ -103,7 +119,8 @@ pub struct LeaseMonitor<Id> {
     own: Renewal,
     /// The time since which every renewal of this instance has been on time.
     on_time_since: Instant,
-    /// The leases of the other instances, each with the time at which its current version was first seen.
+    /// The leases of the other instances, each with the time at which its current version was first
+    /// seen.
     others: HashMap<Id, (LeaseRow<Id>, Instant)>,
 }
 
@@ -154,7 +171,11 @@ impl<Id: Clone + Eq + Hash> LeaseMonitor<Id> {
 
     /// Returns the leases that this instance may end.
     ///
-    /// A missing renewal does not prove that the holder is dead, because nobody can renew during an outage or while a connection pooler is full. This instance therefore ends a lease only if its own renewals have been on time for the whole length of that lease. Those renewals prove that the database was available. The proof is not needed once a lease has been overdue for [`max_missed`].
+    /// A missing renewal does not prove that the holder is dead, because nobody can renew during an
+    /// outage or while a connection pooler is full. This instance therefore ends a lease only if
+    /// its own renewals have been on time for the whole length of that lease. Those renewals prove
+    /// that the database was available. The proof is not needed once a lease has been overdue for
+    /// [`max_missed`].
     #[must_use]
     pub fn lapsed(&self, now: Instant) -> Vec<LeaseRow<Id>> {
         let mut lapsed = Vec::new();

@@ -12,7 +12,8 @@ const SEEDS: u64 = 100;
 #[derive(Clone, Copy, PartialEq)]
 enum Network {
     Healthy,
-    /// The SQL statements of all instances are delayed, as they are when a connection pooler has no free connection.
+    /// The SQL statements of all instances are delayed, as they are when a connection pooler has no
+    /// free connection.
     Queueing,
     /// The SQL statements of all instances are lost.
     Silent,
@@ -22,7 +23,8 @@ enum Network {
 
 struct Row {
     length: Duration,
-    /// The time of the latest renewal. All times in a row are in milliseconds, and come from the database's clock.
+    /// The time of the latest renewal. All times in a row are in milliseconds, and come from the
+    /// database's clock.
     renewed_at: i64,
     missed_at: Option<i64>,
     has_ended: bool,
@@ -41,7 +43,8 @@ struct World {
     draws: u64,
     now: Instant,
     database_time: i64,
-    /// The length of the leases that begin from now on. It can exceed `LENGTH`, because the lease of a recurring job is longer than the lease of the instance that runs the job.
+    /// The length of the leases that begin from now on. It can exceed `LENGTH`, because the lease
+    /// of a recurring job is longer than the lease of the instance that runs the job.
     length: Duration,
     rows: Vec<Row>,
     processes: Vec<Process>,
@@ -138,7 +141,8 @@ impl World {
         if network == Network::Silent || network == Network::Without(index) {
             process.in_flight = None;
         } else if network != Network::Queueing && !is_slow {
-            // `poll` ends the lapsed leases of other instances. A real instance polls and renews on separate connections, so its poll can reach the database before its renewal does.
+            // `poll` ends the lapsed leases of other instances. A real instance polls and renews on
+            // separate connections, so its poll can reach the database before its renewal does.
             self.poll(index);
             self.renew(index);
         }
@@ -252,7 +256,8 @@ fn instances_that_never_live_for_a_whole_lease_still_take_over() {
     }
 }
 
-/// When the database's clock jumps, live instances keep their leases, and a dead instance still loses its lease.
+/// When the database's clock jumps, live instances keep their leases, and a dead instance still
+/// loses its lease.
 #[test]
 fn steps_of_the_database_clock_evict_nobody_and_protect_no_dead_instance() {
     const HOUR_MILLIS: u64 = 3_600_000;

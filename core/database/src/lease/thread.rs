@@ -1,4 +1,5 @@
-//! Runs lease renewals on a separate thread, so that no lease is lost when a handler blocks the application's runtime.
+//! Runs lease renewals on a separate thread, so that no lease is lost when a handler blocks the
+//! application's runtime.
 
 use std::{io, thread};
 
@@ -6,7 +7,8 @@ use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tracing::dispatcher;
 
-/// Runs `renewals` on a new thread with its own runtime. The thread stops when `renewals` completes or the returned future is dropped.
+/// Runs `renewals` on a new thread with its own runtime. The thread stops when `renewals` completes
+/// or the returned future is dropped.
 ///
 /// # Errors
 /// Fails if the thread cannot start, or panics.
@@ -32,7 +34,8 @@ pub async fn run_on_own_thread(
                 .build()
                 .map(|runtime| {
                     runtime.block_on(until_dropped);
-                    // A name lookup may hang, so the thread does not wait for the runtime's blocking tasks.
+                    // A name lookup may hang, so the thread does not wait for the runtime's
+                    // blocking tasks.
                     runtime.shutdown_background();
                 });
             _ = done.send(result);

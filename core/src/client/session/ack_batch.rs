@@ -1,19 +1,21 @@
 //! Batches acknowledgements into ranges.
 //!
-//! By default, a batch lasts only while a listener's task keeps running, and is sent as soon as the task
-//! suspends. A handler that waits for I/O therefore never delays the acks of earlier messages. `DupsOk` and
-//! `jms.optimizeAcknowledge` only change when a batch is flushed (see [`super::ack_policy::AckBatching`]).
+//! By default, a batch lasts only while a listener's task keeps running, and is sent as soon as the
+//! task suspends. A handler that waits for I/O therefore never delays the acks of earlier messages.
+//! `DupsOk` and `jms.optimizeAcknowledge` only change when a batch is flushed (see
+//! [`super::ack_policy::AckBatching`]).
 //!
-//! The application sees a message as settled once its ack is in the batch. The message is redelivered only if
-//! a crash or connection loss prevents the batch from reaching the broker.
+//! The application sees a message as settled once its ack is in the batch. The message is
+//! redelivered only if a crash or connection loss prevents the batch from reaching the broker.
 //!
 //! Invariants:
 //!
 //! - A consumer flushes its batch before it sends any other ack and before it closes.
 //! - A range never includes an unsettled delivery.
 //! - The batch is flushed before the prefetch window fills up.
-//! - The ack for a redelivered message is sent immediately. If the ack were batched, repeated crashes could
-//!   lose it every time, and the broker would eventually dead-letter a successfully processed message.
+//! - The ack for a redelivered message is sent immediately. If the ack were batched, repeated
+//!   crashes could lose it every time, and the broker would eventually dead-letter a successfully
+//!   processed message.
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -80,8 +82,8 @@ impl SessionInner {
         self.flush_with_receipts(subscription, tracker)
     }
 
-    /// Sends any `MarkDelivered` commands and batched acks that are due. Called before a consumer waits for
-    /// messages.
+    /// Sends any `MarkDelivered` commands and batched acks that are due. Called before a consumer
+    /// waits for messages.
     pub(in crate::client) fn before_wait(&self, subscription: SubscriptionId) {
         let state = &mut *self.state.lock();
         if let Some(tracker) = state.subscriptions.get_mut(&subscription) {
@@ -90,10 +92,12 @@ impl SessionInner {
         }
     }
 
-    /// Acknowledges deliveries without waiting for the broker. Skips those that are already settled.
+    /// Acknowledges deliveries without waiting for the broker. Skips those that are already
+    /// settled.
     ///
-    /// Returns `true` if the batch has been flushed and the prefetch buffer is not empty. A listener should then
-    /// yield to the runtime, so that the provider's task can run and transmit the acks.
+    /// Returns `true` if the batch has been flushed and the prefetch buffer is not empty. A
+    /// listener should then yield to the runtime, so that the provider's task can run and transmit
+    /// the acks.
     pub(in crate::client) fn acknowledge_batched(
         &self,
         subscription: SubscriptionId,
@@ -105,7 +109,8 @@ impl SessionInner {
         };
 
         let mut has_acks = false;
-        // Delivery numbers can jump after a reconnect, so the range may be far larger than the set of unsettled deliveries. Iterate over the set instead of the range.
+        // Delivery numbers can jump after a reconnect, so the range may be far larger than the set
+        // of unsettled deliveries. Iterate over the set instead of the range.
         while let Some(number) = tracker.unsettled.pop_first_in(numbers.clone()) {
             tracker.batched.insert(number);
             has_acks = true;
@@ -115,8 +120,8 @@ impl SessionInner {
         }
 
         self.flush_if_due(subscription, tracker);
-        // A receive flushes the batch only before it starts waiting, so a receive that is already waiting
-        // will not flush this ack.
+        // A receive flushes the batch only before it starts waiting, so a receive that is already
+        // waiting will not flush this ack.
         if tracker.unsettled.is_empty() && tracker.is_idle() {
             self.flush_on_idle(subscription, tracker);
         }
@@ -131,7 +136,8 @@ impl SessionInner {
         should_yield
     }
 
-    /// Acknowledges all unsettled deliveries of one consumer, without asking the broker for a response.
+    /// Acknowledges all unsettled deliveries of one consumer, without asking the broker for a
+    /// response.
     pub(super) fn acknowledge_consumer_oneway(&self, subscription: SubscriptionId) {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
@@ -168,7 +174,8 @@ impl SessionInner {
             ..
         } = *tracker.batching();
         let is_listener_running = self.is_listener_running.load(Ordering::Relaxed);
-        // A listener flushes the batch when its task suspends. If the task is already suspended, the listener will not flush this ack.
+        // A listener flushes the batch when its task suspends. If the task is already suspended,
+        // the listener will not flush this ack.
         let is_suspended = flush_point == FlushPoint::Suspension && !is_listener_running;
 
         let mut is_due = tracker.has_redelivered
@@ -188,7 +195,8 @@ impl SessionInner {
         is_due
     }
 
-    /// Flushes the batch if the number of batched acks plus unsettled deliveries has reached the batch size.
+    /// Flushes the batch if the number of batched acks plus unsettled deliveries has reached the
+    /// batch size.
     ///
     /// Unsettled deliveries are included because they also occupy the prefetch window.
     #[inline]
@@ -203,7 +211,8 @@ impl SessionInner {
         }
     }
 
-    /// Flushes an idle consumer's batched acks, so that processed messages are not redelivered after a crash.
+    /// Flushes an idle consumer's batched acks, so that processed messages are not redelivered
+    /// after a crash.
     pub(super) fn flush_on_idle(
         &self,
         subscription: SubscriptionId,
@@ -214,8 +223,8 @@ impl SessionInner {
         }
     }
 
-    /// Sends the batched acks as one-way commands. Requesting a response would make ActiveMQ fsync once per
-    /// acknowledged message.
+    /// Sends the batched acks as one-way commands. Requesting a response would make ActiveMQ fsync
+    /// once per acknowledged message.
     pub(super) fn flush_batch(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         self.drain_batch(subscription, tracker, |ack| {
             self.connection.submit_oneway(ack)

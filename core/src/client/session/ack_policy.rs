@@ -1,5 +1,5 @@
-//! Derives a consumer's flow-control and ack-batching settings from its acknowledgement mode, destination
-//! type and prefetch size.
+//! Derives a consumer's flow-control and ack-batching settings from its acknowledgement mode,
+//! destination type and prefetch size.
 
 use std::time::{Duration, Instant};
 
@@ -7,17 +7,18 @@ use super::AcknowledgeMode;
 use crate::client::factory::OptimizeAcknowledge;
 use crate::provider::Credit;
 
-/// The longest time that an ack is batched by default, while a listener handles messages without suspending.
+/// The longest time that an ack is batched by default, while a listener handles messages without
+/// suspending.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(1);
 
-/// A consumer's acknowledgement settings. The prefetch size can change at run time, so the methods take it as
-/// an argument.
+/// A consumer's acknowledgement settings. The prefetch size can change at run time, so the methods
+/// take it as an argument.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::client) struct AckPolicy {
     pub(super) mode: AcknowledgeMode,
     pub(super) is_topic: bool,
-    /// Whether the extension of the prefetch window is limited to half the prefetch size. The limit applies
-    /// in `Client` and `Individual` mode.
+    /// Whether the extension of the prefetch window is limited to half the prefetch size. The limit
+    /// applies in `Client` and `Individual` mode.
     pub(super) is_bounded: bool,
     pub(super) optimize: Option<OptimizeAcknowledge>,
 }
@@ -27,8 +28,8 @@ pub(in crate::client) struct AckPolicy {
 pub(super) struct AckBatching {
     /// Number of acks that triggers a flush.
     pub(super) batch_size: u64,
-    /// Maximum time between flushes of the ack batch. This limit is checked only when an ack is added to the
-    /// batch, not on a timer.
+    /// Maximum time between flushes of the ack batch. This limit is checked only when an ack is
+    /// added to the batch, not on a timer.
     pub(super) timeout: Option<Duration>,
     pub(super) flush_point: FlushPoint,
 }
@@ -43,7 +44,8 @@ impl AckBatching {
 /// The event that flushes an ack batch before it is full or has timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlushPoint {
-    /// The listener suspends or its prefetch buffer is empty. Acks from outside a listener are not batched.
+    /// The listener suspends or its prefetch buffer is empty. Acks from outside a listener are not
+    /// batched.
     Suspension,
     /// The prefetch buffer is empty.
     Idle,
@@ -71,8 +73,8 @@ impl AckPolicy {
         }
     }
 
-    /// Returns the maximum number of messages by which the prefetch window can be extended, or `None` if
-    /// there is no limit.
+    /// Returns the maximum number of messages by which the prefetch window can be extended, or
+    /// `None` if there is no limit.
     pub(super) fn extension(self, prefetch: u32) -> Option<u32> {
         match self.mode {
             // Batches are flushed before they fill the window, so no extension is needed.
@@ -80,12 +82,14 @@ impl AckPolicy {
             AcknowledgeMode::Client | AcknowledgeMode::Individual => {
                 self.is_bounded.then(|| prefetch.div_ceil(2))
             }
-            // A transaction acknowledges its messages only when it commits. With a limit, a transaction that needs more messages than the window allows would wait forever.
+            // A transaction acknowledges its messages only when it commits. With a limit, a
+            // transaction that needs more messages than the window allows would wait forever.
             AcknowledgeMode::Transacted => None,
         }
     }
 
-    /// Returns how many messages the application receives before the consumer sends `MarkDelivered` to extend its prefetch window.
+    /// Returns how many messages the application receives before the consumer sends `MarkDelivered`
+    /// to extend its prefetch window.
     ///
     /// Returns `None` if the window is never extended.
     pub(super) fn report_threshold(self, prefetch: u32) -> Option<u64> {
@@ -97,7 +101,8 @@ impl AckPolicy {
         }
     }
 
-    /// Returns the batching settings. `DupsOk` and `jms.optimizeAcknowledge` do not apply to pull consumers.
+    /// Returns the batching settings. `DupsOk` and `jms.optimizeAcknowledge` do not apply to pull
+    /// consumers.
     pub(super) fn batching(self, prefetch: u32) -> AckBatching {
         let half = u64::from(prefetch.div_ceil(2));
         match (self.mode, self.optimize) {
@@ -122,8 +127,8 @@ impl AckPolicy {
         }
     }
 
-    /// Returns the interval at which a timer flushes the batched acks, or `None` if the consumer needs no
-    /// timer.
+    /// Returns the interval at which a timer flushes the batched acks, or `None` if the consumer
+    /// needs no timer.
     pub(super) fn interval(self, prefetch: u32) -> Option<Duration> {
         match self.batching(prefetch).flush_point {
             FlushPoint::Never => self.optimize?.interval,

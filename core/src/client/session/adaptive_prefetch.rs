@@ -1,6 +1,8 @@
 //! Adapts a consumer's prefetch size to the speed of its application.
 //!
-//! A fast consumer needs a large prefetch to hide the round trip to the broker. A slow consumer needs a small prefetch, so that messages do not wait in its buffer while other consumers are idle.
+//! A fast consumer needs a large prefetch to hide the round trip to the broker. A slow consumer
+//! needs a small prefetch, so that messages do not wait in its buffer while other consumers are
+//! idle.
 
 use std::time::{Duration, Instant};
 
@@ -8,22 +10,24 @@ use std::time::{Duration, Instant};
 const BUFFERED_WORK: Duration = Duration::from_millis(100);
 /// The largest prefetch size, which is ActiveMQ's default for queues.
 const MAX_MESSAGES: u32 = 1_000;
-/// The maximum total size of a consumer's prefetched messages. ActiveMQ does not limit prefetch by size.
+/// The maximum total size of a consumer's prefetched messages. ActiveMQ does not limit prefetch by
+/// size.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum factor by which the prefetch size can grow or shrink in one adjustment.
 ///
 /// This limits the effect of an unusually fast or slow message.
 const MAX_STEP_FACTOR: u32 = 4;
 
-/// Computes a consumer's prefetch size from the measured processing time, which is the time from receiving
-/// one message to requesting the next.
+/// Computes a consumer's prefetch size from the measured processing time, which is the time from
+/// receiving one message to requesting the next.
 #[derive(Debug)]
 pub(super) struct AdaptivePrefetch {
     minimum: u32,
     maximum: u32,
     /// Whether only successfully processed messages may increase the prefetch.
     ///
-    /// This is set if the broker counts how often a message is returned to it, and may drop the message because of that count. Even a message that was only prefetched is then at risk.
+    /// This is set if the broker counts how often a message is returned to it, and may drop the
+    /// message because of that count. Even a message that was only prefetched is then at risk.
     is_cautious: bool,
     /// The current busy period, or `None` while the application waits for a message.
     busy: Option<Busy>,
@@ -42,8 +46,8 @@ struct Busy {
 }
 
 impl AdaptivePrefetch {
-    /// Creates the state for a new consumer. The prefetch size never exceeds `limit`, even if `minimum` is
-    /// higher.
+    /// Creates the state for a new consumer. The prefetch size never exceeds `limit`, even if
+    /// `minimum` is higher.
     pub(super) fn new(minimum: u32, limit: Option<u32>) -> Self {
         let maximum = limit.unwrap_or(MAX_MESSAGES).min(MAX_MESSAGES);
         Self {
@@ -57,7 +61,8 @@ impl AdaptivePrefetch {
         }
     }
 
-    /// Creates the state for a broker that [limits returns](crate::provider::Profile::limits_returns).
+    /// Creates the state for a broker that
+    /// [limits returns](crate::provider::Profile::limits_returns).
     pub(super) fn cautious(limit: u32) -> Self {
         Self {
             is_cautious: true,
@@ -67,7 +72,8 @@ impl AdaptivePrefetch {
 
     /// Records that the application has released a message.
     ///
-    /// A cautious consumer then restarts its measurement. During an outage, handlers fail quickly, and that speed must not increase the prefetch.
+    /// A cautious consumer then restarts its measurement. During an outage, handlers fail quickly,
+    /// and that speed must not increase the prefetch.
     pub(super) fn on_release(&mut self) {
         if self.is_cautious {
             *self = Self::cautious(self.maximum);
@@ -85,7 +91,8 @@ impl AdaptivePrefetch {
 
     /// Records that the application has called `receive`.
     ///
-    /// `bytes` is the size of the message that it got, or `None` if no message was available. Returns the new prefetch size if it should change from `current`.
+    /// `bytes` is the size of the message that it got, or `None` if no message was available.
+    /// Returns the new prefetch size if it should change from `current`.
     #[inline]
     pub(super) fn on_request(
         &mut self,
@@ -131,7 +138,8 @@ impl AdaptivePrefetch {
         let ideal = u32::try_from(BUFFERED_WORK.as_nanos() / per_message.as_nanos().max(1))
             .unwrap_or(u32::MAX);
 
-        // The prefetch includes the message that is being processed. With a prefetch of 1, each message would therefore wait for a round trip to the broker.
+        // The prefetch includes the message that is being processed. With a prefetch of 1, each
+        // message would therefore wait for a round trip to the broker.
         let least = if per_message < 2 * BUFFERED_WORK {
             2
         } else {
@@ -157,7 +165,8 @@ impl AdaptivePrefetch {
 mod tests {
     use super::*;
 
-    /// Simulates a consumer that waits one second for each message of size `bytes`, then processes it for the next of `durations_micros`.
+    /// Simulates a consumer that waits one second for each message of size `bytes`, then processes
+    /// it for the next of `durations_micros`.
     ///
     /// The prefetch size starts at `initial`. Returns each new prefetch size, in order.
     fn changes(

@@ -1,6 +1,8 @@
 //! Measures how long a handler's sends are blocked.
 //!
-//! The listener's status uses this time to show back pressure. The time does not count towards the handler's timeout. The timeout also excludes waits for a database connection or a lock that other handlers hold.
+//! The listener's status uses this time to show back pressure. The time does not count towards the
+//! handler's timeout. The timeout also excludes waits for a database connection or a lock that
+//! other handlers hold.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +12,8 @@ use tokio::time::Instant;
 
 /// The shortest wait that counts as blocked.
 ///
-/// A shorter wait is the normal cost of a send and counts towards the timeout, so a handler that sends in an endless loop still times out.
+/// A shorter wait is the normal cost of a send and counts towards the timeout, so a handler that
+/// sends in an endless loop still times out.
 const MIN_BLOCKED_WAIT: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
@@ -24,7 +27,8 @@ pub struct BlockedTime(Arc<Mutex<Waits>>);
 #[derive(Debug, Default)]
 struct Waits {
     pending_sends: usize,
-    /// The start of the current wait. A wait starts with the first pending send, and starts again whenever the broker answers a send.
+    /// The start of the current wait. A wait starts with the first pending send, and starts again
+    /// whenever the broker answers a send.
     since: Option<Instant>,
     earlier: Duration,
     /// When the current call of [`BlockedTime::exclude`] began.
@@ -43,7 +47,8 @@ impl BlockedTime {
         CURRENT.try_with(Self::clone).ok()
     }
 
-    /// Runs `wait` without counting its duration towards the calling handler's timeout. Calls must not overlap.
+    /// Runs `wait` without counting its duration towards the calling handler's timeout. Calls must
+    /// not overlap.
     pub async fn exclude<F: Future>(wait: F) -> F::Output {
         let _excluded = Self::current().map(ExcludedWait::begin);
         wait.await

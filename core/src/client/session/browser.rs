@@ -13,11 +13,11 @@ use crate::provider::{Command, Dispatch};
 
 /// Iterates over the messages in a queue, in delivery order, without consuming them.
 ///
-/// The browser sees the messages that were in the queue when the browser was created, including in-flight and
-/// delayed messages. It skips any message that has since been removed.
+/// The browser sees the messages that were in the queue when the browser was created, including
+/// in-flight and delayed messages. It skips any message that has since been removed.
 ///
-/// A browser prefetches a bounded number of messages. It works even if the connection has not been started.
-/// The browser keeps its session alive and closes when dropped.
+/// A browser prefetches a bounded number of messages. It works even if the connection has not been
+/// started. The browser keeps its session alive and closes when dropped.
 #[derive(Debug)]
 pub struct QueueBrowser {
     session: Session,
@@ -44,12 +44,12 @@ impl QueueBrowser {
         }
     }
 
-    /// Returns the next message. Returns `None` at the end of the queue, or if the browser is closed during
-    /// the call. Cancel safe.
+    /// Returns the next message. Returns `None` at the end of the queue, or if the browser is
+    /// closed during the call. Cancel safe.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the browser is already closed, or [`JmsError::Provider`] if the
-    /// connection is lost.
+    /// Returns [`JmsError::IllegalState`] if the browser is already closed, or
+    /// [`JmsError::Provider`] if the connection is lost.
     pub async fn next(&mut self) -> Result<Option<Message>, JmsError> {
         const OPERATION: &str = "browse";
         self.session.inner().check_open(OPERATION)?;
@@ -64,7 +64,8 @@ impl QueueBrowser {
             // Register for notification before checking the buffer, to avoid a lost wakeup.
             changed.as_mut().enable();
 
-            // Read the flag before popping, or a final message that arrives in between would be missed.
+            // Read the flag before popping, or a final message that arrives in between would be
+            // missed.
             let is_complete = buffer.is_complete();
             match buffer.pop(|_| true) {
                 Ok(Some(dispatch)) => {

@@ -1,4 +1,5 @@
-//! Redirects a session's sends to a buffer, from which the caller writes them to a transactional outbox.
+//! Redirects a session's sends to a buffer, from which the caller writes them to a transactional
+//! outbox.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ pub struct SendCapture(Session);
 pub impl Session {
     /// Buffers all sends instead of submitting them to the provider.
     ///
-    /// Until the guard is dropped, the session also rejects acknowledgements and commits, because the buffered sends are not durable yet.
+    /// Until the guard is dropped, the session also rejects acknowledgements and commits, because
+    /// the buffered sends are not durable yet.
     fn capture_sends(&self) -> SendCapture {
         self.inner.state.lock().captured = Some(Vec::new());
         SendCapture(self.clone())

@@ -22,7 +22,9 @@ impl SessionInner {
     pub(super) async fn close(&self) -> Result<(), JmsError> {
         self.begin_close();
         self.handlers.wait_until_idle().await;
-        // Wait until the session's owner has decided the outcome of the earlier messages. The result can be ignored: an error only means that a handler's work must not take effect, and the earlier messages are decided in either case.
+        // Wait until the session's owner has decided the outcome of the earlier messages. The
+        // result can be ignored: an error only means that a handler's work must not take effect,
+        // and the earlier messages are decided in either case.
         _ = self.take_turn("close", Access::Follow).await;
 
         if self.phase.swap(CLOSED, Ordering::AcqRel) == CLOSED {

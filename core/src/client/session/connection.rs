@@ -9,11 +9,12 @@ use crate::id::{SessionId, TransactionId, Xid};
 use crate::provider::{Capability, Cause, Command};
 
 impl Connection {
-    /// Creates a session with the given acknowledgement mode. Dropping the future closes the new session.
+    /// Creates a session with the given acknowledgement mode. Dropping the future closes the new
+    /// session.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the connection is closed, or [`JmsError::Unsupported`] if the provider
-    /// does not support `mode`.
+    /// Returns [`JmsError::IllegalState`] if the connection is closed, or [`JmsError::Unsupported`]
+    /// if the provider does not support `mode`.
     pub async fn create_session(&self, mode: AcknowledgeMode) -> Result<Session, JmsError> {
         self.inner().check_open("create_session")?;
 
@@ -36,11 +37,12 @@ impl Connection {
         Ok(session)
     }
 
-    /// Creates a session for distributed (XA) transactions. Dropping the future closes the new session.
+    /// Creates a session for distributed (XA) transactions. Dropping the future closes the new
+    /// session.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the connection is closed, or [`JmsError::Unsupported`] if the provider
-    /// does not support XA transactions.
+    /// Returns [`JmsError::IllegalState`] if the connection is closed, or [`JmsError::Unsupported`]
+    /// if the provider does not support XA transactions.
     pub async fn create_xa_session(&self) -> Result<XaSession, JmsError> {
         if !self.inner().supports(Capability::DistributedTransactions) {
             return Err(JmsError::Unsupported(Capability::DistributedTransactions));

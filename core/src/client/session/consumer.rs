@@ -21,7 +21,8 @@ use crate::id::SubscriptionId;
 
 /// Receives messages from a destination (JMS `MessageConsumer`).
 ///
-/// Dropping a consumer closes it. Its prefetched messages are requeued with their delivery count unchanged.
+/// Dropping a consumer closes it. Its prefetched messages are requeued with their delivery count
+/// unchanged.
 ///
 /// ```
 /// use corriere::core::{Destination, JmsError, Session};
@@ -64,18 +65,20 @@ impl Consumer {
 
     /// Waits for the next message. Returns `None` if the consumer is closed while waiting.
     ///
-    /// In `Auto` and `DupsOk` mode, the message is acknowledged on receipt. It is therefore not redelivered
-    /// if the application then fails to process it (Jakarta Messaging 3.1, section 6.2.10).
+    /// In `Auto` and `DupsOk` mode, the message is acknowledged on receipt. It is therefore not
+    /// redelivered if the application then fails to process it (Jakarta Messaging 3.1, section
+    /// 6.2.10).
     ///
-    /// Acks are sent in batches if this is a topic consumer in `DupsOk` mode, or if `jms.optimizeAcknowledge`
-    /// is set. If the client crashes before it sends a batch, the affected messages may be redelivered.
+    /// Acks are sent in batches if this is a topic consumer in `DupsOk` mode, or if
+    /// `jms.optimizeAcknowledge` is set. If the client crashes before it sends a batch, the
+    /// affected messages may be redelivered.
     ///
-    /// This method is cancel safe: dropping the future does not lose a message or increment its delivery
-    /// count.
+    /// This method is cancel safe: dropping the future does not lose a message or increment its
+    /// delivery count.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the consumer is already closed or has a message listener, or
-    /// [`JmsError::Provider`] if the connection is lost.
+    /// Returns [`JmsError::IllegalState`] if the consumer is already closed or has a message
+    /// listener, or [`JmsError::Provider`] if the connection is lost.
     pub async fn receive(&self) -> Result<Option<Delivery>, JmsError> {
         self.next("receive", self.is_auto_ack(), Wait::Forever)
             .await
@@ -83,7 +86,8 @@ impl Consumer {
 
     /// Waits up to `timeout` for a message and returns `None` if none arrives.
     ///
-    /// If `timeout` is zero, this method does not wait, which differs from JMS. This method is cancel safe.
+    /// If `timeout` is zero, this method does not wait, which differs from JMS. This method is
+    /// cancel safe.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -94,7 +98,8 @@ impl Consumer {
 
     /// Returns the next message if one is available now.
     ///
-    /// If the prefetch buffer is empty, this method polls the broker before it returns `None`. Cancel safe.
+    /// If the prefetch buffer is empty, this method polls the broker before it returns `None`.
+    /// Cancel safe.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -105,7 +110,8 @@ impl Consumer {
 
     /// Returns a stream that calls [`Consumer::receive`] repeatedly.
     ///
-    /// It ends when the consumer is closed or after the first error. Dropping the stream loses no messages.
+    /// It ends when the consumer is closed or after the first error. Dropping the stream loses no
+    /// messages.
     #[must_use]
     pub fn stream(&self) -> Messages<'_> {
         Messages {
@@ -117,19 +123,21 @@ impl Consumer {
 
     /// Registers a listener that is called for each message.
     ///
-    /// The listeners of a session run one at a time. Once a listener is set, the `receive` methods fail.
+    /// The listeners of a session run one at a time. Once a listener is set, the `receive` methods
+    /// fail.
     ///
-    /// If the listener returns `Ok`, the message is acknowledged in `Auto` and `DupsOk` mode. In other modes
-    /// the application must acknowledge or commit. If the listener returns `Err` or panics:
+    /// If the listener returns `Ok`, the message is acknowledged in `Auto` and `DupsOk` mode. In
+    /// other modes the application must acknowledge or commit. If the listener returns `Err` or
+    /// panics:
     ///
-    /// - `Auto`, `DupsOk`, `Individual`: only this message is redelivered, unless already acknowledged. (In
-    ///   `Individual` mode ActiveMQ redelivers all unacknowledged messages.)
-    /// - `Client`, `Transacted`: the message stays unsettled until the session recovers, rolls back or
-    ///   closes.
+    /// - `Auto`, `DupsOk`, `Individual`: only this message is redelivered, unless already
+    ///   acknowledged. (In `Individual` mode ActiveMQ redelivers all unacknowledged messages.)
+    /// - `Client`, `Transacted`: the message stays unsettled until the session recovers, rolls back
+    ///   or closes.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the consumer is closed, already has a listener or has prefetch 0,
-    /// or if called outside a tokio runtime.
+    /// Returns [`JmsError::IllegalState`] if the consumer is closed, already has a listener or has
+    /// prefetch 0, or if called outside a tokio runtime.
     pub fn set_message_listener<F, R>(&self, listener: F) -> Result<(), JmsError>
     where
         F: Fn(Delivery) -> R + Send + Sync + 'static,
@@ -163,7 +171,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Acknowledges all messages received by this consumer. The session's other consumers are not affected.
+    /// Acknowledges all messages received by this consumer. The session's other consumers are not
+    /// affected.
     ///
     /// - `Client`, `Individual`: waits until the acknowledgement has taken effect.
     /// - `Auto`, `DupsOk`: only flushes batched acknowledgements.
@@ -172,7 +181,8 @@ impl Consumer {
     /// Once the future has been polled, dropping it does not cancel the acknowledgement.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the consumer is closed. Use [`Session::acknowledge`] in that case.
+    /// Returns [`JmsError::IllegalState`] if the consumer is closed. Use [`Session::acknowledge`]
+    /// in that case.
     pub async fn acknowledge(&self) -> Result<(), JmsError> {
         const OPERATION: &str = "acknowledge";
         let session = self.session.inner();
@@ -194,22 +204,24 @@ impl Consumer {
 
     /// Returns the current prefetch size.
     ///
-    /// A size of 0 means that messages are pulled on demand. If the application did not set a size, the size may come from the broker's destination policy.
+    /// A size of 0 means that messages are pulled on demand. If the application did not set a size,
+    /// the size may come from the broker's destination policy.
     #[must_use]
     #[inline]
     pub fn prefetch(&self) -> u32 {
         self.receiver.buffer.prefetch()
     }
 
-    /// Changes the prefetch size. Returns once the broker has dispatched as many available messages as the
-    /// new size allows.
+    /// Changes the prefetch size. Returns once the broker has dispatched as many available messages
+    /// as the new size allows.
     ///
-    /// Lowering the size does not remove messages from the prefetch buffer. Dropping the future does not undo
-    /// the change.
+    /// Lowering the size does not remove messages from the prefetch buffer. Dropping the future
+    /// does not undo the change.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the consumer is closed. The same error is returned if the old or
-    /// new size is 0, because a consumer cannot switch between pull mode and prefetching.
+    /// Returns [`JmsError::IllegalState`] if the consumer is closed. The same error is returned if
+    /// the old or new size is 0, because a consumer cannot switch between pull mode and
+    /// prefetching.
     pub async fn set_prefetch(&self, prefetch: u32) -> Result<(), JmsError> {
         const OPERATION: &str = "set_prefetch";
         let session = self.session.inner();
@@ -257,14 +269,14 @@ impl Consumer {
         )
     }
 
-    /// Closes the consumer and waits for any running call to its message listener to return. Does nothing if
-    /// the consumer is already closed.
+    /// Closes the consumer and waits for any running call to its message listener to return. Does
+    /// nothing if the consumer is already closed.
     ///
-    /// When called from within the listener, this method does not wait, and the message being processed is
-    /// settled as usual.
+    /// When called from within the listener, this method does not wait, and the message being
+    /// processed is settled as usual.
     ///
-    /// After the consumer is closed, the messages that it received can still be acknowledged or committed
-    /// through the session.
+    /// After the consumer is closed, the messages that it received can still be acknowledged or
+    /// committed through the session.
     ///
     /// # Errors
     /// Fails if the broker does not confirm the close request.
@@ -322,7 +334,8 @@ impl Consumer {
         }
     }
 
-    /// Waits for the next message like [`Consumer::receive`], but never acknowledges it automatically.
+    /// Waits for the next message like [`Consumer::receive`], but never acknowledges it
+    /// automatically.
     ///
     /// Settle the message with [`Delivery::acknowledge`] or [`Delivery::release`].
     ///
@@ -336,8 +349,8 @@ impl Consumer {
 /// The methods of [`Consumer`] that only Corriere's own crates call.
 #[ext(ConsumerInternals)]
 pub impl Consumer {
-    /// Waits up to `timeout` for the next message, but never acknowledges it automatically. If `timeout` is
-    /// zero, this method does not wait.
+    /// Waits up to `timeout` for the next message, but never acknowledges it automatically. If
+    /// `timeout` is zero, this method does not wait.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -380,7 +393,8 @@ pub impl Consumer {
 
     /// Waits for the next message, and returns it together with the rest of the prefetch buffer.
     ///
-    /// In `Auto` and `DupsOk` mode, a single ack covers all returned messages. That ack also covers any earlier message that is still unacknowledged. This method is cancel safe.
+    /// In `Auto` and `DupsOk` mode, a single ack covers all returned messages. That ack also covers
+    /// any earlier message that is still unacknowledged. This method is cancel safe.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -405,7 +419,8 @@ pub impl Consumer {
         self.receiver.buffer.len() > 0
     }
 
-    /// Waits until [`Self::has_buffered`] returns `true`, without asking the broker for a message. Cancel safe.
+    /// Waits until [`Self::has_buffered`] returns `true`, without asking the broker for a message.
+    /// Cancel safe.
     async fn wait_until_buffered(&self) {
         loop {
             let mut changed = std::pin::pin!(self.receiver.buffer.changed().notified());

@@ -39,7 +39,9 @@ impl SessionInner {
 
     /// Commits a transaction that has sent delayed messages.
     ///
-    /// A crash must not lose the delayed messages after the received message that caused them has been acknowledged. They are therefore stored before the commit. For the same reason, they stay in the store if the outcome of the commit is unknown.
+    /// A crash must not lose the delayed messages after the received message that caused them has
+    /// been acknowledged. They are therefore stored before the commit. For the same reason, they
+    /// stay in the store if the outcome of the commit is unknown.
     pub(super) async fn commit_with_delayed(self: &Arc<Self>) -> Result<(), JmsError> {
         let stored = self.store_delayed().await;
         let outcome = self.commit().await;

@@ -17,9 +17,13 @@ use crate::provider::{AckKind, Capability, Cause, Dispatch};
 
 /// A received message with methods to acknowledge or release it. Clones refer to the same delivery.
 ///
-/// *Acknowledging* a message tells the broker that the message has been processed. *Releasing* a message asks the broker to retry it, to move it to a dead-letter queue, or to discard it. A message that has been acknowledged or released is *settled*.
+/// *Acknowledging* a message tells the broker that the message has been processed. *Releasing* a
+/// message asks the broker to retry it, to move it to a dead-letter queue, or to discard it. A
+/// message that has been acknowledged or released is *settled*.
 ///
-/// By default, a listener settles each message when the handler returns. A handler therefore needs a `Delivery` argument only to find out about the current attempt, or to acknowledge the message manually:
+/// By default, a listener settles each message when the handler returns. A handler therefore needs
+/// a `Delivery` argument only to find out about the current attempt, or to acknowledge the message
+/// manually:
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -35,8 +39,8 @@ use crate::provider::{AckKind, Capability, Cause, Dispatch};
 /// }
 /// ```
 ///
-/// Dropping a delivery does not settle it. An unsettled message is redelivered when its session is closed,
-/// recovered or rolled back. A delivery keeps its session alive.
+/// Dropping a delivery does not settle it. An unsettled message is redelivered when its session is
+/// closed, recovered or rolled back. A delivery keeps its session alive.
 #[derive(Clone, Debug)]
 pub struct Delivery {
     message: Arc<Message>,
@@ -99,7 +103,8 @@ impl Delivery {
             is_last_attempt,
             ..
         } = dispatch;
-        // `make_mut` copies the message if the provider still has a reference to it. Such a provider can avoid the copy by marking the message as received itself.
+        // `make_mut` copies the message if the provider still has a reference to it. Such a
+        // provider can avoid the copy by marking the message as received itself.
         if !message.is_received(delivery_count) {
             Arc::make_mut(&mut message).mark_received(delivery_count);
         }
@@ -115,9 +120,12 @@ impl Delivery {
 
     /// Waits until the broker has recorded this delivery attempt.
     ///
-    /// Returns immediately unless the message is a redelivery. The broker records the attempt even if the future is dropped.
+    /// Returns immediately unless the message is a redelivery. The broker records the attempt even
+    /// if the future is dropped.
     ///
-    /// If the process crashes before the broker has recorded the attempt, the attempt may not count towards the redelivery limit. Call this method after `receive` if processing the message might cause a crash. Listeners call it automatically before they run a handler.
+    /// If the process crashes before the broker has recorded the attempt, the attempt may not count
+    /// towards the redelivery limit. Call this method after `receive` if processing the message
+    /// might cause a crash. Listeners call it automatically before they run a handler.
     pub async fn attempt_recorded(&self) {
         if self.headers().redelivered()
             && let Some(receipt) = self.session.inner().take_attempt(self.subscription)
@@ -149,9 +157,12 @@ impl Delivery {
     ///
     /// Postponing the message does not count as a failure, and neither does back pressure.
     ///
-    /// Use this method instead of comparing [`delivery_count`](Self::delivery_count) with the redelivery limit. The delivery count can include a delivery that did not count towards the limit, and the limit may be known only to the broker.
+    /// Use this method instead of comparing [`delivery_count`](Self::delivery_count) with the
+    /// redelivery limit. The delivery count can include a delivery that did not count towards the
+    /// limit, and the limit may be known only to the broker.
     ///
-    /// A saga counts its attempts separately. This method does not take the saga's count into account.
+    /// A saga counts its attempts separately. This method does not take the saga's count into
+    /// account.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -176,20 +187,25 @@ impl Delivery {
         &self.session
     }
 
-    /// Acknowledges the message unless it is already settled. The effect depends on the session's mode:
+    /// Acknowledges the message unless it is already settled. The effect depends on the session's
+    /// mode:
     ///
-    /// - `Client`: acknowledges all messages that the session has received, like [`Session::acknowledge`]. In
-    ///   a listener container, only this message is acknowledged.
+    /// - `Client`: acknowledges all messages that the session has received, like
+    ///   [`Session::acknowledge`]. In a listener container, only this message is acknowledged.
     /// - `Individual`: acknowledges only this message.
     /// - `Auto`, `DupsOk`: acknowledges only this message. The ack may be batched and sent later.
     /// - `Transacted`: does nothing. Messages are acknowledged on commit.
     ///
-    /// In a listener container, this method does not wait for the broker, so the message can still be redelivered after a crash. Use [`Delivery::acknowledge_durably`] if you need to wait. Outside a listener container, this method returns immediately if the ack is batched. Otherwise, it waits until the ack has taken effect.
+    /// In a listener container, this method does not wait for the broker, so the message can still
+    /// be redelivered after a crash. Use [`Delivery::acknowledge_durably`] if you need to wait.
+    /// Outside a listener container, this method returns immediately if the ack is batched.
+    /// Otherwise, it waits until the ack has taken effect.
     ///
     /// Once the future has been polled, dropping it does not cancel the ack.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the session is closed. The message is then redelivered.
+    /// Returns [`JmsError::IllegalState`] if the session is closed. The message is then
+    /// redelivered.
     pub async fn acknowledge(&self) -> Result<(), JmsError> {
         let session = self.session.inner();
         session.check_usable("acknowledge")?;
@@ -212,7 +228,9 @@ impl Delivery {
 
     /// Acknowledges only this message, and waits until the acknowledgement is durable.
     ///
-    /// A durable acknowledgement survives a crash of this process or of the broker's process. Call this method instead of [`Delivery::acknowledge`] before a step that must never be repeated. It costs a round trip to the broker.
+    /// A durable acknowledgement survives a crash of this process or of the broker's process. Call
+    /// this method instead of [`Delivery::acknowledge`] before a step that must never be repeated.
+    /// It costs a round trip to the broker.
     ///
     /// If the future is dropped, the message may or may not be acknowledged.
     ///
@@ -227,9 +245,11 @@ impl Delivery {
     /// ```
     ///
     /// # Errors
-    /// - [`JmsError::IllegalState`] if the session is closed or transacted, or if the message is already settled.
+    /// - [`JmsError::IllegalState`] if the session is closed or transacted, or if the message is
+    ///   already settled.
     /// - [`JmsError::Provider`] if the broker does not confirm the ack.
-    /// - [`JmsError::Unsupported`] on RabbitMQ, which never confirms an ack. The message stays unsettled.
+    /// - [`JmsError::Unsupported`] on RabbitMQ, which never confirms an ack. The message stays
+    ///   unsettled.
     pub async fn acknowledge_durably(&self) -> Result<(), JmsError> {
         const OPERATION: &str = "acknowledge_durably";
         let session = self.session.inner();
@@ -267,11 +287,12 @@ impl Delivery {
 
     /// Releases the message back to the broker.
     ///
-    /// `release` specifies whether the message is redelivered, dead-lettered or discarded. Does nothing if the message is already settled.
+    /// `release` specifies whether the message is redelivered, dead-lettered or discarded. Does
+    /// nothing if the message is already settled.
     ///
-    /// In a transacted session, releasing a message also rolls back the current transaction, even if the
-    /// message was received in an earlier transaction. Uncommitted sends are discarded, and all other
-    /// messages received in the current transaction are redelivered.
+    /// In a transacted session, releasing a message also rolls back the current transaction, even
+    /// if the message was received in an earlier transaction. Uncommitted sends are discarded, and
+    /// all other messages received in the current transaction are redelivered.
     ///
     /// Once the future has been polled, dropping it does not cancel the release.
     ///
@@ -282,7 +303,8 @@ impl Delivery {
         session.check_usable("release")?;
 
         if !matches!(release, Release::Redeliver { .. }) {
-            // Dead-lettering and discarding are final, so they must not overtake an earlier message that is being redelivered.
+            // Dead-lettering and discarding are final, so they must not overtake an earlier message
+            // that is being redelivered.
             session.take_turn("release", Access::Follow).await?;
         }
         session.take_turn("release", Access::Undo).await?;
@@ -297,7 +319,8 @@ impl Delivery {
         }
     }
 
-    /// Acknowledges only this message. Waits for the broker, unless the consumer acknowledges lazily.
+    /// Acknowledges only this message. Waits for the broker, unless the consumer acknowledges
+    /// lazily.
     async fn acknowledge_individually(&self) -> Result<(), JmsError> {
         let session = self.session.inner();
         if session.acknowledges_lazily(self.subscription) {
@@ -355,7 +378,8 @@ pub impl Delivery {
 
     /// Makes [`Delivery::acknowledge`] behave like [`Delivery::acknowledge_pipelined`].
     ///
-    /// Listener containers use this style. One reason is that a cumulative ack could include another message that is still being processed.
+    /// Listener containers use this style. One reason is that a cumulative ack could include
+    /// another message that is still being processed.
     fn with_pipelined_ack(self) -> Self {
         Self {
             ack_style: AckStyle::Pipelined,
@@ -373,10 +397,11 @@ pub impl Delivery {
 
     /// Acknowledges only this message, without waiting for the broker.
     ///
-    /// Inside `pipeline_acks`, consecutive acks are combined. If a crash loses the ack, the message is redelivered. Does nothing in a transacted session, or if the message is already settled.
+    /// Inside `pipeline_acks`, consecutive acks are combined. If a crash loses the ack, the message
+    /// is redelivered. Does nothing in a transacted session, or if the message is already settled.
     ///
-    /// Waits for the broker if the message is a redelivery or `jms.sendAcksAsync` is `false`. Once the future
-    /// has been polled, dropping it does not cancel the ack.
+    /// Waits for the broker if the message is a redelivery or `jms.sendAcksAsync` is `false`. Once
+    /// the future has been polled, dropping it does not cancel the ack.
     ///
     /// # Errors
     /// See [`Delivery::acknowledge`].
@@ -388,7 +413,8 @@ pub impl Delivery {
         }
 
         session.take_turn("acknowledge", Access::Use).await?;
-        // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
+        // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the
+        // message.
         if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {
             return Box::pin(self.acknowledge_individually()).await;
         }

@@ -9,12 +9,14 @@ use tokio::task::AbortHandle;
 use super::SessionInner;
 use crate::id::SubscriptionId;
 
-/// Handle to a task that periodically flushes a consumer's batched acks. Dropping the handle aborts the task.
+/// Handle to a task that periodically flushes a consumer's batched acks. Dropping the handle aborts
+/// the task.
 #[derive(Debug)]
 pub(super) struct FlushTimer(AbortHandle);
 
 impl FlushTimer {
-    /// Starts the timer, which does not keep the session alive. Returns `None` outside a tokio runtime.
+    /// Starts the timer, which does not keep the session alive. Returns `None` outside a tokio
+    /// runtime.
     pub(super) fn start(
         interval: Duration,
         session: &Arc<SessionInner>,

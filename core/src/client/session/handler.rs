@@ -1,4 +1,5 @@
-//! Tracks which session the current task uses and how many message handlers each session is running.
+//! Tracks which session the current task uses and how many message handlers each session is
+//! running.
 
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -9,12 +10,13 @@ use super::Session;
 
 tokio::task_local! {
     static SCOPE: Scope;
-    /// Set while user code handles the broker's rejection of a send or commit for an earlier message. Unlike a handler, that code must not wait until the earlier messages are settled.
+    /// Set while user code handles the broker's rejection of a send or commit for an earlier
+    /// message. Unlike a handler, that code must not wait until the earlier messages are settled.
     static IS_HANDLING_REJECTION: ();
 }
 
-/// Task-local context of the running message handler. If handler calls are nested, it holds the session of
-/// the innermost call.
+/// Task-local context of the running message handler. If handler calls are nested, it holds the
+/// session of the innermost call.
 struct Scope {
     session: Session,
     /// The `Handlers` ids of the outer handler calls that enclose this call.
@@ -55,13 +57,13 @@ pub(super) fn is_handling_rejection() -> bool {
 
 /// Runs `future` with `session` as the task's current session.
 ///
-/// A template uses the current session if the template and the session were created from the same connection
-/// factory. To let a spawned task join a message handler's transaction, wrap the task's future with this
-/// function.
+/// A template uses the current session if the template and the session were created from the same
+/// connection factory. To let a spawned task join a message handler's transaction, wrap the task's
+/// future with this function.
 ///
-/// Inside `future`, [`Session::close`] returns without waiting for the session's handlers. This avoids a
-/// deadlock when a handler is itself awaiting `future`. The session closes after all of its handlers have
-/// returned.
+/// Inside `future`, [`Session::close`] returns without waiting for the session's handlers. This
+/// avoids a deadlock when a handler is itself awaiting `future`. The session closes after all of
+/// its handlers have returned.
 pub fn with_session<F: Future>(session: Session, future: F) -> impl Future<Output = F::Output> {
     // This is not an `async fn`, because the generated state machine would store `future` twice.
     SCOPE.scope(Scope::new(session), future)
@@ -78,8 +80,8 @@ impl Session {
 
 /// Runs `future` as a message handler, with `session` as the current session.
 ///
-/// The session and its connection stay open until the handler returns, even if the handler itself calls
-/// `close`.
+/// The session and its connection stay open until the handler returns, even if the handler itself
+/// calls `close`.
 pub async fn run_handler<F: Future>(session: &Session, future: F) -> F::Output {
     let _running = session.inner().handlers().enter();
     with_session(session.clone(), future).await
@@ -130,7 +132,8 @@ impl Handlers {
     }
 
     pub(super) async fn wait_until_idle(&self) {
-        // With `SeqCst`, either the last handler sees the flag, or this call sees that the last handler has finished.
+        // With `SeqCst`, either the last handler sees the flag, or this call sees that the last
+        // handler has finished.
         self.is_awaited.store(true, Ordering::SeqCst);
         loop {
             let idle = self.idle.notified();
@@ -153,8 +156,8 @@ pub(super) struct ListenerLock {
 }
 
 impl ListenerLock {
-    /// Waits until no other message listener of the session holds the lock, then acquires it. This method is
-    /// cancel safe.
+    /// Waits until no other message listener of the session holds the lock, then acquires it. This
+    /// method is cancel safe.
     pub(super) async fn acquire(&self) -> MutexGuard<'_, ()> {
         self.waiters.fetch_add(1, Ordering::AcqRel);
         let _waiting = WaiterGuard(&self.waiters);

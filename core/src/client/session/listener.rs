@@ -66,7 +66,8 @@ where
     R: Future<Output = Result<(), ListenerFailure>>,
 {
     for _ in 0..MESSAGES_PER_YIELD {
-        // `try_next` also returns no delivery if the session is closing or the connection is stopped.
+        // `try_next` also returns no delivery if the session is closing or the connection is
+        // stopped.
         let Ok(Next {
             delivery: Some(delivery),
             ..

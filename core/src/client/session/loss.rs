@@ -33,7 +33,8 @@ impl LossWatch {
 
     /// Returns whether any of the watched messages is lost.
     ///
-    /// A message is lost if it is still unsettled, and either the broker has revoked it or the connection that delivered it has ended.
+    /// A message is lost if it is still unsettled, and either the broker has revoked it or the
+    /// connection that delivered it has ended.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         let Some(session) = self.session.upgrade() else {
@@ -50,7 +51,8 @@ impl LossWatch {
         })
     }
 
-    /// Returns whether the connection has failed permanently. A `failover:` connection fails permanently only when it gives up reconnecting.
+    /// Returns whether the connection has failed permanently. A `failover:` connection fails
+    /// permanently only when it gives up reconnecting.
     #[must_use]
     pub fn is_disconnected(&self) -> bool {
         self.session
@@ -58,7 +60,8 @@ impl LossWatch {
             .is_some_and(|session| session.connection().sink().failure().is_some())
     }
 
-    /// Waits until `condition` returns `true`. The condition must depend only on the other methods of this type. This method is cancel safe.
+    /// Waits until `condition` returns `true`. The condition must depend only on the other methods
+    /// of this type. This method is cancel safe.
     pub async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
         let sink = self
             .session

@@ -68,11 +68,12 @@ pub use producer::{Producer, SendOptions, set_send_headers};
 pub use subscribe::ConsumerOptions;
 pub use xa::XaSession;
 
-/// A context for sending and receiving messages. Transactions and acknowledgements are scoped to a session.
+/// A context for sending and receiving messages. Transactions and acknowledgements are scoped to a
+/// session.
 ///
-/// Clones share the same session, and concurrent calls are serialised. The session closes when its last
-/// handle is dropped; producers, consumers and deliveries each hold a handle. Closing rolls back any open
-/// transaction.
+/// Clones share the same session, and concurrent calls are serialised. The session closes when its
+/// last handle is dropped; producers, consumers and deliveries each hold a handle. Closing rolls
+/// back any open transaction.
 ///
 /// ```
 /// use corriere::core::{
@@ -111,7 +112,8 @@ pub(super) struct SessionInner {
     mode: AcknowledgeMode,
     phase: AtomicU8,
     redelivery_requests: AtomicU64,
-    /// Whether the future of `pipeline_acks` is being polled. If so, that future will flush the batched acks when it suspends or completes.
+    /// Whether the future of `pipeline_acks` is being polled. If so, that future will flush the
+    /// batched acks when it suspends or completes.
     is_listener_running: AtomicBool,
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,
@@ -121,7 +123,8 @@ pub(super) struct SessionInner {
 
 /// A session moves from `OPEN` to `CLOSING` to `CLOSED`.
 ///
-/// In `CLOSING`, no new messages are delivered, but running handlers can still settle their messages.
+/// In `CLOSING`, no new messages are delivered, but running handlers can still settle their
+/// messages.
 const OPEN: u8 = 0;
 const CLOSING: u8 = 1;
 const CLOSED: u8 = 2;
@@ -131,9 +134,11 @@ struct SessionState {
     transaction: Option<TransactionId>,
     /// Why the transaction was marked rollback-only, or `None` if it can still commit.
     rollback_only: Option<RollbackReason>,
-    /// The redelivery delay to use if a commit fails because of a *partial send*, which is a rejected send that may already have reached some subscribers.
+    /// The redelivery delay to use if a commit fails because of a *partial send*, which is a
+    /// rejected send that may already have reached some subscribers.
     partial_send_delay: Option<Duration>,
-    /// The deliveries that belong to each incomplete XA branch. `None` unless this is an [`XaSession`].
+    /// The deliveries that belong to each incomplete XA branch. `None` unless this is an
+    /// [`XaSession`].
     xa_branches: Option<LookupMap<Xid, Vec<transaction::Range>>>,
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.
     subscriptions: BTreeMap<SubscriptionId, DeliveryTracker>,
@@ -208,7 +213,8 @@ impl Session {
 
     /// Creates a producer for `destination`.
     ///
-    /// If `destination` is `None`, the producer is *anonymous*, and each send must specify a destination. This method is cancel safe.
+    /// If `destination` is `None`, the producer is *anonymous*, and each send must specify a
+    /// destination. This method is cancel safe.
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if the session is closed.
@@ -225,7 +231,8 @@ impl Session {
 
     /// Sends a message to `destination`, without the need to create a producer.
     ///
-    /// The send uses the session's built-in anonymous producer, and behaves like [`Producer::send`].
+    /// The send uses the session's built-in anonymous producer, and behaves like
+    /// [`Producer::send`].
     ///
     /// # Errors
     /// See [`Producer::send`].
@@ -238,8 +245,8 @@ impl Session {
         self.send_owned(destination, message.clone(), options).await
     }
 
-    /// Acknowledges all messages received by this session, including messages from consumers that are now
-    /// closed.
+    /// Acknowledges all messages received by this session, including messages from consumers that
+    /// are now closed.
     ///
     /// - `Client`, `Individual`: waits until the acknowledgement has taken effect.
     /// - `Auto`, `DupsOk`: only flushes batched acknowledgements.
@@ -265,7 +272,8 @@ impl Session {
 
     /// Redelivers all unacknowledged messages after the redelivery delay (JMS `Session.recover`).
     ///
-    /// Batched acks are flushed first. If a listener calls this method, the message that the listener is handling is redelivered too.
+    /// Batched acks are flushed first. If a listener calls this method, the message that the
+    /// listener is handling is redelivered too.
     ///
     /// Once the future has been polled, dropping it does not cancel the recovery.
     ///
@@ -292,7 +300,8 @@ impl Session {
 
     /// Returns all unsettled messages to the broker for immediate redelivery.
     ///
-    /// Their current delivery attempts do not count towards the redelivery limit. A transacted session also discards its uncommitted sends.
+    /// Their current delivery attempts do not count towards the redelivery limit. A transacted
+    /// session also discards its uncommitted sends.
     ///
     /// Once the future has been polled, dropping it does not cancel the operation.
     ///
@@ -310,9 +319,10 @@ impl Session {
 
     /// Commits all sends and receives since the last commit or rollback.
     ///
-    /// The commit is always atomic. However, the caller cannot tell whether the commit succeeded if the
-    /// future is dropped or the [connection is lost](crate::provider::ProviderError::ends_connection) before
-    /// the broker responds. A `failover:` connection reports the latter case as
+    /// The commit is always atomic. However, the caller cannot tell whether the commit succeeded if
+    /// the future is dropped or the
+    /// [connection is lost](crate::provider::ProviderError::ends_connection) before the broker
+    /// responds. A `failover:` connection reports the latter case as
     /// [`CommitInDoubt`](crate::provider::ProviderError::CommitInDoubt).
     ///
     /// # Errors
@@ -322,7 +332,9 @@ impl Session {
         self.inner.check_transacted("commit")?;
         self.inner.check_not_capturing("commit")?;
 
-        // `take_turn` submits the sends that the session's owner has held back. If the broker rejects such a send, the transaction becomes rollback-only, and the commit below reports the failure.
+        // `take_turn` submits the sends that the session's owner has held back. If the broker
+        // rejects such a send, the transaction becomes rollback-only, and the commit below reports
+        // the failure.
         if let Err(error) = self.inner.take_turn("commit", Access::Use).await
             && self.inner.state.lock().rollback_only.is_none()
         {
@@ -335,7 +347,8 @@ impl Session {
         self.inner.commit().await
     }
 
-    /// Rolls back the transaction: discards its sends and releases its received messages for redelivery.
+    /// Rolls back the transaction: discards its sends and releases its received messages for
+    /// redelivery.
     ///
     /// Dropping the future after its first poll does not cancel the rollback.
     ///
@@ -352,8 +365,8 @@ impl Session {
     ///
     /// Rolls back any open transaction. Does nothing if already closed.
     ///
-    /// If one of the session's handlers calls this method, the call returns immediately and the session
-    /// closes after the handler returns.
+    /// If one of the session's handlers calls this method, the call returns immediately and the
+    /// session closes after the handler returns.
     ///
     /// # Errors
     /// Fails if the broker does not confirm the close.
@@ -371,7 +384,8 @@ impl Session {
 /// The methods of [`Session`] that only Corriere's own crates call.
 #[ext(SessionInternals)]
 pub impl Session {
-    /// Dead-letters a stored retry, which is a failed message that has waited in a database instead of the broker. See [`Command::DeadLetter`].
+    /// Dead-letters a stored retry, which is a failed message that has waited in a database instead
+    /// of the broker. See [`Command::DeadLetter`].
     ///
     /// # Errors
     /// Fails if the broker refuses the dead letter.
@@ -414,13 +428,15 @@ pub impl Session {
         message: impl Into<Arc<Message>>,
         options: &SendOptions,
     ) -> impl Future<Output = Result<MessageId, JmsError>> {
-        // This is not an `async fn`, because the generated state machine would have to store the message.
+        // This is not an `async fn`, because the generated state machine would have to store the
+        // message.
         self.inner.send(None, destination, message.into(), options)
     }
 
     /// Returns the number of times that this session has requested redelivery, including rollbacks.
     ///
-    /// A listener container uses this number to detect that a handler has already requested redelivery of the current message.
+    /// A listener container uses this number to detect that a handler has already requested
+    /// redelivery of the current message.
     fn redelivery_requests(&self) -> u64 {
         self.inner.redelivery_requests.load(Ordering::Relaxed)
     }
@@ -438,7 +454,8 @@ impl SessionInner {
         &self.connection
     }
 
-    /// Releases all unsettled messages for immediate redelivery, and rolls back the transaction, if any.
+    /// Releases all unsettled messages for immediate redelivery, and rolls back the transaction, if
+    /// any.
     async fn requeue(&self, cause: Cause, delay: Duration) -> Result<(), JmsError> {
         let kind = AckKind::Redelivered {
             delay: Some(delay),
@@ -467,8 +484,8 @@ impl SessionInner {
         self.phase.load(Ordering::Acquire) == OPEN
     }
 
-    /// Returns an error if the session is closing or closed. Operations that start new work, such as creating
-    /// a producer, call this first.
+    /// Returns an error if the session is closing or closed. Operations that start new work, such
+    /// as creating a producer, call this first.
     pub(super) fn check_open(&self, operation: &'static str) -> Result<(), JmsError> {
         if self.is_open() {
             self.connection.check_open(operation)
@@ -479,7 +496,8 @@ impl SessionInner {
 
     /// Returns an error if the session is closed.
     ///
-    /// Unlike `check_open`, this succeeds while the session is closing, so that running handlers can still send and acknowledge.
+    /// Unlike `check_open`, this succeeds while the session is closing, so that running handlers
+    /// can still send and acknowledge.
     #[inline]
     pub(super) fn check_usable(&self, operation: &'static str) -> Result<(), JmsError> {
         if self.phase.load(Ordering::Acquire) == CLOSED {
@@ -507,10 +525,13 @@ impl SessionInner {
 /// What an operation does with the session of the running handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// The operation only has to come after the sends and replies that the handlers of earlier messages have made. An example is a send on another session.
+    /// The operation only has to come after the sends and replies that the handlers of earlier
+    /// messages have made. An example is a send on another session.
     Follow,
-    /// The operation sends, settles or commits through the session. If the session's owner has held back any of the handler's sends, those sends are submitted first.
+    /// The operation sends, settles or commits through the session. If the session's owner has held
+    /// back any of the handler's sends, those sends are submitted first.
     Use,
-    /// The operation rolls back or releases a message. It therefore discards the sends that the session's owner has held back.
+    /// The operation rolls back or releases a message. It therefore discards the sends that the
+    /// session's owner has held back.
     Undo,
 }

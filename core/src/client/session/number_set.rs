@@ -5,7 +5,8 @@ use std::ops::Range;
 
 /// An ordered set that stores its latest run of consecutive numbers as a range.
 ///
-/// Earlier numbers are stored in a B-tree, which stays empty if a consumer settles its deliveries in order.
+/// Earlier numbers are stored in a B-tree, which stays empty if a consumer settles its deliveries
+/// in order.
 #[derive(Debug, Default)]
 pub(super) struct NumberSet {
     /// The numbers below `run.start`.
@@ -79,7 +80,8 @@ impl NumberSet {
         self.remove_out_of_sequence(number)
     }
 
-    /// Removes and returns the lowest number in `range`. The cost does not depend on the length of the range.
+    /// Removes and returns the lowest number in `range`. The cost does not depend on the length of
+    /// the range.
     #[inline]
     pub(super) fn pop_first_in(&mut self, range: Range<u64>) -> Option<u64> {
         let earlier = if self.earlier.is_empty() {

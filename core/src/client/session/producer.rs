@@ -18,7 +18,8 @@ use crate::schedule::long;
 use crate::setters::setters;
 use crate::time::Timestamp;
 
-/// Sends messages (JMS `MessageProducer`). Dropping a producer closes it without affecting earlier sends.
+/// Sends messages (JMS `MessageProducer`). Dropping a producer closes it without affecting earlier
+/// sends.
 ///
 /// ```
 /// use corriere::core::{Destination, JmsError, Message, MessageId, Session};
@@ -37,7 +38,8 @@ pub struct Producer {
     closed: AtomicBool,
 }
 
-/// Quality-of-service options for a send. A field that is `None` falls back to the producer's options.
+/// Quality-of-service options for a send. A field that is `None` falls back to the producer's
+/// options.
 ///
 /// ```
 /// use std::time::Duration;
@@ -60,12 +62,14 @@ pub struct SendOptions {
     pub priority: Option<Priority>,
     /// Time until the message expires. Default: zero, which means no expiry.
     pub time_to_live: Option<Duration>,
-    /// Minimum time between the send and the delivery (JMS delivery delay). The time to live includes the
-    /// delay. Default: zero.
+    /// Minimum time between the send and the delivery (JMS delivery delay). The time to live
+    /// includes the delay. Default: zero.
     pub delivery_delay: Option<Duration>,
-    /// Maximum time that the send may block while the broker is at its memory limit. Default: the connection URL's `jms.sendTimeout` option.
+    /// Maximum time that the send may block while the broker is at its memory limit. Default: the
+    /// connection URL's `jms.sendTimeout` option.
     pub timeout: Option<Duration>,
-    /// Whether a non-persistent send outside a transaction waits until the broker has accepted the message.
+    /// Whether a non-persistent send outside a transaction waits until the broker has accepted the
+    /// message.
     ///
     /// Default: the connection URL's `jms.alwaysSyncSend` option.
     pub synchronous: Option<bool>,
@@ -127,9 +131,10 @@ impl Producer {
     ///
     /// A persistent send outside a transaction waits until the broker has stored the message.
     ///
-    /// A non-persistent send may return before a remote broker has accepted the message. If the broker later
-    /// rejects the message, the [exception listener](crate::ConnectionFactory::set_exception_listener)
-    /// receives the error. However, a non-persistent send waits for the broker in these cases:
+    /// A non-persistent send may return before a remote broker has accepted the message. If the
+    /// broker later rejects the message, the
+    /// [exception listener](crate::ConnectionFactory::set_exception_listener) receives the error.
+    /// However, a non-persistent send waits for the broker in these cases:
     ///
     /// - The caller is a message handler.
     /// - The send has a timeout.
@@ -139,11 +144,13 @@ impl Producer {
     ///
     /// If the future is dropped after its first poll, the message may or may not be sent.
     ///
-    /// A failed or cancelled send marks the current transaction as rollback-only, which means that it can no longer commit. However, a send to a deleted temporary destination fails without affecting the transaction.
+    /// A failed or cancelled send marks the current transaction as rollback-only, which means that
+    /// it can no longer commit. However, a send to a deleted temporary destination fails without
+    /// affecting the transaction.
     ///
     /// # Errors
-    /// Fails if the producer is closed or has no destination, or if the broker rejects the message. Also
-    /// fails if the send times out while blocked by producer flow control.
+    /// Fails if the producer is closed or has no destination, or if the broker rejects the message.
+    /// Also fails if the send times out while blocked by producer flow control.
     pub async fn send(&self, message: &Message) -> Result<MessageId, JmsError> {
         self.send_with(None, message, &SendOptions::default()).await
     }

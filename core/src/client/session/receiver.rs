@@ -63,7 +63,8 @@ impl Receiver {
         self.pull.is_some()
     }
 
-    /// Receives a message. If `accepts` refuses the next message, the wait ends and the message stays in the buffer.
+    /// Receives a message. If `accepts` refuses the next message, the wait ends and the message
+    /// stays in the buffer.
     pub(super) async fn next(
         &self,
         session: &Arc<SessionInner>,
@@ -83,7 +84,9 @@ impl Receiver {
         tokio::pin!(warning);
 
         loop {
-            // Create the future before checking the buffer, so that it cannot miss a `wake_all`. The future does not need to be enabled, because `notify_one` leaves a permit. The receiver that uses the permit wakes the next receiver in `Buffer::pop`.
+            // Create the future before checking the buffer, so that it cannot miss a `wake_all`.
+            // The future does not need to be enabled, because `notify_one` leaves a permit. The
+            // receiver that uses the permit wakes the next receiver in `Buffer::pop`.
             let changed = self.buffer.changed().notified();
             tokio::pin!(changed);
 
@@ -129,8 +132,8 @@ impl Receiver {
         }
     }
 
-    /// Asks the broker to dispatch any available messages (a *drain*), and waits until they are in the
-    /// buffer.
+    /// Asks the broker to dispatch any available messages (a *drain*), and waits until they are in
+    /// the buffer.
     async fn fetch(&self, session: &SessionInner) -> Result<(), CloseReason> {
         self.grant(session);
         let grants = self.pull.as_deref().map(|pull| pull.lock().grants);
@@ -181,8 +184,8 @@ impl Receiver {
         })
     }
 
-    /// Tops up the broker's credit so that the broker can dispatch one message per pending `receive` call.
-    /// Applies only to pull consumers.
+    /// Tops up the broker's credit so that the broker can dispatch one message per pending
+    /// `receive` call. Applies only to pull consumers.
     fn grant(&self, session: &SessionInner) {
         if let Some(pull) = self.pull.as_deref()
             && session.connection().sink().is_started()
@@ -203,7 +206,8 @@ impl Receiver {
         self.wait_for_message(&Arc::downgrade(session)).await
     }
 
-    /// Waits for a message without keeping the session alive. Fails if the consumer closes or fails.
+    /// Waits for a message without keeping the session alive. Fails if the consumer closes or
+    /// fails.
     pub(super) async fn wait_for_message(
         &self,
         session: &Weak<SessionInner>,
@@ -243,7 +247,8 @@ impl Receiver {
     }
 }
 
-/// Logs a warning if the connection has still not been started after `jms.warnAboutUnstartedConnectionTimeout`.
+/// Logs a warning if the connection has still not been started after
+/// `jms.warnAboutUnstartedConnectionTimeout`.
 ///
 /// The future never completes, so that it can run alongside a receive in `select!`.
 async fn warn_while_unstarted(session: Weak<SessionInner>) -> Infallible {
@@ -268,11 +273,13 @@ struct PullState {
     waiting: usize,
     /// Estimate of the broker's remaining credit: credit granted minus messages consumed.
     ///
-    /// It must never be an overestimate, because the client would then grant no new credit and `receive` could wait forever.
+    /// It must never be an overestimate, because the client would then grant no new credit and
+    /// `receive` could wait forever.
     granted: usize,
     /// Whether `granted` may be lower than the broker's actual credit.
     ///
-    /// This can happen if the client grants credit while a drain is in progress: a message dispatched before that grant may be wrongly deducted from it.
+    /// This can happen if the client grants credit while a drain is in progress: a message
+    /// dispatched before that grant may be wrongly deducted from it.
     is_uncertain: bool,
     /// Number of `GrantCredit` commands submitted so far.
     grants: u64,
@@ -295,9 +302,11 @@ impl PullState {
         self.granted = self.granted.saturating_sub(messages);
     }
 
-    /// Resets the credit estimate to `buffered`, the number of buffered messages, after a drain completes.
+    /// Resets the credit estimate to `buffered`, the number of buffered messages, after a drain
+    /// completes.
     ///
-    /// `grants` is the value that `self.grants` had when the drain was requested. If the two differ, credit was granted during the drain and the estimate is uncertain.
+    /// `grants` is the value that `self.grants` had when the drain was requested. If the two
+    /// differ, credit was granted during the drain and the estimate is uncertain.
     fn on_drained(&mut self, grants: u64, buffered: usize) {
         self.granted = buffered;
         self.is_uncertain = self.grants != grants;
@@ -306,7 +315,8 @@ impl PullState {
 
 /// RAII guard for a pending `receive` on a pull consumer.
 ///
-/// Dropping the guard revokes the credit granted for that call. If the broker has already dispatched a message, the message is buffered for the next `receive`.
+/// Dropping the guard revokes the credit granted for that call. If the broker has already
+/// dispatched a message, the message is buffered for the next `receive`.
 struct PullGuard<'a> {
     session: &'a SessionInner,
     subscription: SubscriptionId,
@@ -333,7 +343,8 @@ impl Drop for PullGuard<'_> {
         let mut pull = self.state.lock();
         pull.waiting -= 1;
         if pull.granted > pull.waiting || (pull.waiting == 0 && pull.is_uncertain) {
-            // The drain also revokes the credit of other pending receives, which is granted again below.
+            // The drain also revokes the credit of other pending receives, which is granted again
+            // below.
             drop(self.session.connection().submit(Command::Drain {
                 subscription: self.subscription,
             }));

@@ -2,9 +2,11 @@
 //!
 //! A send usually takes three steps:
 //!
-//! 1. In a listener, the send waits for its turn, so that it cannot overtake the sends of earlier messages. The listener container may instead *hold* a transacted send and submit it later.
+//! 1. In a listener, the send waits for its turn, so that it cannot overtake the sends of earlier
+//!    messages. The listener container may instead *hold* a transacted send and submit it later.
 //! 2. The session sets the message's id and headers, and submits a `Command::Send` to the provider.
-//! 3. The send waits for the provider's receipt. An *asynchronous* send gets its receipt before the broker has accepted the message.
+//! 3. The send waits for the provider's receipt. An *asynchronous* send gets its receipt before the
+//!    broker has accepted the message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,11 +30,13 @@ use crate::schedule::needs_scheduler;
 
 /// The maximum number of producers that a session opens for asynchronous sends.
 ///
-/// Each destination gets its own producer up to this limit. Sends to any additional destinations are synchronous.
+/// Each destination gets its own producer up to this limit. Sends to any additional destinations
+/// are synchronous.
 const MAX_ASYNC_PRODUCERS: usize = 256;
 /// The maximum number of asynchronous producers per session that get a full-size producer window.
 ///
-/// Further producers get a smaller window, so that all blocked sends fit in the broker's per-connection buffer.
+/// Further producers get a smaller window, so that all blocked sends fit in the broker's
+/// per-connection buffer.
 const MAX_FULL_WINDOWS: usize = 16;
 const REDUCED_WINDOW_DIVISOR: usize = 16;
 
@@ -62,7 +66,8 @@ impl SessionInner {
     }
 
     pub(super) fn anonymous_producer(&self, state: &mut SessionState) -> Arc<ProducerIdentity> {
-        // The receipt can be ignored. If the producer cannot be opened, the send fails too and reports the error.
+        // The receipt can be ignored. If the producer cannot be opened, the send fails too and
+        // reports the error.
         Arc::clone(
             state
                 .anonymous_producer
@@ -70,11 +75,12 @@ impl SessionInner {
         )
     }
 
-    /// Returns the producer for asynchronous sends to `destination`, or `None` if the session has reached
-    /// [`MAX_ASYNC_PRODUCERS`] and has no producer for that destination.
+    /// Returns the producer for asynchronous sends to `destination`, or `None` if the session has
+    /// reached [`MAX_ASYNC_PRODUCERS`] and has no producer for that destination.
     ///
-    /// Destinations get separate producers because the broker processes each producer's sends in order. With
-    /// a shared producer, a send to a full destination would block sends to every other destination.
+    /// Destinations get separate producers because the broker processes each producer's sends in
+    /// order. With a shared producer, a send to a full destination would block sends to every other
+    /// destination.
     fn async_producer(
         &self,
         state: &mut SessionState,
@@ -100,8 +106,8 @@ impl SessionInner {
         Some(producer)
     }
 
-    /// Returns the producer window size in bytes if this send can be asynchronous, or `None` if it must wait
-    /// for the broker's confirmation.
+    /// Returns the producer window size in bytes if this send can be asynchronous, or `None` if it
+    /// must wait for the broker's confirmation.
     fn window_size(
         &self,
         state: &SessionState,
@@ -115,15 +121,16 @@ impl SessionInner {
             && options.timeout.or(factory.send_timeout()).is_none()
             && !options.synchronous.unwrap_or(factory.always_sync_send())
             && !destination.is_temporary()
-            // A received message must not be acknowledged before the broker has accepted the resulting sends.
+            // A received message must not be acknowledged before the broker has accepted the
+            // resulting sends.
             && state.unsettled.is_empty()
             && !is_in_handler();
 
         is_eligible.then(|| factory.producer_window_bytes())
     }
 
-    /// Sends `message` through `producer`. Uses one of the session's internal producers if `producer` is
-    /// `None`.
+    /// Sends `message` through `producer`. Uses one of the session's internal producers if
+    /// `producer` is `None`.
     pub(super) async fn send(
         &self,
         producer: Option<&Arc<ProducerIdentity>>,
@@ -134,7 +141,8 @@ impl SessionInner {
         if let Some(owner) = self.owner()
             && !is_handling_rejection()
         {
-            // Only a send through an internal producer can be held. The application could close its own producer before the held send is submitted.
+            // Only a send through an internal producer can be held. The application could close its
+            // own producer before the held send is submitted.
             if producer.is_none()
                 && let Some(id) = self.try_hold(&*owner, destination, &mut message, options)
             {
@@ -164,7 +172,8 @@ impl SessionInner {
                 consume_budget().await;
 
                 match &outcome {
-                    // A deleted temporary destination has no consumers, so the transaction may still commit.
+                    // A deleted temporary destination has no consumers, so the transaction may
+                    // still commit.
                     Err(ProviderError::InvalidDestination { .. }) if destination.is_temporary() => {
                     }
                     Err(error) => guard.mark_rollback_only(error),
@@ -177,7 +186,8 @@ impl SessionInner {
             }
         }
 
-        // A send can complete without suspending, so a tight send loop could otherwise starve other tasks.
+        // A send can complete without suspending, so a tight send loop could otherwise starve other
+        // tasks.
         consume_budget().await;
         Ok(id)
     }
@@ -211,7 +221,8 @@ impl SessionInner {
 
     /// Assigns the message's sequence number and submits the send command.
     ///
-    /// Both steps run under one lock, so that a producer's messages reach the provider in sequence order.
+    /// Both steps run under one lock, so that a producer's messages reach the provider in sequence
+    /// order.
     fn submit_send(
         &self,
         producer: Option<&Arc<ProducerIdentity>>,
@@ -221,7 +232,8 @@ impl SessionInner {
     ) -> Result<(MessageId, Receipt, Completion), JmsError> {
         let state = &mut *self.state.lock();
 
-        // Check while holding the lock. If the session closed first, this send could begin a transaction that would never be completed.
+        // Check while holding the lock. If the session closed first, this send could begin a
+        // transaction that would never be completed.
         self.check_usable("send")?;
         if state.xa_branches.is_some() && state.transaction.is_none() {
             let reason =
@@ -258,7 +270,9 @@ impl SessionInner {
         );
 
         if self.owner.get().is_some() && is_handling_rejection() {
-            // This send comes from code that handles the rejection of an earlier message. That message's transaction has been rolled back, and the open transaction belongs to another handler. A transacted send is therefore discarded.
+            // This send comes from code that handles the rejection of an earlier message. That
+            // message's transaction has been rolled back, and the open transaction belongs to
+            // another handler. A transacted send is therefore discarded.
             if self.mode == AcknowledgeMode::Transacted {
                 return Ok((
                     id,
@@ -320,8 +334,8 @@ impl SessionInner {
 enum Completion {
     /// Only returns the result to the caller.
     Plain,
-    /// Refills the producer's flow control window to the given number of bytes once the broker has accepted
-    /// the send.
+    /// Refills the producer's flow control window to the given number of bytes once the broker has
+    /// accepted the send.
     OpensWindow(Arc<ProducerIdentity>, usize),
     /// Marks the given transaction as rollback-only if the send has failed.
     Transacted(TransactionId),

@@ -1,12 +1,12 @@
 //! Tracks and settles the messages that a session has delivered to the application.
 //!
-//! `receive` is cancel safe because there is no await point between taking a message from the prefetch buffer
-//! and returning the message.
+//! `receive` is cancel safe because there is no await point between taking a message from the
+//! prefetch buffer and returning the message.
 //!
-//! Before the application sees a redelivered message, the client sends `MarkDelivered` so that the provider
-//! records the delivery attempt. The client skips this step for a first delivery. If a first delivery crashes
-//! the application, the broker flags the message as redelivered. Every later attempt is then recorded, so a
-//! poison message still reaches the redelivery limit.
+//! Before the application sees a redelivered message, the client sends `MarkDelivered` so that the
+//! provider records the delivery attempt. The client skips this step for a first delivery. If a
+//! first delivery crashes the application, the broker flags the message as redelivered. Every later
+//! attempt is then recorded, so a poison message still reaches the redelivery limit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -39,16 +39,19 @@ pub(super) struct DeliveryTracker {
     unreported: u64,
     /// Running total of the bytes passed to the application.
     ///
-    /// When the total reaches `PREFETCH_REPORT_BYTES`, a `MarkDelivered` command is due and the total is reset. Acknowledging the latest delivery also resets the total.
+    /// When the total reaches `PREFETCH_REPORT_BYTES`, a `MarkDelivered` command is due and the
+    /// total is reset. Acknowledging the latest delivery also resets the total.
     unreported_bytes: u64,
-    /// The delivery numbers of the messages whose acks are batched and have not been sent to the broker yet.
+    /// The delivery numbers of the messages whose acks are batched and have not been sent to the
+    /// broker yet.
     pub(super) batched: NumberSet,
-    /// Whether the consumer has received a redelivered message. While this flag is set, acks are flushed
-    /// immediately instead of being batched.
+    /// Whether the consumer has received a redelivered message. While this flag is set, acks are
+    /// flushed immediately instead of being batched.
     pub(super) has_redelivered: bool,
     /// See [`OwnedSession::set_has_earlier`](super::OwnedSession::set_has_earlier).
     pub(super) has_earlier: bool,
-    /// The deadline of the ack batch, if the batch has a timeout. An ack at or after this time flushes the batch.
+    /// The deadline of the ack batch, if the batch has a timeout. An ack at or after this time
+    /// flushes the batch.
     pub(super) flush_by: Option<Instant>,
     /// The time of the latest ack, if the listener has not suspended since then.
     ///
@@ -107,7 +110,8 @@ impl DeliveryTracker {
         &self.limits.batching
     }
 
-    /// Recomputes the limits if the prefetch size has changed. The provider can change the size at any time.
+    /// Recomputes the limits if the prefetch size has changed. The provider can change the size at
+    /// any time.
     #[inline]
     pub(super) fn update_limits(&mut self) {
         let prefetch = self.buffer.prefetch();
@@ -133,7 +137,9 @@ impl DeliveryTracker {
 
     /// Records that delivery `number` was acknowledged.
     ///
-    /// An ack tells the provider that the application has also received all earlier messages. Acknowledging the latest delivery therefore resets the counters that trigger the next `MarkDelivered` command.
+    /// An ack tells the provider that the application has also received all earlier messages.
+    /// Acknowledging the latest delivery therefore resets the counters that trigger the next
+    /// `MarkDelivered` command.
     pub(super) fn on_acknowledged(&mut self, number: u64) {
         if number == self.last_delivered {
             self.unreported = 0;
@@ -154,7 +160,8 @@ impl DeliveryTracker {
 
     /// Records that a message was passed to the application.
     ///
-    /// Returns `true` if the caller must send `MarkDelivered` now, to persist the delivery count or extend the prefetch window.
+    /// Returns `true` if the caller must send `MarkDelivered` now, to persist the delivery count or
+    /// extend the prefetch window.
     fn record_delivery(&mut self, dispatch: &Dispatch, bytes: usize) -> bool {
         self.last_delivered = dispatch.number;
         self.unreported += 1;
@@ -190,7 +197,8 @@ impl SessionInner {
         auto_ack: bool,
         accepts: Option<&DispatchFilter<'_>>,
     ) -> Result<(Option<Dispatch>, usize), CloseReason> {
-        // Hold the session lock so that a rollback finds the delivery in either the buffer or the tracker.
+        // Hold the session lock so that a rollback finds the delivery in either the buffer or the
+        // tracker.
         let mut state = self.state.lock();
         let SessionState {
             subscriptions,
@@ -238,12 +246,14 @@ impl SessionInner {
         let number = dispatch.number;
         let is_redelivered = dispatch.delivery_count > 1;
         if is_redelivered {
-            // Flush first, because `MarkDelivered` is cumulative. Otherwise, a crash would also count as a failed attempt for the messages whose acks are batched.
+            // Flush first, because `MarkDelivered` is cumulative. Otherwise, a crash would also
+            // count as a failed attempt for the messages whose acks are batched.
             self.flush_batch(subscription, tracker);
         }
 
         if auto_ack && !tracker.is_lazy() {
-            // Request a response, although nobody awaits it. The broker may delay storing an ack that needs no response.
+            // Request a response, although nobody awaits it. The broker may delay storing an ack
+            // that needs no response.
             tracker.last_delivered = number;
             drop(self.acknowledge(subscription, number, number, AckKind::Standard, None));
             return Ok((Some(dispatch), skipped));
@@ -251,7 +261,8 @@ impl SessionInner {
 
         let is_due = tracker.record_delivery(&dispatch, bytes);
         if tracker.unreported_bytes >= PREFETCH_REPORT_BYTES {
-            // The broker keeps a message until its ack arrives. Flush now, because large messages with batched acks could otherwise fill the broker's memory.
+            // The broker keeps a message until its ack arrives. Flush now, because large messages
+            // with batched acks could otherwise fill the broker's memory.
             tracker.unreported_bytes = 0;
             self.flush_batch(subscription, tracker);
         }
@@ -279,7 +290,8 @@ impl SessionInner {
         Ok((Some(dispatch), skipped))
     }
 
-    /// Takes the receipt of the `MarkDelivered` command for the consumer's latest redelivered message.
+    /// Takes the receipt of the `MarkDelivered` command for the consumer's latest redelivered
+    /// message.
     ///
     /// The receipt completes when the provider has recorded the delivery attempt.
     pub(in crate::client) fn take_attempt(&self, subscription: SubscriptionId) -> Option<Receipt> {
@@ -312,7 +324,8 @@ impl SessionInner {
 
     /// Frees space in the prefetch window so that the provider can keep dispatching.
     ///
-    /// Sends `MarkDelivered` if the application has received enough messages since the previous `MarkDelivered`. Flushes the ack batch if it is full.
+    /// Sends `MarkDelivered` if the application has received enough messages since the previous
+    /// `MarkDelivered`. Flushes the ack batch if it is full.
     #[inline]
     pub(super) fn replenish_credit(
         &self,
@@ -345,7 +358,9 @@ impl SessionInner {
 
     /// Clears the prefetch buffer.
     ///
-    /// Call this before releasing messages for redelivery, because a release also makes the provider requeue all prefetched messages. `last` is the highest delivery number being released.
+    /// Call this before releasing messages for redelivery, because a release also makes the
+    /// provider requeue all prefetched messages. `last` is the highest delivery number being
+    /// released.
     pub(super) fn recall(
         &self,
         subscription: SubscriptionId,
@@ -361,7 +376,8 @@ impl SessionInner {
             && tracker.is_open
             && last < tracker.last_delivered
         {
-            // The application has also received deliveries after `last`. Report them, or the provider would mistake them for prefetched messages and requeue them too.
+            // The application has also received deliveries after `last`. Report them, or the
+            // provider would mistake them for prefetched messages and requeue them too.
             let number = tracker.last_delivered;
             self.connection.submit_oneway(Command::MarkDelivered {
                 subscription,
@@ -387,8 +403,8 @@ impl SessionInner {
         }))
     }
 
-    /// Settles one delivery by sending an ack of the given kind. Returns `None` if the delivery is already
-    /// settled.
+    /// Settles one delivery by sending an ack of the given kind. Returns `None` if the delivery is
+    /// already settled.
     pub(in crate::client) fn settle_one(
         &self,
         subscription: SubscriptionId,
@@ -410,7 +426,8 @@ impl SessionInner {
             return None;
         }
 
-        // Flush while the delivery still counts as unsettled. Otherwise, a range of batched acks could cover it.
+        // Flush while the delivery still counts as unsettled. Otherwise, a range of batched acks
+        // could cover it.
         self.flush_batch(subscription, tracker);
         tracker.unsettled.remove(number);
         tracker.has_redelivered &= !tracker.unsettled.is_empty();
@@ -480,8 +497,8 @@ impl SessionInner {
                 ranges.push((subscription, first, last));
             }
 
-            // Keep the tracker during a commit. If the commit fails, the tracker is needed to discard the
-            // prefetched messages.
+            // Keep the tracker during a commit. If the commit fails, the tracker is needed to
+            // discard the prefetched messages.
             if transaction.is_none() {
                 remove_if_settled(state, subscription);
             }
@@ -538,7 +555,8 @@ impl SessionInner {
 
     /// Closes a consumer.
     ///
-    /// Messages that the application has already received from the consumer can still be settled through the session. Returns `None` if the consumer is already closed.
+    /// Messages that the application has already received from the consumer can still be settled
+    /// through the session. Returns `None` if the consumer is already closed.
     pub(in crate::client) fn close_subscription(
         &self,
         subscription: SubscriptionId,

@@ -10,16 +10,16 @@ use crate::provider::{Capability, Command, SubscriptionKind};
 impl Session {
     /// Creates a consumer on the shared subscription `name`. Cancel safe.
     ///
-    /// Each message of the topic goes to one of the subscription's consumers, which may belong to different
-    /// connections. The name is not scoped to the client id. The broker deletes the subscription and its
-    /// messages when the last consumer has closed and settled its deliveries.
+    /// Each message of the topic goes to one of the subscription's consumers, which may belong to
+    /// different connections. The name is not scoped to the client id. The broker deletes the
+    /// subscription and its messages when the last consumer has closed and settled its deliveries.
     ///
     /// # Errors
-    /// - [`JmsError::IllegalState`] if the session is closed, or `name` is empty, exceeds 1,024 bytes or contains
-    ///   a control character.
+    /// - [`JmsError::IllegalState`] if the session is closed, or `name` is empty, exceeds 1,024
+    ///   bytes or contains a control character.
     /// - [`JmsError::Unsupported`] if the provider does not support shared subscriptions.
-    /// - [`JmsError::Provider`] if `topic` is a queue or temporary topic, or if the subscription has a consumer
-    ///   with a different topic or selector.
+    /// - [`JmsError::Provider`] if `topic` is a queue or temporary topic, or if the subscription
+    ///   has a consumer with a different topic or selector.
     pub async fn create_shared_consumer(
         &self,
         topic: &Destination,
@@ -52,9 +52,9 @@ impl Session {
 
     /// Creates a consumer on the shared durable subscription `name`. No client id is needed.
     ///
-    /// The subscription retains messages while it has no consumers, until [`Session::unsubscribe_shared`]
-    /// deletes it. If it has no consumers, subscribing with a different topic or selector replaces the
-    /// subscription and discards its messages.
+    /// The subscription retains messages while it has no consumers, until
+    /// [`Session::unsubscribe_shared`] deletes it. If it has no consumers, subscribing with a
+    /// different topic or selector replaces the subscription and discards its messages.
     ///
     /// Dropping the future closes the consumer but may leave the subscription in place.
     ///

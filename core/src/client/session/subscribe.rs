@@ -27,11 +27,11 @@ use crate::selector::Selector;
 use crate::setters::setters;
 use crate::text::sanitize;
 
-/// The lower bound for adaptive prefetch when the client, rather than the broker, performs non-blocking
-/// redelivery.
+/// The lower bound for adaptive prefetch when the client, rather than the broker, performs
+/// non-blocking redelivery.
 ///
-/// A failed message then stays in the prefetch window until its redelivery delay ends. A few failed messages
-/// could fill a smaller window and stall the consumer.
+/// A failed message then stays in the prefetch window until its redelivery delay ends. A few failed
+/// messages could fill a smaller window and stall the consumer.
 const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
 
 /// Options for creating a [`Consumer`].
@@ -50,23 +50,31 @@ const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ConsumerOptions {
-    /// Maximum number of messages dispatched ahead of the application, or 0 to pull messages on demand.
+    /// Maximum number of messages dispatched ahead of the application, or 0 to pull messages on
+    /// demand.
     ///
     /// `None` selects the default described at [`Session::create_consumer`].
     pub prefetch: Option<u32>,
     /// Whether the consumer adjusts its prefetch size automatically. Default: `false`.
     ///
-    /// The consumer aims to buffer as many messages as the application processes in 100 ms, from 1 to 1,000 messages. The connection factory's `jms.prefetchPolicy.*` option, if set, caps the size. This field is ignored if `prefetch` or a destination option sets a fixed size.
+    /// The consumer aims to buffer as many messages as the application processes in 100 ms, from 1
+    /// to 1,000 messages. The connection factory's `jms.prefetchPolicy.*` option, if set, caps the
+    /// size. This field is ignored if `prefetch` or a destination option sets a fixed size.
     ///
-    /// On RabbitMQ, the default cap is 250, and the prefetch size of an exclusive consumer is fixed at the cap.
+    /// On RabbitMQ, the default cap is 250, and the prefetch size of an exclusive consumer is fixed
+    /// at the cap.
     pub adaptive_prefetch: bool,
-    /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for queues.
+    /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for
+    /// queues.
     pub no_local: bool,
-    /// A filter on the headers and properties of messages (a JMS message selector), or `None` to receive all messages.
+    /// A filter on the headers and properties of messages (a JMS message selector), or `None` to
+    /// receive all messages.
     pub selector: Option<Selector>,
-    /// Overrides for the redelivery policy. They take precedence over the options of the connection URL.
+    /// Overrides for the redelivery policy. They take precedence over the options of the connection
+    /// URL.
     pub redelivery: Option<RedeliveryOverrides>,
-    /// The Kafka consumer group or NATS consumer to use, and the position at which it starts if it is new.
+    /// The Kafka consumer group or NATS consumer to use, and the position at which it starts if it
+    /// is new.
     ///
     /// By default, the settings of the connection URL apply.
     pub cursor: Cursor,
@@ -87,21 +95,23 @@ impl ConsumerOptions {
 }
 
 impl Session {
-    /// Creates a consumer and waits until the broker has filled its prefetch buffer with any available
-    /// messages. Cancel safe.
+    /// Creates a consumer and waits until the broker has filled its prefetch buffer with any
+    /// available messages. Cancel safe.
     ///
-    /// The prefetch size comes from the destination's `consumer.prefetchSize` option, the connection URL or
-    /// the broker's policy, in that order. It defaults to 100 for queues and 1000 for topics.
+    /// The prefetch size comes from the destination's `consumer.prefetchSize` option, the
+    /// connection URL or the broker's policy, in that order. It defaults to 100 for queues and 1000
+    /// for topics.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the session is closed. Also fails if `destination` is a temporary
-    /// destination that was deleted or belongs to another connection.
+    /// Returns [`JmsError::IllegalState`] if the session is closed. Also fails if `destination` is
+    /// a temporary destination that was deleted or belongs to another connection.
     pub async fn create_consumer(&self, destination: &Destination) -> Result<Consumer, JmsError> {
         self.create_consumer_with(destination, &ConsumerOptions::default())
             .await
     }
 
-    /// Creates a consumer with the given prefetch size. If `prefetch` is 0, the consumer pulls each message on demand.
+    /// Creates a consumer with the given prefetch size. If `prefetch` is 0, the consumer pulls each
+    /// message on demand.
     ///
     /// # Errors
     /// See [`Session::create_consumer`].
@@ -117,10 +127,12 @@ impl Session {
         self.create_consumer_with(destination, &options).await
     }
 
-    /// Creates a consumer that receives only messages that match a [`Selector`]. A blank selector matches all messages.
+    /// Creates a consumer that receives only messages that match a [`Selector`]. A blank selector
+    /// matches all messages.
     ///
     /// # Errors
-    /// Returns [`JmsError::Selector`] if the selector is invalid. See also [`Session::create_consumer`].
+    /// Returns [`JmsError::Selector`] if the selector is invalid. See also
+    /// [`Session::create_consumer`].
     pub async fn create_consumer_with_selector(
         &self,
         destination: &Destination,
@@ -153,18 +165,19 @@ impl Session {
 
     /// Creates a consumer on the durable subscription `name`, with a default prefetch of 100.
     ///
-    /// The subscription is created on first use and is scoped to the client id (`jms.clientID`). It retains
-    /// messages while no consumer is attached, until [`Session::unsubscribe`] deletes it. Subscribing with a
-    /// different topic, selector or `no_local` value replaces the subscription and discards its messages
-    /// (Jakarta Messaging 3.1, section 8.3.3).
+    /// The subscription is created on first use and is scoped to the client id (`jms.clientID`). It
+    /// retains messages while no consumer is attached, until [`Session::unsubscribe`] deletes it.
+    /// Subscribing with a different topic, selector or `no_local` value replaces the subscription
+    /// and discards its messages (Jakarta Messaging 3.1, section 8.3.3).
     ///
     /// Dropping the future closes the consumer but may leave the subscription in place.
     ///
     /// # Errors
-    /// - [`JmsError::IllegalState`] if the session is closed, the connection has no client id, or `name` is
-    ///   empty, exceeds 1,024 bytes or contains a control character.
+    /// - [`JmsError::IllegalState`] if the session is closed, the connection has no client id, or
+    ///   `name` is empty, exceeds 1,024 bytes or contains a control character.
     /// - [`JmsError::Unsupported`] if the provider does not support durable subscriptions.
-    /// - [`JmsError::Provider`] if `topic` is a queue or temporary topic, or the subscription is in use.
+    /// - [`JmsError::Provider`] if `topic` is a queue or temporary topic, or the subscription is in
+    ///   use.
     pub async fn create_durable_consumer(
         &self,
         topic: &Destination,
@@ -214,14 +227,15 @@ impl Session {
         .await
     }
 
-    /// Deletes the durable subscription `name` and discards its pending messages. The name is scoped to the
-    /// connection's client id.
+    /// Deletes the durable subscription `name` and discards its pending messages. The name is
+    /// scoped to the connection's client id.
     ///
     /// # Errors
     /// - [`JmsError::IllegalState`] if the session is closed or the connection has no client id.
     /// - [`JmsError::Unsupported`] if the provider does not support durable subscriptions.
     /// - [`ProviderError::UnknownSubscription`] if the subscription does not exist.
-    /// - [`ProviderError::SubscriptionInUse`] if a consumer or an open transaction is using the subscription.
+    /// - [`ProviderError::SubscriptionInUse`] if a consumer or an open transaction is using the
+    ///   subscription.
     pub async fn unsubscribe(&self, name: &str) -> Result<(), JmsError> {
         const OPERATION: &str = "unsubscribe";
         self.inner.check_open(OPERATION)?;
@@ -287,7 +301,8 @@ impl Session {
             && let Some(fixed) = factory.profile().fixed_prefetch
         {
             let size = limit.unwrap_or(fixed);
-            // This broker can resize the prefetch only by opening a new consumer. An exclusive consumer would then lose its place as the active consumer.
+            // This broker can resize the prefetch only by opening a new consumer. An exclusive
+            // consumer would then lose its place as the active consumer.
             if size > 0 && factory.profile().limits_returns && !destination.consumer_exclusive() {
                 cautious = Some(AdaptivePrefetch::cautious(size));
             } else {
@@ -368,17 +383,19 @@ impl Session {
     /// If the queue does not exist, the browser yields no messages. This method is cancel safe.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the session is closed, or [`JmsError::Unsupported`] if the provider
-    /// does not support browsing. Also fails if `queue` is a topic, a deleted temporary queue or another
-    /// connection's temporary queue.
+    /// Returns [`JmsError::IllegalState`] if the session is closed, or [`JmsError::Unsupported`] if
+    /// the provider does not support browsing. Also fails if `queue` is a topic, a deleted
+    /// temporary queue or another connection's temporary queue.
     pub async fn create_browser(&self, queue: &Destination) -> Result<QueueBrowser, JmsError> {
         self.create_browser_with_selector(queue, "").await
     }
 
-    /// Creates a browser over the messages that match a [`Selector`]. A blank selector matches all messages.
+    /// Creates a browser over the messages that match a [`Selector`]. A blank selector matches all
+    /// messages.
     ///
     /// # Errors
-    /// Returns [`JmsError::Selector`] if the selector is invalid. See also [`Session::create_browser`].
+    /// Returns [`JmsError::Selector`] if the selector is invalid. See also
+    /// [`Session::create_browser`].
     pub async fn create_browser_with_selector(
         &self,
         queue: &Destination,
@@ -405,7 +422,8 @@ impl Session {
             selector,
         };
         let opened = connection.submit(browse);
-        // If `Browse` fails, `GrantCredit` fails too. It is therefore enough to check the receipt of `Browse`.
+        // If `Browse` fails, `GrantCredit` fails too. It is therefore enough to check the receipt
+        // of `Browse`.
         drop(connection.submit(Command::GrantCredit {
             subscription,
             credit,
@@ -415,19 +433,21 @@ impl Session {
         Ok(browser)
     }
 
-    /// Creates a [temporary queue](TemporaryDestination) that only this connection can consume from.
+    /// Creates a [temporary queue](TemporaryDestination) that only this connection can consume
+    /// from.
     ///
     /// Dropping the future may leave an unused queue, which is deleted when the connection closes.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the session is closed, or [`JmsError::Unsupported`] if the provider
-    /// does not support temporary destinations.
+    /// Returns [`JmsError::IllegalState`] if the session is closed, or [`JmsError::Unsupported`] if
+    /// the provider does not support temporary destinations.
     pub async fn create_temporary_queue(&self) -> Result<TemporaryDestination, JmsError> {
         self.create_temporary("create_temporary_queue", DestinationKind::TemporaryQueue)
             .await
     }
 
-    /// Creates a [temporary topic](TemporaryDestination) that only this connection can consume from.
+    /// Creates a [temporary topic](TemporaryDestination) that only this connection can consume
+    /// from.
     ///
     /// # Errors
     /// See [`Session::create_temporary_queue`].

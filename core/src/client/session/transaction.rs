@@ -13,7 +13,8 @@ use crate::provider::{
     AckKind, Cause, Command, Confirmation, ProviderError, Receipt, RollbackReason,
 };
 
-/// A range of deliveries: the subscription id, the first delivery number and the last delivery number.
+/// A range of deliveries: the subscription id, the first delivery number and the last delivery
+/// number.
 pub(super) type Range = (SubscriptionId, u64, u64);
 
 impl SessionInner {
@@ -33,7 +34,8 @@ impl SessionInner {
 
     /// Commits the transaction.
     ///
-    /// The future submits the commit to the provider when it is first polled. Any later send or receive therefore belongs to the next transaction, even if the future is dropped.
+    /// The future submits the commit to the provider when it is first polled. Any later send or
+    /// receive therefore belongs to the next transaction, even if the future is dropped.
     pub(super) async fn commit(self: &Arc<Self>) -> Result<(), JmsError> {
         match self.submit_commit()? {
             Submission::Nothing => Ok(()),
@@ -86,8 +88,8 @@ impl SessionInner {
         Ok(Submission::Commit(Commit { receipt, ranges }))
     }
 
-    /// Handles the result of a commit. If the commit failed, releases the transaction's messages for
-    /// redelivery.
+    /// Handles the result of a commit. If the commit failed, releases the transaction's messages
+    /// for redelivery.
     fn finish_commit(
         &self,
         ranges: Vec<Range>,
@@ -102,7 +104,8 @@ impl SessionInner {
 
     /// Stops tracking the deliveries of a completed transaction.
     ///
-    /// `rollback` is the cause if the transaction was rolled back, in which case the deliveries are released for redelivery.
+    /// `rollback` is the cause if the transaction was rolled back, in which case the deliveries are
+    /// released for redelivery.
     pub(super) fn finish_ranges(&self, ranges: Vec<Range>, rollback: Option<&Cause>) {
         let mut state = self.state.lock();
         for (subscription, first, last) in ranges {
@@ -124,7 +127,8 @@ impl SessionInner {
 
     /// Rolls back the transaction and releases its received messages for redelivery.
     ///
-    /// The future submits the rollback when it is first polled, so dropping it afterwards does not cancel the rollback.
+    /// The future submits the rollback when it is first polled, so dropping it afterwards does not
+    /// cancel the rollback.
     pub(super) async fn rollback(&self, cause: Cause) -> Result<(), JmsError> {
         let receipts = self.submit_rollback(&mut self.state.lock(), None, cause);
         confirm_all(receipts).await
@@ -132,7 +136,8 @@ impl SessionInner {
 
     /// Rolls back the transaction.
     ///
-    /// Delivery `number` is redelivered, dead-lettered or discarded, as specified by `kind`. All other messages received in the transaction are redelivered.
+    /// Delivery `number` is redelivered, dead-lettered or discarded, as specified by `kind`. All
+    /// other messages received in the transaction are redelivered.
     pub(in crate::client) async fn rollback_and_release(
         &self,
         subscription: SubscriptionId,
@@ -160,7 +165,8 @@ impl SessionInner {
     ) -> Vec<Receipt> {
         state.delayed.clear();
 
-        // The session stays associated with an XA branch until `XaSession::end`, which then rolls it back.
+        // The session stays associated with an XA branch until `XaSession::end`, which then rolls
+        // it back.
         let is_xa = matches!(state.transaction, Some(TransactionId::Xa(_)));
         state.rollback_only = if is_xa {
             Some("a received message was released".into())
@@ -192,7 +198,8 @@ impl SessionInner {
 
 /// The action that `commit` took.
 ///
-/// It submits a commit to the provider, a rollback if the transaction is rollback-only, or no command at all.
+/// It submits a commit to the provider, a rollback if the transaction is rollback-only, or no
+/// command at all.
 enum Submission {
     Nothing,
     Commit(Commit),
@@ -209,8 +216,8 @@ struct Commit {
     ranges: Vec<Range>,
 }
 
-/// Drop guard for an in-flight commit. If the commit future is cancelled, the guard spawns a task to handle
-/// the result.
+/// Drop guard for an in-flight commit. If the commit future is cancelled, the guard spawns a task
+/// to handle the result.
 struct PendingCommit<'a> {
     session: &'a Arc<SessionInner>,
     commit: Option<Commit>,
@@ -233,7 +240,8 @@ impl Drop for PendingCommit<'_> {
         let Some(Commit { receipt, ranges }) = self.commit.take() else {
             return;
         };
-        // Without a runtime, the deliveries of a failed commit are released when the session closes.
+        // Without a runtime, the deliveries of a failed commit are released when the session
+        // closes.
         if let Ok(runtime) = Handle::try_current() {
             let session = Arc::clone(self.session);
             runtime.spawn(async move { session.finish_commit(ranges, receipt.await) });

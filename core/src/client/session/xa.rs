@@ -13,9 +13,14 @@ use crate::xa::Vote;
 
 /// A session whose transactions are controlled by a transaction manager.
 ///
-/// It combines Java's `XASession` and `XAResource` interfaces, and dereferences to a [`Session`] for sending and receiving.
+/// It combines Java's `XASession` and `XAResource` interfaces, and dereferences to a [`Session`]
+/// for sending and receiving.
 ///
-/// A *branch* is the broker's part of a distributed transaction. Sends are allowed only between [`start`](Self::start) and [`end`](Self::end). A received message joins a branch at the next call to `end`. Keep the session open until that branch is committed or rolled back, and commit or roll back on the same connection. Otherwise the client cannot release the message after a rollback.
+/// A *branch* is the broker's part of a distributed transaction. Sends are allowed only between
+/// [`start`](Self::start) and [`end`](Self::end). A received message joins a branch at the next
+/// call to `end`. Keep the session open until that branch is committed or rolled back, and commit
+/// or roll back on the same connection. Otherwise the client cannot release the message after a
+/// rollback.
 ///
 /// Once the future of any method has been polled, dropping it does not cancel the request. Use
 /// [`JmsError::xa_code`] to get the XA error code for any error.
@@ -62,11 +67,12 @@ impl XaSession {
 
     /// Associates the session with the branch `xid`.
     ///
-    /// The broker creates the branch if it does not exist. Otherwise the session joins or resumes it, like `TMJOIN` and `TMRESUME` in Java.
+    /// The broker creates the branch if it does not exist. Otherwise the session joins or resumes
+    /// it, like `TMJOIN` and `TMRESUME` in Java.
     ///
     /// # Errors
-    /// Fails if the session is already associated with a branch, the branch is prepared, `xid` is invalid, or
-    /// the user may not use XA transactions.
+    /// Fails if the session is already associated with a branch, the branch is prepared, `xid` is
+    /// invalid, or the user may not use XA transactions.
     pub async fn start(&self, xid: &Xid) -> Result<(), JmsError> {
         let transaction = TransactionId::Xa(xid.clone());
         let receipt = {
@@ -96,13 +102,16 @@ impl XaSession {
         Ok(())
     }
 
-    /// Adds the session's received messages to the branch `xid`, then dissociates the session from the branch.
+    /// Adds the session's received messages to the branch `xid`, then dissociates the session from
+    /// the branch.
     ///
-    /// Also use this method to suspend a branch: [`start`](Self::start) can resume any unprepared branch.
+    /// Also use this method to suspend a branch: [`start`](Self::start) can resume any unprepared
+    /// branch.
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the session is not associated with `xid`. If a send has failed or a
-    /// delivery was released, rolls back the branch and returns [`JmsError::TransactionRolledBack`].
+    /// Returns [`JmsError::IllegalState`] if the session is not associated with `xid`. If a send
+    /// has failed or a delivery was released, rolls back the branch and returns
+    /// [`JmsError::TransactionRolledBack`].
     pub async fn end(&self, xid: &Xid) -> Result<(), JmsError> {
         let transaction = TransactionId::Xa(xid.clone());
         let (receipt, rollback_only) = {
@@ -147,11 +156,12 @@ impl XaSession {
         Ok(receipt.await.map(drop)?)
     }
 
-    /// Prepares a branch. A prepared branch survives a crash of the client or of a persistent broker.
+    /// Prepares a branch. A prepared branch survives a crash of the client or of a persistent
+    /// broker.
     ///
     /// # Errors
-    /// Returns [`JmsError::TransactionRolledBack`] if the broker has rolled back the branch instead. Also fails if
-    /// the branch is unknown, or if a session is still associated with it.
+    /// Returns [`JmsError::TransactionRolledBack`] if the broker has rolled back the branch
+    /// instead. Also fails if the branch is unknown, or if a session is still associated with it.
     pub async fn prepare(&self, xid: &Xid) -> Result<Vote, JmsError> {
         Ok(
             match self
@@ -167,14 +177,16 @@ impl XaSession {
     /// Commits a prepared branch.
     ///
     /// # Errors
-    /// Fails if the branch is unknown or not prepared, or if an operator has heuristically rolled it back.
+    /// Fails if the branch is unknown or not prepared, or if an operator has heuristically rolled
+    /// it back.
     pub async fn commit(&self, xid: &Xid) -> Result<(), JmsError> {
         self.complete("commit", BranchRequest::Commit, xid)
             .await
             .map(drop)
     }
 
-    /// Commits a branch without preparing it. Use this if the broker is the transaction's only resource.
+    /// Commits a branch without preparing it. Use this if the broker is the transaction's only
+    /// resource.
     ///
     /// # Errors
     /// See [`XaSession::prepare`].
@@ -187,16 +199,19 @@ impl XaSession {
     /// Rolls back a branch: discards its sends and releases its received messages for redelivery.
     ///
     /// # Errors
-    /// Fails if the branch is unknown, is still associated with this session, or was heuristically committed.
+    /// Fails if the branch is unknown, is still associated with this session, or was heuristically
+    /// committed.
     pub async fn rollback(&self, xid: &Xid) -> Result<(), JmsError> {
         self.complete("rollback", BranchRequest::Rollback, xid)
             .await
             .map(drop)
     }
 
-    /// Returns the ids of all prepared or heuristically completed branches on the broker, including the branches of other clients.
+    /// Returns the ids of all prepared or heuristically completed branches on the broker, including
+    /// the branches of other clients.
     ///
-    /// A branch is *heuristically completed* if an operator has committed it or rolled it back by hand.
+    /// A branch is *heuristically completed* if an operator has committed it or rolled it back by
+    /// hand.
     ///
     /// A transaction manager must ignore the ids that it did not create.
     ///
@@ -239,7 +254,8 @@ impl XaSession {
         let xid = xid.clone();
         let transaction = TransactionId::Xa(xid.clone());
 
-        // A rollback is allowed while other sessions work on the branch, because their work then fails.
+        // A rollback is allowed while other sessions work on the branch, because their work then
+        // fails.
         let is_associated = if request == BranchRequest::Rollback {
             self.inner.is_associated_with(&transaction)
         } else {
@@ -254,7 +270,8 @@ impl XaSession {
         }
 
         let receipt = connection.submit(request.command(transaction));
-        // The task releases the received messages after a rollback, even if the caller drops this future.
+        // The task releases the received messages after a rollback, even if the caller drops this
+        // future.
         let task = tokio::spawn(async move {
             let result = receipt.await;
             if let Some(is_committed) = request.is_committed(&result) {

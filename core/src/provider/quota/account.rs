@@ -18,7 +18,8 @@ pub struct Ledger(Arc<LedgerState>);
 struct LedgerState {
     quotas: Quotas,
     default_limits: Arc<Limits>,
-    /// The accounts by user name. An account exists only while it is in use. Dropping an account takes this lock.
+    /// The accounts by user name. An account exists only while it is in use. Dropping an account
+    /// takes this lock.
     accounts: Mutex<BTreeMap<Arc<str>, Weak<AccountState>>>,
 }
 
@@ -34,7 +35,8 @@ impl Ledger {
         }))
     }
 
-    /// Returns the account of `user`, and applies the limits of the user's groups to it. `is_member` tells whether the user belongs to a group.
+    /// Returns the account of `user`, and applies the limits of the user's groups to it.
+    /// `is_member` tells whether the user belongs to a group.
     #[must_use]
     pub fn log_in(&self, user: &str, is_member: impl Fn(&str) -> bool) -> Account {
         let account = self.account(user);
@@ -44,7 +46,8 @@ impl Ledger {
         account
     }
 
-    /// Returns the account of `user`. Until the user logs in, it has the limits of a user without groups.
+    /// Returns the account of `user`. Until the user logs in, it has the limits of a user without
+    /// groups.
     #[must_use]
     pub fn account(&self, user: &str) -> Account {
         let mut accounts = self.0.accounts.lock();
@@ -72,7 +75,8 @@ impl Ledger {
         }))
     }
 
-    /// Returns the accounts of the users who are connected or are using any resource, sorted by name.
+    /// Returns the accounts of the users who are connected or are using any resource, sorted by
+    /// name.
     #[must_use]
     pub fn accounts(&self) -> Vec<Account> {
         self.0
@@ -91,8 +95,8 @@ impl fmt::Debug for Ledger {
     }
 }
 
-/// The usage and the limits of one user, or of one connection that has no user. Clones share the same usage and
-/// are equal.
+/// The usage and the limits of one user, or of one connection that has no user. Clones share the
+/// same usage and are equal.
 #[derive(Clone)]
 pub struct Account(Arc<AccountState>);
 
@@ -115,8 +119,8 @@ impl Account {
         self.0.owner.as_ref().map(|(_, ledger)| ledger)
     }
 
-    /// Returns the amount of `resource` that is in use. It can exceed the limit, for example after the limit was
-    /// lowered.
+    /// Returns the amount of `resource` that is in use. It can exceed the limit, for example after
+    /// the limit was lowered.
     #[must_use]
     pub fn used(&self, resource: Resource) -> u64 {
         let objects = if resource == Resource::BufferedBytes {
@@ -136,7 +140,8 @@ impl Account {
     /// Checks that `amount` could be charged now.
     ///
     /// # Errors
-    /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit or the user's memory budget.
+    /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit or the user's
+    /// memory budget.
     pub fn check(&self, resource: Resource, amount: u64) -> Result<(), ProviderError> {
         let used = self.used(resource);
         if used.saturating_add(amount) > self.limit(resource) {
@@ -148,7 +153,8 @@ impl Account {
     /// Adds `amount` to the usage until the returned charge is dropped.
     ///
     /// # Errors
-    /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit or the user's memory budget.
+    /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit or the user's
+    /// memory budget.
     pub fn charge(&self, resource: Resource, amount: u64) -> Result<Charge, ProviderError> {
         let mut charge = Charge {
             account: self.clone(),
@@ -173,7 +179,8 @@ impl Account {
         &self.0.used[resource as usize]
     }
 
-    /// Returns the total size of the objects that count towards the resources selected by `is_included`.
+    /// Returns the total size of the objects that count towards the resources selected by
+    /// `is_included`.
     ///
     /// The size is derived from the object counts, so it does not have to be released separately.
     fn object_bytes(&self, is_included: impl Fn(Resource) -> bool) -> u64 {
@@ -187,10 +194,11 @@ impl Account {
             .sum()
     }
 
-    /// Checks that `amount` more of `resource` fits the user's memory budget. Concurrent callers can each exceed the
-    /// budget by one charge.
+    /// Checks that `amount` more of `resource` fits the user's memory budget. Concurrent callers
+    /// can each exceed the budget by one charge.
     fn check_memory(&self, resource: Resource, amount: u64) -> Result<(), ProviderError> {
-        // If the broker has no user accounts, all clients share one memory budget, which limits only their buffers.
+        // If the broker has no user accounts, all clients share one memory budget, which limits
+        // only their buffers.
         if self.user().is_none() || resource == Resource::BufferedBytes {
             return Ok(());
         }
@@ -198,7 +206,8 @@ impl Account {
         let limit = self.limit(Resource::BufferedBytes);
         let reserve = limit / RESERVE_DIVISOR;
         let bytes = amount.saturating_mul(resource.unit_bytes());
-        // Ordinary flow control lets buffers fill the whole budget, but there must still be room for new objects.
+        // Ordinary flow control lets buffers fill the whole budget, but there must still be room
+        // for new objects.
         let buffers = self
             .counter(Resource::BufferedBytes)
             .load(Ordering::Relaxed);
@@ -208,7 +217,9 @@ impl Account {
         let max_bytes = if resource.outlives_connection() {
             limit
         } else {
-            // A user whose queues fill the budget must still be able to connect and drain the queues. The queues can even exceed the budget, for example after a restart with a lower limit.
+            // A user whose queues fill the budget must still be able to connect and drain the
+            // queues. The queues can even exceed the budget, for example after a restart with a
+            // lower limit.
             limit
                 .max(self.object_bytes(Resource::outlives_connection) + buffers)
                 .saturating_add(reserve)
@@ -250,7 +261,8 @@ impl Drop for AccountState {
             return;
         };
         let mut accounts = ledger.0.accounts.lock();
-        // A new account may already have replaced this account in the ledger. The new account must not be removed.
+        // A new account may already have replaced this account in the ledger. The new account must
+        // not be removed.
         if accounts
             .get(user)
             .is_some_and(|account| account.strong_count() == 0)
@@ -299,8 +311,8 @@ impl Charge {
     /// Adds `amount` to the charge.
     ///
     /// # Errors
-    /// Returns [`ProviderError::QuotaExceeded`] and changes nothing if the usage would exceed the limit or the
-    /// user's memory budget.
+    /// Returns [`ProviderError::QuotaExceeded`] and changes nothing if the usage would exceed the
+    /// limit or the user's memory budget.
     pub fn grow(&mut self, amount: u64) -> Result<(), ProviderError> {
         if amount > 0 {
             self.account.check(self.resource, amount)?;
@@ -329,7 +341,8 @@ impl Charge {
 
     /// Changes the charged amount, and ignores the limit.
     pub fn set(&mut self, amount: u64) {
-        // If the new amount is lower, the difference wraps around, so adding it reduces the counter.
+        // If the new amount is lower, the difference wraps around, so adding it reduces the
+        // counter.
         self.account
             .counter(self.resource)
             .fetch_add(amount.wrapping_sub(self.amount), Ordering::Relaxed);

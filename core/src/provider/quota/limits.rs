@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 /// The divisor that determines the *reserve* of a user's memory budget.
 ///
-/// The reserve is the budget's limit divided by this number. Even if the budget is used up, this much memory is available for buffers. The same amount is available for the objects that a user needs to connect and consume. See [`Resource::BufferedBytes`].
+/// The reserve is the budget's limit divided by this number. Even if the budget is used up, this
+/// much memory is available for buffers. The same amount is available for the objects that a user
+/// needs to connect and consume. See [`Resource::BufferedBytes`].
 pub const RESERVE_DIVISOR: u64 = 16;
 
 /// A kind of broker resource that a client can use up, and that therefore has a quota.
@@ -24,8 +26,8 @@ pub enum Resource {
     TemporaryDestinations,
     /// Scheduled messages.
     Schedules,
-    /// The user's memory budget: the bytes that acceptors buffer for the user, and the size of everything that the
-    /// other resources count.
+    /// The user's memory budget: the bytes that acceptors buffer for the user, and the size of
+    /// everything that the other resources count.
     BufferedBytes,
 }
 
@@ -77,14 +79,16 @@ impl Resource {
         match self {
             // The task and the protocol state of an idle connection.
             Self::Connections => 14 * 1024,
-            // This resource counts sessions, producers and transactions, of which a transaction is the largest. The maps that hold these objects are about half empty.
+            // This resource counts sessions, producers and transactions, of which a transaction is
+            // the largest. The maps that hold these objects are about half empty.
             Self::Sessions => 1024,
             // A queue or a consumer, the first node of each of its maps, and its name.
             Self::Consumers
             | Self::DurableSubscriptions
             | Self::Destinations
             | Self::TemporaryDestinations => 4 * 1024,
-            // Only the index entry is counted. The message counts towards the broker's memory limit, or is on disk.
+            // Only the index entry is counted. The message counts towards the broker's memory
+            // limit, or is on disk.
             Self::Schedules => 32,
             Self::BufferedBytes => 0,
         }
@@ -116,8 +120,8 @@ impl Resource {
 pub struct Quotas {
     /// The limits for each user. A missing resource has its [`Resource::default_limit`].
     pub limits: BTreeMap<Resource, u64>,
-    /// The limits that replace `limits` for the members of a group. If several of a user's groups limit a
-    /// resource, the highest limit applies.
+    /// The limits that replace `limits` for the members of a group. If several of a user's groups
+    /// limit a resource, the highest limit applies.
     pub groups: BTreeMap<String, BTreeMap<Resource, u64>>,
 }
 

@@ -138,7 +138,8 @@ impl Listeners<'_> {
         self.define(&format!("{constant}_HELD"), &handler, listener);
     }
 
-    /// Adds the listener of a timeout that has its own queue. It inherits the settings of the saga's attribute.
+    /// Adds the listener of a timeout that has its own queue. It inherits the settings of the
+    /// saga's attribute.
     fn add_timeout(&mut self, method: &Method) {
         let Calls {
             options:
@@ -232,7 +233,8 @@ pub(super) fn timeout_constants(block: &ItemImpl) -> TokenStream {
     constants
 }
 
-/// Generates the type of a timeout's payload. Only the compiler knows whether the first argument is one.
+/// Generates the type of a timeout's payload. Only the compiler knows whether the first argument is
+/// one.
 fn timeout_payload(item: &ImplItemFn) -> TokenStream {
     let first = item.sig.inputs.iter().find_map(|input| match input {
         FnArg::Typed(argument) if !is_saga(&argument.ty) => Some(argument),

@@ -1,4 +1,5 @@
-//! Groups the methods of a saga by the messages that they receive, and rejects combinations that cannot work.
+//! Groups the methods of a saga by the messages that they receive, and rejects combinations that
+//! cannot work.
 
 use darling::{Error, Result};
 use quote::ToTokens;

@@ -1,4 +1,5 @@
-//! Generates the handlers of a saga's listeners, which find the instance, call a method and store the result.
+//! Generates the handlers of a saga's listeners, which find the instance, call a method and store
+//! the result.
 
 use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
@@ -19,7 +20,8 @@ pub(super) struct Calls<'a> {
 }
 
 impl Calls<'_> {
-    /// Generates the `HandlerFn` of the listener that receives the messages of `routes` and `timeouts`.
+    /// Generates the `HandlerFn` of the listener that receives the messages of `routes` and
+    /// `timeouts`.
     pub(super) fn handler(&self, routes: &[Route<'_>], timeouts: &[&Method]) -> TokenStream {
         let private = quote!(::corriere::__private);
         let [invocation, timeout, key] = ["invocation", "timeout", "key"].map(local);
@@ -46,7 +48,8 @@ impl Calls<'_> {
         invoke::handler_fn(&functions, &invocation, &body)
     }
 
-    /// Generates the code that decodes the payload if it selects the route or has the key, and follows the route.
+    /// Generates the code that decodes the payload if it selects the route or has the key, and
+    /// follows the route.
     fn dispatch(&self, routes: &[Route<'_>]) -> TokenStream {
         let ([invocation, payload], first) = (["invocation", "payload"].map(local), &routes[0]);
         let mut decode = Vec::new();
@@ -86,7 +89,8 @@ impl Calls<'_> {
                 unreachable!("a method without a payload has been rejected")
             }
         };
-        // This type is `&#ty`, unless a check fails. The compiler then does not also report a missing field.
+        // This type is `&#ty`, unless a check fails. The compiler then does not also report a
+        // missing field.
         let checks = [check_not_batch(ty), check_payload(ty)];
         let checked = quote!(<[&#ty; { #(#checks;)* 1 }] as ::core::iter::IntoIterator>::Item);
         // An error about a missing field points at the payload that lacks it.
@@ -106,7 +110,8 @@ impl Calls<'_> {
         }
     }
 
-    /// Generates the code that locks the instance, and calls the one of `methods` that suits its state.
+    /// Generates the code that locks the instance, and calls the one of `methods` that suits its
+    /// state.
     fn step(&self, methods: &[&Method], has_payload: bool) -> TokenStream {
         let (private, Self { owner, beans, .. }) = (quote!(::corriere::__private), self);
         let [invocation, key, call, saga, state, outcome] =
@@ -128,8 +133,9 @@ impl Calls<'_> {
         }
     }
 
-    /// Generates the code that calls a method, and evaluates to the new state and the outcome. The arguments are
-    /// extracted once the instance is locked, because an `Inbox` shares that transaction.
+    /// Generates the code that calls a method, and evaluates to the new state and the outcome. The
+    /// arguments are extracted once the instance is locked, because an `Inbox` shares that
+    /// transaction.
     fn call(&self, method: &Method, has_payload: bool) -> TokenStream {
         let private = quote!(::corriere::__private);
         let function = &method.function;

@@ -70,11 +70,12 @@ pub(super) enum Slot {
 
 pub(super) struct Method {
     pub(super) role: Role,
-    /// The method as a listener: without `self` and the `Saga`, with the enum in place of its variant's value, and with
-    /// only the reply as its return type.
+    /// The method as a listener: without `self` and the `Saga`, with the enum in place of its
+    /// variant's value, and with only the reply as its return type.
     pub(super) function: Function,
     pub(super) slots: Vec<Slot>,
-    /// The declared type of the first extracted argument, if it can be the payload. Only the compiler knows whether it is.
+    /// The declared type of the first extracted argument, if it can be the payload. Only the
+    /// compiler knows whether it is.
     pub(super) payload: Option<Type>,
     /// Set for a start without `self`.
     pub(super) constructor: Option<Constructor>,
@@ -312,7 +313,8 @@ fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
     item.sig.inputs.iter().map(slot).collect()
 }
 
-/// Takes the saga's own keys from a method's attribute, and parses the rest as the settings of a listener.
+/// Takes the saga's own keys from a method's attribute, and parses the rest as the settings of a
+/// listener.
 fn parse_attribute(attribute: &Attribute, role: Role) -> Result<MethodAttribute> {
     let tokens = match &attribute.meta {
         Meta::List(list) => list.tokens.clone(),

@@ -17,7 +17,8 @@ use self::options::Options;
 use super::methods::check_block;
 use crate::argument::both;
 
-/// Emits the `impl` block and the definitions of its listeners. Without `has_sql`, the saga types do not exist.
+/// Emits the `impl` block and the definitions of its listeners. Without `has_sql`, the saga types
+/// do not exist.
 pub(crate) fn expand(arguments: TokenStream, item: &TokenStream, has_sql: bool) -> TokenStream {
     let Ok(mut block) = syn::parse2::<ItemImpl>(item.clone()) else {
         let text = "`#[corriere::saga]` can only be applied to an `impl` block; move it to the `impl` of the state type";

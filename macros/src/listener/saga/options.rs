@@ -32,7 +32,8 @@ pub(super) struct Options {
 
 /// Where a message has the key of its instance.
 pub(super) enum Correlation {
-    /// What follows the payload to get the key, such as `.order.id` or `.id()`. Empty if the payload is the key.
+    /// What follows the payload to get the key, such as `.order.id` or `.id()`. Empty if the
+    /// payload is the key.
     Field(TokenStream),
     Header(String),
 }
@@ -139,7 +140,8 @@ pub(super) fn parse_listener(settings: &[NestedMeta]) -> Result<Listener> {
     if !has("topic") || has("shared") {
         return Listener::parse(quote!(#(#settings),*));
     }
-    // The subscription is shared by default, which allows `concurrency`. The configuration can still decide otherwise.
+    // The subscription is shared by default, which allows `concurrency`. The configuration can
+    // still decide otherwise.
     let mut listener = Listener::parse(quote!(#(#settings,)* shared))?;
     listener.settings.retain(|setting| setting.key != "shared");
     Ok(listener)

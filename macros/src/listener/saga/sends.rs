@@ -15,7 +15,8 @@ pub(super) fn destinations(block: &ItemImpl) -> Vec<TokenStream> {
             continue;
         };
         let body = replace_self(function.block.to_token_stream(), &block.self_ty);
-        // The generated code is outside the function, and could not name an item that is local or conditional.
+        // The generated code is outside the function, and could not name an item that is local or
+        // conditional.
         if mentions(
             function.to_token_stream(),
             &["use", "const", "static", "cfg"],

@@ -20,8 +20,8 @@ use crate::extensions::{self, RedeliveryRequest};
 /// The Java exception class used for `poisonCause` in acks to third-party brokers.
 const POISON_CAUSE_CLASS: &str = "java.lang.Throwable";
 
-/// The `MessageAck` fields that are the same for every range being acknowledged: the ack type, transaction
-/// and poison cause.
+/// The `MessageAck` fields that are the same for every range being acknowledged: the ack type,
+/// transaction and poison cause.
 pub(super) struct AckTemplate {
     kind: AckType,
     transaction: Option<WireTransactionId>,
@@ -125,8 +125,8 @@ impl State {
                 }
             }
             AckKind::Delivered => self.mark_delivered(id, last, false)?,
-            // OpenWire has no equivalent ack. The remote broker flags the messages as redelivered when it
-            // loses the connection.
+            // OpenWire has no equivalent ack. The remote broker flags the messages as redelivered
+            // when it loses the connection.
             AckKind::PossiblyDelivered => done(),
             AckKind::Retained => {
                 self.subscription(id)?.mark_delivered(last);
@@ -138,7 +138,8 @@ impl State {
         Ok(receipt)
     }
 
-    /// Returns the messages that await their redelivery in the consumers of a listener, and applies the request's change.
+    /// Returns the messages that await their redelivery in the consumers of a listener, and applies
+    /// the request's change.
     pub(super) fn waiting_retries(&mut self, request: &RetryRequest) -> Vec<WaitingRetry> {
         let now = Instant::now();
         let mut answers = Vec::new();
@@ -194,7 +195,8 @@ impl State {
         Ok(receipt)
     }
 
-    /// Leaves `ranges` to the broker's dead-letter queue, and sends the letters for the consumer's own.
+    /// Leaves `ranges` to the broker's dead-letter queue, and sends the letters for the consumer's
+    /// own.
     fn dead_letter(
         &mut self,
         id: SubscriptionId,
@@ -283,8 +285,8 @@ impl State {
         })
     }
 
-    /// Acknowledges a message that is not passed to the application, such as an advisory, so that it no
-    /// longer occupies the prefetch window.
+    /// Acknowledges a message that is not passed to the application, such as an advisory, so that
+    /// it no longer occupies the prefetch window.
     pub(super) fn acknowledge_untracked(&mut self, ack: MessageAck) {
         self.send_oneway(MessageAck {
             ack_type: AckType::Standard,

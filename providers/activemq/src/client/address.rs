@@ -14,7 +14,8 @@ pub(super) struct Address {
 }
 
 impl Address {
-    /// Parses the part of a URL after `scheme`, such as `//broker.example:61616`. The slashes are optional.
+    /// Parses the part of a URL after `scheme`, such as `//broker.example:61616`. The slashes are
+    /// optional.
     pub(super) fn parse(scheme: &'static str, text: &str) -> Result<Self, ProviderError> {
         let text = text.strip_prefix("//").unwrap_or(text);
         let authority = text.strip_suffix('/').unwrap_or(text);

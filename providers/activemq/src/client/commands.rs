@@ -26,8 +26,9 @@ use crate::extensions::ConsumerExtensions;
 const BROWSER_PREFETCH: i32 = 500;
 
 impl State {
-    /// Translates a provider command to OpenWire and queues it for sending. `wants_response` applies only to
-    /// acks and `MarkDelivered`, and controls whether the broker is asked to respond.
+    /// Translates a provider command to OpenWire and queues it for sending. `wants_response`
+    /// applies only to acks and `MarkDelivered`, and controls whether the broker is asked to
+    /// respond.
     pub(super) fn submit(&mut self, command: Command, wants_response: bool) -> Receipt {
         if let Some(error) = self.terminal_error() {
             return Receipt::ready(Err(error));
@@ -188,8 +189,8 @@ impl State {
                 resource: format!("producer {producer}"),
             });
         }
-        // Use `identity`, the producer part of the message ids, as the producer id if it is a valid OpenWire
-        // id.
+        // Use `identity`, the producer part of the message ids, as the producer id if it is a valid
+        // OpenWire id.
         let producer_id =
             identity
                 .parse()
@@ -275,7 +276,8 @@ impl State {
         };
         let info = ConsumerInfo {
             prefetch_size,
-            // Pulls need synchronous dispatch, so that the message arrives before the pull's response.
+            // Pulls need synchronous dispatch, so that the message arrives before the pull's
+            // response.
             dispatch_async: prefetch_size > 0,
             no_local: subscribe.no_local,
             selector: subscribe.selector.map(|selector| selector.as_str().into()),
@@ -355,7 +357,8 @@ impl State {
             });
         }
         let wire_destination = WireDestination::from(destination);
-        // ActiveMQ relies on clients to reject consumers on another connection's temporary destination.
+        // ActiveMQ relies on clients to reject consumers on another connection's temporary
+        // destination.
         if wire_destination
             .owner()
             .is_some_and(|owner| owner != &*self.peer.connection.value)
@@ -369,7 +372,8 @@ impl State {
         }
         let consumer_id = self.consumer_id(session, subscription);
         let mut requested = wire_destination.clone();
-        // ActiveMQ creates a missing queue for a browser, unless the name is a list. The comma makes it a list of one.
+        // ActiveMQ creates a missing queue for a browser, unless the name is a list. The comma
+        // makes it a list of one.
         if info.browser
             && self.peer.dialect.is_classic()
             && destination.is_physical()
@@ -407,8 +411,8 @@ impl State {
             },
             _ => RequestContext::Destination(destination.to_string()),
         };
-        // On a Corriere broker, also request a drain, so that the receipt completes only after the first
-        // prefetched messages have arrived.
+        // On a Corriere broker, also request a drain, so that the receipt completes only after the
+        // first prefetched messages have arrived.
         let needs_drain = self.peer.dialect.has_explicit_credit() && info.prefetch_size > 0;
         if needs_drain {
             self.request_with(
@@ -442,13 +446,13 @@ impl State {
                 .unwrap_or_else(done));
         }
         if closing.is_listener() {
-            // The closing consumer would otherwise take what other stopping workers return, and return that behind the
-            // rest of its group.
+            // The closing consumer would otherwise take what other stopping workers return, and
+            // return that behind the rest of its group.
             drop(self.set_prefetch(subscription, 0, Some(0))?);
             return Ok(done());
         }
-        // The session may still settle some deliveries. Corriere allows that after `RemoveInfo`, but ActiveMQ
-        // would requeue them, so with ActiveMQ the removal is deferred.
+        // The session may still settle some deliveries. Corriere allows that after `RemoveInfo`,
+        // but ActiveMQ would requeue them, so with ActiveMQ the removal is deferred.
         if !closing.broker_redelivers() || std::mem::replace(&mut closing.is_removed, true) {
             return Ok(done());
         }
@@ -457,8 +461,9 @@ impl State {
         Ok(self.remove(consumer, last_delivered))
     }
 
-    /// Removes a subscription, and sends `RemoveInfo` if it has not been sent yet. Returns a receipt for the
-    /// broker's response only if `is_awaited` is set and this call sent the command.
+    /// Removes a subscription, and sends `RemoveInfo` if it has not been sent yet. Returns a
+    /// receipt for the broker's response only if `is_awaited` is set and this call sent the
+    /// command.
     pub(super) fn remove_subscription(
         &mut self,
         id: SubscriptionId,
@@ -520,10 +525,12 @@ impl State {
         receipt
     }
 
-    /// Returns whether a closing connection must wait for the broker's response before it calls [`Self::shut_down`].
+    /// Returns whether a closing connection must wait for the broker's response before it calls
+    /// [`Self::shut_down`].
     pub(super) fn shuts_down_after_response(&self) -> bool {
-        // A broker responds once it has accepted all sends, but `ShutdownInfo` makes it disconnect at once. When the socket
-        // closes, Artemis also discards the acknowledgements and other commands that it has not yet executed.
+        // A broker responds once it has accepted all sends, but `ShutdownInfo` makes it disconnect
+        // at once. When the socket closes, Artemis also discards the acknowledgements and other
+        // commands that it has not yet executed.
         self.has_unconfirmed_send || self.peer.dialect.is_artemis()
     }
 

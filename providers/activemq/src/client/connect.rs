@@ -134,7 +134,8 @@ async fn send_connection_info(
     let client_id = options
         .client_id
         .unwrap_or_else(|| Arc::clone(&connection_id.value));
-    // `failover_reconnect` stays unset even after a reconnect. `State::prepare_resend` explains why.
+    // `failover_reconnect` stays unset even after a reconnect. `State::prepare_resend` explains
+    // why.
     let info = ConnectionInfo {
         command_id: FIRST_COMMAND_ID,
         response_required: true,

@@ -1,7 +1,8 @@
 //! Moves failed messages to a dead-letter queue that their consumer has named.
 //!
-//! ActiveMQ knows only the dead-letter queues of its own configuration. The client therefore sends the letter itself, and
-//! acknowledges the original once the broker has stored it. A crash in between repeats the letter, and loses nothing.
+//! ActiveMQ knows only the dead-letter queues of its own configuration. The client therefore sends
+//! the letter itself, and acknowledges the original once the broker has stored it. A crash in
+//! between repeats the letter, and loses nothing.
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ use crate::codec::conversion::Envelope;
 use crate::codec::structures::{AckType, ProducerId as WireProducerId, ProducerInfo};
 
 impl State {
-    /// Sends the letters of the messages that the subscription `id` has given up on, if there are any. The receipt
-    /// completes when the last one has left its queue.
+    /// Sends the letters of the messages that the subscription `id` has given up on, if there are
+    /// any. The receipt completes when the last one has left its queue.
     pub(super) fn send_dead_letters(
         &mut self,
         id: SubscriptionId,
@@ -83,7 +84,8 @@ impl State {
     ) -> Receipt {
         let producer = self.letter_producer(session);
         self.letters_sent += 1;
-        // The broker would drop an id that the queue has seen before, as it has if a retried letter fails again.
+        // The broker would drop an id that the queue has seen before, as it has if a retried letter
+        // fails again.
         renew_id(
             &mut letter,
             MessageId::new(producer.to_string().into(), self.letters_sent),
@@ -105,8 +107,8 @@ impl State {
         )
     }
 
-    /// Acknowledges the original of a letter. If the broker has refused the letter, the original goes to the broker's own
-    /// dead-letter queue instead.
+    /// Acknowledges the original of a letter. If the broker has refused the letter, the original
+    /// goes to the broker's own dead-letter queue instead.
     pub(super) fn on_letter_sent(
         &mut self,
         letter: &PendingLetter,
@@ -130,7 +132,8 @@ impl State {
             .extend(confirmer.map(|confirmer| (confirmer, Ok(Confirmation::Done))));
     }
 
-    /// Returns the producer of a session's letters, and registers it on first use. It ends with the session.
+    /// Returns the producer of a session's letters, and registers it on first use. It ends with the
+    /// session.
     fn letter_producer(&mut self, session: SessionId) -> WireProducerId {
         // The application counts its producers from 1, and its sessions too.
         let key = ProducerId(i64::MAX.cast_unsigned() - session.0);
@@ -171,7 +174,8 @@ fn build(
     letter
 }
 
-/// Gives `letter` the id of a new send. It keeps its `JMSMessageID`, and an inbox still recognises it.
+/// Gives `letter` the id of a new send. It keeps its `JMSMessageID`, and an inbox still recognises
+/// it.
 fn renew_id(letter: &mut Message, id: MessageId) {
     identity::keep(letter);
     let headers = letter.headers_mut();

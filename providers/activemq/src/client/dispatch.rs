@@ -30,7 +30,8 @@ impl State {
             return Ok(self.send_delivered_ack(id, last, count, wants_response));
         }
         self.refresh_subscription(id);
-        // ActiveMQ counts a crash against every unacknowledged message, so earlier acks must reach it first.
+        // ActiveMQ counts a crash against every unacknowledged message, so earlier acks must reach
+        // it first.
         Ok(if wants_response {
             self.round_trip()
         } else {
@@ -102,11 +103,11 @@ impl State {
         )
     }
 
-    /// Asks the broker to dispatch the messages that are currently available. The returned receipt completes
-    /// once they have been delivered.
+    /// Asks the broker to dispatch the messages that are currently available. The returned receipt
+    /// completes once they have been delivered.
     ///
-    /// For a prefetching consumer on an ActiveMQ broker, this is approximated by a round trip, so the receipt
-    /// may complete early.
+    /// For a prefetching consumer on an ActiveMQ broker, this is approximated by a round trip, so
+    /// the receipt may complete early.
     pub(super) fn drain(&mut self, id: SubscriptionId) -> Result<Receipt, ProviderError> {
         let subscription = self.subscription(id)?;
         match &mut subscription.flow {
@@ -131,8 +132,8 @@ impl State {
         }
     }
 
-    /// Queues a subscription's ready messages for the delivery sink. If a pull consumer still has credit,
-    /// requests more messages from the broker.
+    /// Queues a subscription's ready messages for the delivery sink. If a pull consumer still has
+    /// credit, requests more messages from the broker.
     pub(super) fn deliver(&mut self, id: SubscriptionId) {
         // Only a delayed redelivery needs the time.
         let now = LazyCell::new(Instant::now);
@@ -214,7 +215,8 @@ pub(super) fn pull_command(subscription: &Subscription, timeout: i64) -> Message
     }
 }
 
-/// Returns a command that ActiveMQ and Artemis both confirm and ignore. Artemis rejects a `FlushCommand`.
+/// Returns a command that ActiveMQ and Artemis both confirm and ignore. Artemis rejects a
+/// `FlushCommand`.
 pub(super) fn round_trip_command() -> ProducerAck {
     ProducerAck {
         response_required: true,

@@ -24,8 +24,9 @@ pub(super) fn subscription_request() -> BrokerInfo {
 }
 
 impl State {
-    /// Returns the client id that owns the durable subscription `name`. Fails unless the application has set
-    /// a client id. A generated id cannot be used, because it changes with every connection.
+    /// Returns the client id that owns the durable subscription `name`. Fails unless the
+    /// application has set a client id. A generated id cannot be used, because it changes with
+    /// every connection.
     pub(super) fn client_id_for(&self, name: &str) -> Result<Arc<str>, ProviderError> {
         self.peer
             .client_id
@@ -35,8 +36,8 @@ impl State {
             })
     }
 
-    /// Returns the reserved client id for shared subscriptions. Fails unless the broker is Corriere, because
-    /// ActiveMQ would create an unshared subscription instead.
+    /// Returns the reserved client id for shared subscriptions. Fails unless the broker is
+    /// Corriere, because ActiveMQ would create an unshared subscription instead.
     pub(super) fn shared_client_id(&self) -> Result<Arc<str>, ProviderError> {
         if !self.peer.dialect.has_shared_subscriptions() {
             return Err(ProviderError::Unsupported(Capability::SharedSubscriptions));
@@ -80,7 +81,8 @@ impl State {
         )
     }
 
-    /// Collects a part of the list that the broker sends before it responds to `list_subscriptions`.
+    /// Collects a part of the list that the broker sends before it responds to
+    /// `list_subscriptions`.
     pub(super) fn on_subscription_infos(&mut self, part: BrokerSubscriptionInfo) {
         let listed = self.listed_subscriptions.get_or_insert_default();
         for info in part.subscription_infos.unwrap_or_default() {
@@ -101,7 +103,8 @@ impl State {
         }
     }
 
-    /// Returns the collected list. A broker that ignored the request must not appear to have no subscriptions.
+    /// Returns the collected list. A broker that ignored the request must not appear to have no
+    /// subscriptions.
     pub(super) fn take_listed_subscriptions(&mut self) -> Result<Confirmation, ProviderError> {
         self.listed_subscriptions.take().map(Confirmation::Subscriptions).ok_or_else(|| {
             ProviderError::Remote {

@@ -10,8 +10,8 @@ use crate::codec::structures::{JavaException, Throwable};
 use crate::durable;
 use crate::extensions::FULL_PREFIX;
 
-/// Describes what a request was for, so that an exception from the broker can be mapped to a specific
-/// `ProviderError`.
+/// Describes what a request was for, so that an exception from the broker can be mapped to a
+/// specific `ProviderError`.
 #[derive(Clone, Debug)]
 pub(super) enum RequestContext {
     /// The request opens a connection with the given client id.

@@ -1,11 +1,12 @@
 //! Keeps the order of a listener's messages when its consumer leaves ActiveMQ or Artemis.
 //!
-//! ActiveMQ appends a consumer's messages to those that earlier consumers have returned. If one worker returns 1 to 5, and
-//! the next one takes and returns only 1, a third gets 2, 3, 4, 5, 1. So a consumer first takes the rest, which costs no
-//! attempt.
+//! ActiveMQ appends a consumer's messages to those that earlier consumers have returned. If one
+//! worker returns 1 to 5, and the next one takes and returns only 1, a third gets 2, 3, 4, 5, 1. So
+//! a consumer first takes the rest, which costs no attempt.
 //!
-//! Artemis releases a consumer's groups at once, but returns its messages only after the connection's pending writes. Later
-//! messages of a group could overtake them in between. So a consumer first makes Artemis wait for those writes.
+//! Artemis releases a consumer's groups at once, but returns its messages only after the
+//! connection's pending writes. Later messages of a group could overtake them in between. So a
+//! consumer first makes Artemis wait for those writes.
 
 use corriere_core::DestinationKind;
 use corriere_core::provider::Confirmation;
@@ -16,7 +17,8 @@ use super::state::{PendingAction, State};
 use super::subscription::Subscription;
 use crate::codec::structures::{ConsumerControl, ConsumerId, ConsumerInfo, RemoveInfo};
 
-/// A prefetch size with room for what other consumers have returned. The consumer ends before a backlog can fill it.
+/// A prefetch size with room for what other consumers have returned. The consumer ends before a
+/// backlog can fill it.
 const COLLECTING_PREFETCH: i32 = 30_000;
 
 impl State {
@@ -36,8 +38,8 @@ impl State {
         }
     }
 
-    /// Makes Artemis finish its pending writes. When it removes a consumer with a prefetch above 1, it executes no further
-    /// command until they are done.
+    /// Makes Artemis finish its pending writes. When it removes a consumer with a prefetch above 1,
+    /// it executes no further command until they are done.
     fn await_writes(&mut self, leaving: &Subscription) {
         let selector = Some("1 = 0".into());
         self.open_and_remove(
@@ -60,7 +62,8 @@ impl State {
             prefetch: COLLECTING_PREFETCH,
             ..ConsumerControl::default()
         });
-        // The queue would use the larger prefetch only later, but it dispatches at once when any consumer is removed.
+        // The queue would use the larger prefetch only later, but it dispatches at once when any
+        // consumer is removed.
         self.open_and_remove(
             leaving,
             ConsumerInfo {
@@ -70,7 +73,8 @@ impl State {
         );
     }
 
-    /// Opens a consumer on the queue of `leaving`, with a number that no other has, and removes it again.
+    /// Opens a consumer on the queue of `leaving`, with a number that no other has, and removes it
+    /// again.
     fn open_and_remove(&mut self, leaving: &Subscription, settings: ConsumerInfo) {
         let trigger = ConsumerId {
             value: i64::MAX - leaving.consumer.value,
@@ -89,7 +93,8 @@ impl State {
         });
     }
 
-    /// Sends a request and ignores the response. The refusal of a one-way command would be an error of the connection.
+    /// Sends a request and ignores the response. The refusal of a one-way command would be an error
+    /// of the connection.
     fn attempt(&mut self, request: impl Into<Outgoing>) {
         drop(self.request(
             request,

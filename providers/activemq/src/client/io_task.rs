@@ -1,5 +1,5 @@
-//! The I/O task of a client connection. The task reads from and writes to the socket, runs the redelivery
-//! timers, and passes messages to the delivery sink.
+//! The I/O task of a client connection. The task reads from and writes to the socket, runs the
+//! redelivery timers, and passes messages to the delivery sink.
 
 use std::future::pending;
 use std::iter;
@@ -19,8 +19,8 @@ use super::state::{Effects, State};
 use crate::codec::negotiation::NegotiatedFormat;
 use crate::link::{CommandReader, CommandWriter, LinkError, Outbox, drain_outbox};
 
-/// The maximum number of commands to read from the broker before the resulting deliveries are passed to the
-/// sink.
+/// The maximum number of commands to read from the broker before the resulting deliveries are
+/// passed to the sink.
 pub(super) const MAX_READ_BATCH: usize = 256;
 
 /// The read and write halves of a connected socket, together with the negotiated wire format.
@@ -34,8 +34,8 @@ pub(super) struct Link {
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) state: Mutex<State>,
-    /// Wakes the I/O task. Signalled when a delivery, event or confirmation is queued, and when the next
-    /// redelivery deadline changes.
+    /// Wakes the I/O task. Signalled when a delivery, event or confirmation is queued, and when the
+    /// next redelivery deadline changes.
     pub(super) changed: Notify,
     /// Signalled when the application closes the connection.
     pub(super) closing: Notify,
@@ -49,8 +49,8 @@ impl Shared {
     }
 }
 
-/// Drives the connection's I/O until the connection ends, then completes all pending requests with an error.
-/// Aborting the task closes the socket.
+/// Drives the connection's I/O until the connection ends, then completes all pending requests with
+/// an error. Aborting the task closes the socket.
 pub(super) async fn run(
     shared: Arc<Shared>,
     outbox: Arc<Outbox<Outgoing>>,
@@ -94,7 +94,8 @@ async fn read_loop(
         let first = {
             let next = reader.next();
             tokio::pin!(next);
-            // Keep polling the same future, so that other wakeups do not reset the inactivity timeout.
+            // Keep polling the same future, so that other wakeups do not reset the inactivity
+            // timeout.
             loop {
                 let due = shared.state().next_due();
                 tokio::select! {
@@ -116,8 +117,8 @@ async fn read_loop(
     }
 }
 
-/// Processes expired redelivery timers. Then passes the pending deliveries, events and confirmations to the
-/// application.
+/// Processes expired redelivery timers. Then passes the pending deliveries, events and
+/// confirmations to the application.
 fn flush_effects(shared: &Shared, sink: &dyn DeliverySink) {
     let mut state = shared.state();
     for subscription in state.take_due(Instant::now()) {
@@ -128,8 +129,8 @@ fn flush_effects(shared: &Shared, sink: &dyn DeliverySink) {
     apply_effects(effects, sink);
 }
 
-/// Passes deliveries and events to the sink, then completes receipts. This order ensures that a drain
-/// completes only after its messages have been delivered.
+/// Passes deliveries and events to the sink, then completes receipts. This order ensures that a
+/// drain completes only after its messages have been delivered.
 fn apply_effects(effects: Effects, sink: &dyn DeliverySink) {
     let Effects {
         deliveries,
@@ -154,16 +155,16 @@ async fn sleep_until_due(due: Option<Instant>) {
     }
 }
 
-/// Completes when the connection has been closing for longer than `jms.closeTimeout`, so that an unresponsive
-/// broker cannot block the close forever.
+/// Completes when the connection has been closing for longer than `jms.closeTimeout`, so that an
+/// unresponsive broker cannot block the close forever.
 async fn close_timeout(shared: &Shared) -> LinkError {
     shared.closing.notified().await;
     sleep(shared.close_timeout).await;
     LinkError::Closed
 }
 
-/// Writes queued commands until the outbox is closed, then gives the broker `close_timeout` to disconnect.
-/// Returns the reason why the connection ended.
+/// Writes queued commands until the outbox is closed, then gives the broker `close_timeout` to
+/// disconnect. Returns the reason why the connection ended.
 async fn write_loop(
     shared: &Shared,
     outbox: &Outbox<Outgoing>,
@@ -184,8 +185,8 @@ async fn write_loop(
 
 /// Encodes a command. Normally, an encoding error fails only that command.
 ///
-/// If an asynchronous send in a transaction cannot be encoded, the whole connection fails. This prevents an
-/// already queued commit from committing the transaction without the message.
+/// If an asynchronous send in a transaction cannot be encoded, the whole connection fails. This
+/// prevents an already queued commit from committing the transaction without the message.
 fn encode(
     shared: &Shared,
     command: &Outgoing,
@@ -207,9 +208,9 @@ fn encode(
     Ok(())
 }
 
-/// Drop guard that polls the write loop one last time when the tokio runtime shuts down. Without it, a
-/// program that returns from `main` immediately after sending asynchronously would lose the messages that are
-/// still queued.
+/// Drop guard that polls the write loop one last time when the tokio runtime shuts down. Without
+/// it, a program that returns from `main` immediately after sending asynchronously would lose the
+/// messages that are still queued.
 struct FinalWrite<'a, F: Future> {
     shared: &'a Shared,
     write_loop: Pin<&'a mut F>,

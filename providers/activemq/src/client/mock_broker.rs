@@ -1,4 +1,5 @@
-//! A mock broker for client tests. The test reads each client command and sends each response explicitly.
+//! A mock broker for client tests. The test reads each client command and sends each response
+//! explicitly.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -164,8 +165,8 @@ impl MockPeer {
         assert!(matches!(result, Err(LinkError::Frame(_))), "{result:?}");
     }
 
-    /// Buffers a command without flushing it. The next call to `send` writes the buffered command and its own
-    /// command to the socket together.
+    /// Buffers a command without flushing it. The next call to `send` writes the buffered command
+    /// and its own command to the socket together.
     pub(super) fn put(&mut self, structure: impl Into<Structure>) {
         self.writer.put(&structure.into()).unwrap();
     }
@@ -218,8 +219,8 @@ impl Client {
         opened.await.unwrap();
     }
 
-    /// Submits a command and has the mock broker accept it. Returns the OpenWire command that the broker
-    /// received.
+    /// Submits a command and has the mock broker accept it. Returns the OpenWire command that the
+    /// broker received.
     pub(super) async fn round_trip(&self, peer: &mut MockPeer, command: Command) -> Structure {
         let receipt = self.connection.submit(command);
         let structure = peer.next().await;
@@ -242,8 +243,8 @@ impl Client {
 }
 
 impl MockPeer {
-    /// Reads a keep-alive from the client and returns it with the command id set to 0. Panics if the next
-    /// command is not a keep-alive.
+    /// Reads a keep-alive from the client and returns it with the command id set to 0. Panics if
+    /// the next command is not a keep-alive.
     pub(super) async fn next_keep_alive(&mut self) -> crate::codec::structures::KeepAliveInfo {
         match self.reader.next().await.unwrap() {
             Structure::KeepAliveInfo(mut alive) => {

@@ -1,7 +1,8 @@
-//! The OpenWire client. This provider handles `tcp:` and `ssl:` URLs and connects to ActiveMQ or Corriere.
+//! The OpenWire client. This provider handles `tcp:` and `ssl:` URLs and connects to ActiveMQ or
+//! Corriere.
 //!
-//! [`ProviderConnection::submit`] queues commands in order under the connection's lock. A single task writes
-//! the commands, reads from the broker and calls the sink.
+//! [`ProviderConnection::submit`] queues commands in order under the connection's lock. A single
+//! task writes the commands, reads from the broker and calls the sink.
 //!
 //! | Command | On the wire | Receipt completes |
 //! | --- | --- | --- |
@@ -23,10 +24,11 @@
 //! | watch events | an advisory consumer | after existing destinations are reported |
 //! | close | `RemoveInfo` for each consumer and the connection, then `ShutdownInfo` | on response, on disconnect, or after `jms.closeTimeout` |
 //!
-//! A Corriere broker handles redelivery itself (see [`extensions`](crate::extensions)). With ActiveMQ, the
-//! client redelivers failed messages locally and in order (see [`subscription`]). It sends a POISON ack when
-//! a message exceeds the redelivery limit. Local delivery counts are lost if the client crashes. When the
-//! consumer closes, ActiveMQ increments the delivery count at most once.
+//! A Corriere broker handles redelivery itself (see [`extensions`](crate::extensions)). With
+//! ActiveMQ, the client redelivers failed messages locally and in order (see [`subscription`]). It
+//! sends a POISON ack when a message exceeds the redelivery limit. Local delivery counts are lost
+//! if the client crashes. When the consumer closes, ActiveMQ increments the delivery count at most
+//! once.
 //!
 //! ActiveMQ deviates from the provider SPI in a few ways:
 //! - A browser returns at most 400 messages by default.
@@ -117,7 +119,8 @@ struct TcpProvider {
 
 #[async_trait]
 impl Provider for TcpProvider {
-    /// The client cannot ask for the broker's configuration, so these are the defaults of Corriere and of ActiveMQ.
+    /// The client cannot ask for the broker's configuration, so these are the defaults of Corriere
+    /// and of ActiveMQ.
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
         [
             source.default_dead_letter_queue(),
@@ -133,7 +136,8 @@ impl Provider for TcpProvider {
         None
     }
 
-    /// Only the handshake tells Corriere's server from ActiveMQ, so this describes the one that can do less.
+    /// Only the handshake tells Corriere's server from ActiveMQ, so this describes the one that can
+    /// do less.
     fn profile(&self) -> Profile {
         Profile {
             name: "ActiveMQ",

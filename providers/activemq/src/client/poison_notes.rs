@@ -1,7 +1,8 @@
 //! Lets the dead letters that ActiveMQ and Artemis make themselves name their listener.
 //!
-//! Both copy only the text of a poison ack to the letter. The client therefore ends that text with one line for each
-//! property that the letter should have, and turns the lines into properties when it receives the letter.
+//! Both copy only the text of a poison ack to the letter. The client therefore ends that text with
+//! one line for each property that the letter should have, and turns the lines into properties when
+//! it receives the letter.
 
 use corriere_core::dead_letter::{
     CAUSE, CLIENT_ID, LISTENER, ORIGINAL_DESTINATION, SUBSCRIPTION, Subscriber, TIME,
@@ -16,8 +17,8 @@ const SEPARATOR: &str = "\n-- ";
 /// What ActiveMQ puts before the text.
 const CLASS_PREFIX: &str = "java.lang.Throwable: ";
 
-/// Returns the end of the text with which `listener` dead-letters a message. `origin` is for a broker that does not tell
-/// its clients where a letter comes from.
+/// Returns the end of the text with which `listener` dead-letters a message. `origin` is for a
+/// broker that does not tell its clients where a letter comes from.
 pub(super) fn write(listener: &str, subscriber: &Subscriber, origin: Option<&str>) -> String {
     let time = Clock::system().now().0.to_string();
     // The time comes first, so that a reader knows where the cause ends.
@@ -30,7 +31,8 @@ pub(super) fn write(listener: &str, subscriber: &Subscriber, origin: Option<&str
         .collect()
 }
 
-/// Completes `message` if it is a dead letter that the broker has made. `original` is its origin according to the broker.
+/// Completes `message` if it is a dead letter that the broker has made. `original` is its origin
+/// according to the broker.
 pub(super) fn read(message: &mut Message, original: Option<&WireDestination>) {
     let Some(Value::String(text)) = message.properties().get(CAUSE).cloned() else {
         return;
@@ -41,7 +43,8 @@ pub(super) fn read(message: &mut Message, original: Option<&WireDestination>) {
         (None, original) => original.and_then(|original| original.to_core().ok()),
     };
     let Some(original) = original else { return };
-    // When the broker moves a dead letter back to its queue for a retry, it leaves the cause on the message.
+    // When the broker moves a dead letter back to its queue for a retry, it leaves the cause on the
+    // message.
     if message.headers().destination.as_ref() == Some(&original) {
         return;
     }

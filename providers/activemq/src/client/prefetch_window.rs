@@ -12,8 +12,8 @@ use crate::codec::structures::{ConsumerControl, ConsumerInfo};
 use crate::extensions::ConsumerExtensions;
 
 impl State {
-    /// Changes a consumer's prefetch. For ActiveMQ, this sends a `ConsumerControl`. For a Corriere broker, it
-    /// sends a new `ConsumerInfo` with the prefetch extension.
+    /// Changes a consumer's prefetch. For ActiveMQ, this sends a `ConsumerControl`. For a Corriere
+    /// broker, it sends a new `ConsumerInfo` with the prefetch extension.
     pub(super) fn set_prefetch(
         &mut self,
         id: SubscriptionId,
@@ -34,7 +34,8 @@ impl State {
                 extension,
                 ..ConsumerExtensions::default()
             };
-            // Without a destination, this cannot reopen a consumer that either side has closed meanwhile.
+            // Without a destination, this cannot reopen a consumer that either side has closed
+            // meanwhile.
             let info = ConsumerInfo {
                 response_required: true,
                 consumer_id,
@@ -61,8 +62,8 @@ impl State {
         Ok(receipt)
     }
 
-    /// Handles a `ConsumerControl`. The broker sends this command to close a consumer, change its prefetch or
-    /// report it as slow.
+    /// Handles a `ConsumerControl`. The broker sends this command to close a consumer, change its
+    /// prefetch or report it as slow.
     pub(super) fn control(&mut self, control: &ConsumerControl) {
         let Some(consumer) = control.consumer_id.as_ref() else {
             return;
@@ -85,15 +86,15 @@ impl State {
             Ok(prefetch) if prefetch > 0 => {
                 if let Flow::Window { prefetch: known, extension } = &mut subscription.flow {
                     *known = prefetch;
-                    // If the prefetch extension is limited, set the limit to half the new prefetch. A limit
-                    // of 0 stays 0.
+                    // If the prefetch extension is limited, set the limit to half the new prefetch.
+                    // A limit of 0 stays 0.
                     *extension = extension.map(|old| old.min(1) * prefetch.div_ceil(2));
                 }
                 self.effects.events.push(Event::PrefetchChanged { subscription: id, prefetch });
                 self.refresh_subscription(id);
             }
-            // The broker set the prefetch to 0, but this consumer does not pull, so it would never receive a
-            // message.
+            // The broker set the prefetch to 0, but this consumer does not pull, so it would never
+            // receive a message.
             _ => self.end_subscription(
                 id,
                 "broker policy requires a prefetch of 0; configure the consumer with a prefetch of 0",
@@ -144,8 +145,8 @@ mod tests {
 
     const SUBSCRIPTION: SubscriptionId = SubscriptionId(2);
 
-    /// Opens a consumer with a prefetch of 10. If `is_corriere` is set, the mock broker announces Corriere's
-    /// protocol extensions.
+    /// Opens a consumer with a prefetch of 10. If `is_corriere` is set, the mock broker announces
+    /// Corriere's protocol extensions.
     async fn consumer(is_corriere: bool) -> (Client, MockPeer, ConsumerId) {
         let mut wire_options = WireFormatOptions::default();
         if is_corriere {
@@ -193,8 +194,8 @@ mod tests {
         (client, peer, consumer)
     }
 
-    /// Makes a round trip to ensure that the client has processed every command that the mock broker has sent
-    /// so far.
+    /// Makes a round trip to ensure that the client has processed every command that the mock
+    /// broker has sent so far.
     async fn sync(client: &Client, peer: &mut MockPeer) {
         let receipt = client.connection.submit(Command::OpenSession {
             session: SessionId(77),

@@ -1,13 +1,13 @@
 //! Emulates credit-based flow control on ActiveMQ by pulling one message at a time.
 //!
-//! Only one `MessagePull` can be outstanding, because each pull resets the consumer's credit on ActiveMQ to 1
-//! rather than incrementing it. The client requests a response to each pull. The broker dispatches any
-//! available message before responding, so when the response arrives, the client knows whether the pull found
-//! a message.
+//! Only one `MessagePull` can be outstanding, because each pull resets the consumer's credit on
+//! ActiveMQ to 1 rather than incrementing it. The client requests a response to each pull. The
+//! broker dispatches any available message before responding, so when the response arrives, the
+//! client knows whether the pull found a message.
 //!
-//! To drain a consumer, the client first waits for the response to the outstanding pull. The client then
-//! sends non-blocking pulls until the consumer's credit is used up or the broker signals an empty queue with
-//! an empty `MessageDispatch`.
+//! To drain a consumer, the client first waits for the response to the outstanding pull. The client
+//! then sends non-blocking pulls until the consumer's credit is used up or the broker signals an
+//! empty queue with an empty `MessageDispatch`.
 
 use std::collections::VecDeque;
 
@@ -22,8 +22,8 @@ pub(super) struct Pull {
     is_outstanding: bool,
     /// Whether the client is waiting for the broker's response to the most recent `MessagePull`.
     awaits_response: bool,
-    /// Whether the broker answered the last pull with an empty `MessageDispatch`, meaning that no message was
-    /// available.
+    /// Whether the broker answered the last pull with an empty `MessageDispatch`, meaning that no
+    /// message was available.
     found_nothing: bool,
     drain: Option<Confirmer>,
     /// Credit grants and drain requests that are deferred until the current drain completes.
@@ -41,15 +41,16 @@ enum Step {
 pub(super) enum Request {
     /// A blocking pull. The broker keeps the request open until a message is available.
     Wait,
-    /// A blocking pull with a timeout. It follows a blocking pull that ended without a message, because Artemis
-    /// answers [`Self::Wait`] at once, and repeating that would be a busy loop.
+    /// A blocking pull with a timeout. It follows a blocking pull that ended without a message,
+    /// because Artemis answers [`Self::Wait`] at once, and repeating that would be a busy loop.
     WaitAgain,
     /// A non-blocking pull. The broker answers immediately, even if no message is available.
     NoWait,
 }
 
 impl Request {
-    /// Returns the value for `MessagePull.timeout`: milliseconds, 0 to wait indefinitely, or -1 not to wait.
+    /// Returns the value for `MessagePull.timeout`: milliseconds, 0 to wait indefinitely, or -1 not
+    /// to wait.
     pub(super) fn timeout(self) -> i64 {
         match self {
             Self::Wait => 0,
@@ -103,11 +104,12 @@ impl Pull {
         self.awaits_response = false;
     }
 
-    /// Returns the next pull request to send, if any. Must be called after every state change. For each drain
-    /// request that has completed, appends its `Confirmer` to `drained` so that the caller can report the
-    /// completion.
+    /// Returns the next pull request to send, if any. Must be called after every state change. For
+    /// each drain request that has completed, appends its `Confirmer` to `drained` so that the
+    /// caller can report the completion.
     ///
-    /// `is_blocked` means that a message is waiting for redelivery. No new messages are pulled in that case.
+    /// `is_blocked` means that a message is waiting for redelivery. No new messages are pulled in
+    /// that case.
     pub(super) fn next_request(
         &mut self,
         is_blocked: bool,
@@ -140,8 +142,8 @@ impl Pull {
         (can_pull && self.credit > 0).then(|| self.request(request))
     }
 
-    /// Consumes `self` and returns the `Confirmer` (completion handle) of every unfinished `Drain` command,
-    /// so that the caller can complete those commands with an error.
+    /// Consumes `self` and returns the `Confirmer` (completion handle) of every unfinished `Drain`
+    /// command, so that the caller can complete those commands with an error.
     pub(super) fn into_drains(self) -> impl Iterator<Item = Confirmer> {
         let queued = self.queued.into_iter().filter_map(|step| match step {
             Step::Grant(_) => None,

@@ -19,8 +19,8 @@ pub(super) enum ResponseStatus {
 }
 
 impl State {
-    /// Handles a broker response by completing the pending request whose command id is `command`. A response
-    /// that matches no request is ignored.
+    /// Handles a broker response by completing the pending request whose command id is `command`. A
+    /// response that matches no request is ignored.
     pub(super) fn response(&mut self, command: i32, response: ResponseStatus) {
         let Some(PendingRequest {
             confirmer,
@@ -140,8 +140,8 @@ impl State {
         }
     }
 
-    /// Handles the response to `ConsumerInfo`. On error, removes the subscription and fails its pending drain
-    /// requests.
+    /// Handles the response to `ConsumerInfo`. On error, removes the subscription and fails its
+    /// pending drain requests.
     fn on_subscription_opened(
         &mut self,
         id: SubscriptionId,

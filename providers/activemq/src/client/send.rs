@@ -16,13 +16,14 @@ use super::outgoing::Outgoing;
 use super::state::{PendingAction, State, not_found};
 use crate::codec::conversion::Envelope;
 
-/// The size in bytes of a window of transacted sends. Transacted sends are asynchronous, but the client waits
-/// for the response to the send that fills a window. This limits how much data the broker must buffer while
-/// flow control blocks the sends. Non-transacted sends are limited by the producer window instead.
+/// The size in bytes of a window of transacted sends. Transacted sends are asynchronous, but the
+/// client waits for the response to the send that fills a window. This limits how much data the
+/// broker must buffer while flow control blocks the sends. Non-transacted sends are limited by the
+/// producer window instead.
 const MAX_ASYNC_SEND_BYTES: usize = 256 * 1024;
-/// Once this many send windows (see `MAX_ASYNC_SEND_BYTES`) are unconfirmed, all transacted sends become
-/// synchronous. Without this limit, blocked producers could fill the broker's buffer for the connection and
-/// stop the broker from reading acks.
+/// Once this many send windows (see `MAX_ASYNC_SEND_BYTES`) are unconfirmed, all transacted sends
+/// become synchronous. Without this limit, blocked producers could fill the broker's buffer for the
+/// connection and stop the broker from reading acks.
 const MAX_UNCONFIRMED_WINDOWS: usize = 2;
 
 impl State {
@@ -69,10 +70,12 @@ impl State {
             .is_some_and(Destination::is_temporary);
         let must_not_block = transaction.is_some() && timeout == Some(Duration::ZERO);
         let (ends_window, response_required) = if must_not_block {
-            // Other brokers may commit a transaction even though they rejected one of its asynchronous sends.
+            // Other brokers may commit a transaction even though they rejected one of its
+            // asynchronous sends.
             (false, !self.peer.dialect.has_droppable_sends())
         } else if transaction.is_some() && is_temporary && self.peer.dialect.is_classic() {
-            // The destination's owner may have gone. ActiveMQ fails the commit if it rejects an asynchronous send.
+            // The destination's owner may have gone. ActiveMQ fails the commit if it rejects an
+            // asynchronous send.
             (false, true)
         } else if transaction.is_some() {
             self.async_send_bytes = self.async_send_bytes.saturating_add(message.size());
@@ -115,8 +118,8 @@ impl State {
         Ok(self.request(Outgoing::Send(message, envelope), context, action))
     }
 
-    /// Returns the origin of `message` if it is a dead letter for ActiveMQ, whose own Retry finds the queue of a letter
-    /// only in the field `originalDestination`.
+    /// Returns the origin of `message` if it is a dead letter for ActiveMQ, whose own Retry finds
+    /// the queue of a letter only in the field `originalDestination`.
     pub(super) fn origin_of_letter(&self, message: &corriere_core::Message) -> Option<Destination> {
         if self.peer.dialect.is_classic() {
             message.original_destination()
@@ -125,14 +128,15 @@ impl State {
         }
     }
 
-    /// Gives a persistent topic message a new send id before it is resent to ActiveMQ, and keeps its
-    /// `JMSMessageID` and its original id. ActiveMQ discards a repeated id by acknowledging it for each durable
-    /// subscription, so a restart would lose the first copy too.
+    /// Gives a persistent topic message a new send id before it is resent to ActiveMQ, and keeps
+    /// its `JMSMessageID` and its original id. ActiveMQ discards a repeated id by acknowledging it
+    /// for each durable subscription, so a restart would lose the first copy too.
     ///
-    /// The Java client avoids that with `ConnectionInfo.failoverReconnect`. ActiveMQ then confirms and drops every
-    /// persistent send up to the highest sequence number that it has stored for the producer. This client must not
-    /// set the flag: it has several sends of a producer in flight, so a later one can be stored while an earlier one
-    /// is blocked or rejected, and the ids of a bridge's transfers are not ascending.
+    /// The Java client avoids that with `ConnectionInfo.failoverReconnect`. ActiveMQ then confirms
+    /// and drops every persistent send up to the highest sequence number that it has stored for the
+    /// producer. This client must not set the flag: it has several sends of a producer in flight,
+    /// so a later one can be stored while an earlier one is blocked or rejected, and the ids of a
+    /// bridge's transfers are not ascending.
     pub(super) fn prepare_resend(&self, message: &mut Arc<corriere_core::Message>) {
         let headers = message.headers();
         let has_topic = headers
@@ -155,8 +159,8 @@ fn asks_for_duplicate_detection(message: &corriere_core::Message) -> bool {
     Capabilities::default().missing_for(message) == Some(Capability::DuplicateIds)
 }
 
-/// Converts a future `JMSDeliveryTime` to `AMQ_SCHEDULED_DELAY`, because ActiveMQ Classic does not support
-/// delivery times.
+/// Converts a future `JMSDeliveryTime` to `AMQ_SCHEDULED_DELAY`, because ActiveMQ Classic does not
+/// support delivery times.
 fn convert_delivery_time(message: &mut Arc<corriere_core::Message>) -> Result<(), ProviderError> {
     let sent = message.headers().timestamp;
     if let Some(mut schedule) = Schedule::of(message)?

@@ -36,7 +36,8 @@ pub(super) struct Peer {
     pub(super) listed_at_login: Option<Vec<BrokerSubscriptionInfo>>,
 }
 
-/// Returns the capabilities of a broker that speaks `dialect`. Only Corriere supports broker-side redelivery.
+/// Returns the capabilities of a broker that speaks `dialect`. Only Corriere supports broker-side
+/// redelivery.
 pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
     let mut capabilities = vec![
         Capability::ExplicitCredit,
@@ -69,11 +70,13 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
             Capability::Scheduling,
         ]);
     }
-    // An application must enable Artemis's scheduler in the URL, because it cannot list or cancel messages as a data source can.
+    // An application must enable Artemis's scheduler in the URL, because it cannot list or cancel
+    // messages as a data source can.
     if dialect.is_artemis() {
         capabilities.push(Capability::DuplicateIds);
     }
-    // Artemis ignores the following consumer flags, because they are settings of its queues and addresses.
+    // Artemis ignores the following consumer flags, because they are settings of its queues and
+    // addresses.
     if !dialect.is_artemis() {
         capabilities.extend([
             Capability::ExclusiveConsumers,
@@ -86,10 +89,12 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) peer: Peer,
-    /// A random number that distinguishes the ids of this connection's resends from those of earlier connections.
+    /// A random number that distinguishes the ids of this connection's resends from those of
+    /// earlier connections.
     pub(super) resend_salt: u64,
-    /// The sequence number of the latest dead letter that the client has sent itself. It starts at the time of the
-    /// connection, because a `failover:` connection keeps its id, and the broker would drop a repeated number.
+    /// The sequence number of the latest dead letter that the client has sent itself. It starts at
+    /// the time of the connection, because a `failover:` connection keeps its id, and the broker
+    /// would drop a repeated number.
     pub(super) letters_sent: u64,
     outbox: Arc<Outbox<Outgoing>>,
     last_command_id: i32,
@@ -102,15 +107,16 @@ pub(super) struct State {
     pub(super) transactions: HashMap<TransactionId, Vec<TransactedAcks>>,
     /// The times at which delayed redeliveries are due, each paired with its subscription.
     timers: BTreeSet<(Instant, SubscriptionId)>,
-    /// Running total of bytes sent in transactions. When it reaches `MAX_ASYNC_SEND_BYTES`, the client makes
-    /// one synchronous send and resets the total.
+    /// Running total of bytes sent in transactions. When it reaches `MAX_ASYNC_SEND_BYTES`, the
+    /// client makes one synchronous send and resets the total.
     pub(super) async_send_bytes: usize,
-    /// The number of outstanding flow control requests. Transacted sends are asynchronous, but the client
-    /// periodically requests a response to a send, so that it cannot get too far ahead of the broker.
+    /// The number of outstanding flow control requests. Transacted sends are asynchronous, but the
+    /// client periodically requests a response to a send, so that it cannot get too far ahead of
+    /// the broker.
     pub(super) unconfirmed_send_windows: usize,
-    /// Whether the connection has made an asynchronous send that the broker may not have accepted yet. The
-    /// flag is cleared only when the broker responds to a close request. Other responses do not prove
-    /// acceptance, because they can arrive while flow control still blocks the send.
+    /// Whether the connection has made an asynchronous send that the broker may not have accepted
+    /// yet. The flag is cleared only when the broker responds to a close request. Other responses
+    /// do not prove acceptance, because they can arrive while flow control still blocks the send.
     pub(super) has_unconfirmed_send: bool,
     /// The subscriptions that the broker has sent so far in answer to `Command::ListSubscriptions`.
     pub(super) listed_subscriptions: Option<Vec<ListedSubscription>>,
@@ -127,8 +133,8 @@ pub(super) struct Producer {
     pub(super) session: SessionId,
 }
 
-/// The messages of one subscription that were acknowledged in a transaction. Each message is identified by
-/// its arrival number.
+/// The messages of one subscription that were acknowledged in a transaction. Each message is
+/// identified by its arrival number.
 #[derive(Debug)]
 pub(super) struct TransactedAcks {
     pub(super) subscription: SubscriptionId,
@@ -156,8 +162,8 @@ pub(super) struct PendingRequest {
 pub(super) enum PendingAction {
     /// Completes the caller's receipt with the given `Confirmation` if the request succeeded.
     Confirm(Confirmation),
-    /// Completes a transacted send that was made synchronous for backpressure, because the preceding
-    /// asynchronous sends and this send together reached `MAX_ASYNC_SEND_BYTES`.
+    /// Completes a transacted send that was made synchronous for backpressure, because the
+    /// preceding asynchronous sends and this send together reached `MAX_ASYNC_SEND_BYTES`.
     SendWindowEnded,
     LetterSent(Box<PendingLetter>),
     SubscriptionOpened(SubscriptionId),
@@ -165,8 +171,8 @@ pub(super) enum PendingAction {
         acknowledged: Vec<TransactedAcks>,
         is_commit: bool,
     },
-    /// Handles the response to an XA request. If the branch has completed, applies or reverts the acks made
-    /// in it.
+    /// Handles the response to an XA request. If the branch has completed, applies or reverts the
+    /// acks made in it.
     Branch {
         transaction: TransactionId,
         request: BranchRequest,
@@ -182,8 +188,8 @@ pub(super) enum PendingAction {
     Closed,
 }
 
-/// Deliveries, events and command results that are waiting to be passed to the application. The I/O task
-/// passes them on in that order, after releasing the state lock.
+/// Deliveries, events and command results that are waiting to be passed to the application. The I/O
+/// task passes them on in that order, after releasing the state lock.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     pub(super) deliveries: Vec<Dispatch>,
@@ -239,7 +245,8 @@ impl State {
         receipt
     }
 
-    /// Sends a command that requires a response. The outcome is reported to `confirmer`, if there is one.
+    /// Sends a command that requires a response. The outcome is reported to `confirmer`, if there
+    /// is one.
     pub(super) fn request_with(
         &mut self,
         command: impl Into<Outgoing>,
@@ -279,8 +286,8 @@ impl State {
         self.pending.remove(&command)
     }
 
-    /// Sets a redelivery timer for each of `deadlines`. When a timer expires, the I/O task delivers the
-    /// messages of `subscription` that are due.
+    /// Sets a redelivery timer for each of `deadlines`. When a timer expires, the I/O task delivers
+    /// the messages of `subscription` that are due.
     pub(super) fn schedule_dispatch(
         &mut self,
         subscription: SubscriptionId,

@@ -1,5 +1,5 @@
-//! Client support for temporary destinations, including the advisories that announce their creation and
-//! deletion.
+//! Client support for temporary destinations, including the advisories that announce their creation
+//! and deletion.
 
 use std::sync::Arc;
 
@@ -23,7 +23,8 @@ impl State {
         &mut self,
         destination: &Destination,
     ) -> Result<Receipt, ProviderError> {
-        // ActiveMQ relies on clients not to delete a temporary destination that still has a consumer.
+        // ActiveMQ relies on clients not to delete a temporary destination that still has a
+        // consumer.
         let wire_destination = WireDestination::from(destination);
         if self.subscriptions.values().any(|subscription| {
             subscription.is_open() && subscription.destination == wire_destination

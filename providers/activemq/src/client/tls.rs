@@ -19,8 +19,8 @@ pub(super) async fn connect(
     Ok((Box::new(OptionalCloseNotify(read)), Box::new(write)))
 }
 
-/// A read half that ends normally without TLS's `close_notify`, which many peers omit. The reader detects truncated
-/// frames itself.
+/// A read half that ends normally without TLS's `close_notify`, which many peers omit. The reader
+/// detects truncated frames itself.
 struct OptionalCloseNotify<R>(R);
 
 impl<R: AsyncRead + Unpin> AsyncRead for OptionalCloseNotify<R> {

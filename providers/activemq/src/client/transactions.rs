@@ -91,7 +91,8 @@ impl State {
         )
     }
 
-    /// Fails if `transaction` is a local transaction that is not open. XA branches are checked by the broker.
+    /// Fails if `transaction` is a local transaction that is not open. XA branches are checked by
+    /// the broker.
     pub(super) fn check_transaction(
         &self,
         transaction: &TransactionId,

@@ -10,8 +10,8 @@ use crate::codec::version::Version;
 #[non_exhaustive]
 pub struct DecodeError {
     path: FieldPath,
-    /// The byte offset of the invalid data, relative to the start of the frame, property map or body being
-    /// decoded. Frame offsets exclude the size prefix.
+    /// The byte offset of the invalid data, relative to the start of the frame, property map or
+    /// body being decoded. Frame offsets exclude the size prefix.
     pub offset: usize,
     /// The kind of error.
     pub kind: DecodeErrorKind,
@@ -35,8 +35,8 @@ impl DecodeError {
 
     /// Returns the path of the invalid field, such as `MessageDispatch.message.message_id`.
     ///
-    /// Returns `"frame"` if the frame's structure type is unknown. Returns an empty string if the error is in
-    /// a message's properties or body.
+    /// Returns `"frame"` if the frame's structure type is unknown. Returns an empty string if the
+    /// error is in a message's properties or body.
     #[must_use]
     pub fn path(&self) -> String {
         self.path.dotted()
@@ -155,8 +155,8 @@ impl EncodeError {
         self
     }
 
-    /// Returns the path of the invalid field, such as `MessageDispatch.message.message_id`. Returns an empty
-    /// string if the error is in a message's properties or body.
+    /// Returns the path of the invalid field, such as `MessageDispatch.message.message_id`. Returns
+    /// an empty string if the error is in a message's properties or body.
     #[must_use]
     pub fn path(&self) -> String {
         self.path.dotted()

@@ -7,8 +7,8 @@ pub const DEFAULT_MAXIMUM_FRAME_SIZE: usize = 100 * 1024 * 1024;
 
 /// The encoding settings of a connection, which apply in both directions.
 ///
-/// The initial [`WireFormatInfo`](crate::structures::WireFormatInfo) uses [`WireFormat::default`]. Later
-/// frames use the result of [`negotiation`](crate::codec::negotiation).
+/// The initial [`WireFormatInfo`](crate::structures::WireFormatInfo) uses [`WireFormat::default`].
+/// Later frames use the result of [`negotiation`](crate::codec::negotiation).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WireFormat {
     /// The protocol version, which determines the fields of each structure.

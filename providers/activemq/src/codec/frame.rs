@@ -10,9 +10,9 @@ pub(crate) const MAX_FRAME_BYTES: usize = i32::MAX as usize;
 
 /// Splits a byte stream into frames.
 ///
-/// Append input to [`FrameDecoder::buffer_mut`], then call [`FrameDecoder::next_frame`] until it returns
-/// `None`. The buffer grows only as bytes arrive, so a peer cannot force a large allocation by declaring a
-/// large frame.
+/// Append input to [`FrameDecoder::buffer_mut`], then call [`FrameDecoder::next_frame`] until it
+/// returns `None`. The buffer grows only as bytes arrive, so a peer cannot force a large allocation
+/// by declaring a large frame.
 #[derive(Debug)]
 pub struct FrameDecoder {
     buffer: BytesMut,
@@ -42,8 +42,9 @@ impl FrameDecoder {
 
     /// Reserves at least `minimum` bytes of buffer space for the next read.
     ///
-    /// If a frame is partially received, more space may be reserved for the rest of it. That reservation is
-    /// capped at the number of bytes already buffered, because the frame's declared size is untrusted.
+    /// If a frame is partially received, more space may be reserved for the rest of it. That
+    /// reservation is capped at the number of bytes already buffered, because the frame's declared
+    /// size is untrusted.
     pub fn reserve(&mut self, minimum: usize) {
         let missing = declared_size(&self.buffer).map_or(0, |size| {
             (size + PREFIX_BYTES).saturating_sub(self.buffer.len())
@@ -57,13 +58,14 @@ impl FrameDecoder {
     /// The frame shares the read buffer's allocation and keeps it alive.
     ///
     /// # Errors
-    /// Fails if the declared size is zero or exceeds the limit. The stream cannot be decoded any further.
+    /// Fails if the declared size is zero or exceeds the limit. The stream cannot be decoded any
+    /// further.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
         split_frame(&mut self.buffer, self.maximum)
     }
 
-    /// Returns whether the buffer contains unconsumed bytes. If it does when the stream ends, the last frame
-    /// was truncated.
+    /// Returns whether the buffer contains unconsumed bytes. If it does when the stream ends, the
+    /// last frame was truncated.
     #[must_use]
     pub fn has_partial_frame(&self) -> bool {
         !self.buffer.is_empty()

@@ -15,7 +15,8 @@ impl WireFormat {
     /// Appends `structure` to `target` as a size-prefixed frame.
     ///
     /// # Errors
-    /// Fails if a field cannot be encoded or the frame is too large. `target` is then left unchanged.
+    /// Fails if a field cannot be encoded or the frame is too large. `target` is then left
+    /// unchanged.
     pub fn encode(&self, structure: &Structure, target: &mut Vec<u8>) -> Result<(), EncodeError> {
         self.encode_with(structure.name(), target, |writer| {
             writer.u8(structure.data_type());
@@ -23,7 +24,8 @@ impl WireFormat {
         })
     }
 
-    /// Like [`WireFormat::encode`], but calls `write` for the type code and the fields of the structure `name`.
+    /// Like [`WireFormat::encode`], but calls `write` for the type code and the fields of the
+    /// structure `name`.
     pub(super) fn encode_with(
         &self,
         name: &'static str,

@@ -1,15 +1,16 @@
-//! Memoizes the conversion of values that tend to repeat in consecutive messages, such as ids and destination
-//! names.
+//! Memoizes the conversion of values that tend to repeat in consecutive messages, such as ids and
+//! destination names.
 
 use std::cell::RefCell;
 
-/// Maximum size of a cache key in bytes. Larger inputs are not cached, so that memory use stays bounded.
+/// Maximum size of a cache key in bytes. Larger inputs are not cached, so that memory use stays
+/// bounded.
 const MAX_KEY_BYTES: usize = 256;
 const CAPACITY: usize = 4;
 const SHARDS: usize = 64;
 
-/// A small cache of the most recent results of a pure conversion function. Caches are thread-local, so
-/// lookups need no lock.
+/// A small cache of the most recent results of a pure conversion function. Caches are thread-local,
+/// so lookups need no lock.
 pub(super) struct Memo<K, V>(RefCell<Vec<(K, V)>>);
 
 impl<K, V: Clone> Memo<K, V> {
@@ -17,8 +18,8 @@ impl<K, V: Clone> Memo<K, V> {
         Self(RefCell::new(Vec::new()))
     }
 
-    /// Returns the cached result for `key`, or calls `convert` on a cache miss. The new result is cached only
-    /// if the key's size, `key_bytes`, is at most `MAX_KEY_BYTES`.
+    /// Returns the cached result for `key`, or calls `convert` on a cache miss. The new result is
+    /// cached only if the key's size, `key_bytes`, is at most `MAX_KEY_BYTES`.
     #[inline]
     pub(super) fn get<Q, E>(
         &self,
@@ -74,7 +75,8 @@ impl<K, V: Clone> ShardedMemo<K, V> {
     }
 }
 
-/// Returns a digest of a name for [`ShardedMemo::shard`]. Ids and destination names tend to differ at the end.
+/// Returns a digest of a name for [`ShardedMemo::shard`]. Ids and destination names tend to differ
+/// at the end.
 #[inline]
 pub(super) fn digest(name: &[u8]) -> u64 {
     name.last_chunk::<8>()

@@ -1,8 +1,8 @@
 //! Wire format negotiation.
 //!
 //! Each peer first sends its preferred settings in a [`WireFormatInfo`], encoded with
-//! [`WireFormat::default`]. Each peer then combines its own settings with the settings it received, so both
-//! arrive at the same wire format.
+//! [`WireFormat::default`]. Each peer then combines its own settings with the settings it received,
+//! so both arrive at the same wire format.
 //!
 //! ```
 //! use std::time::Duration;
@@ -47,13 +47,13 @@ pub struct WireFormatOptions {
     pub tcp_no_delay: bool,
     /// The inactivity timeout, or `None` to disable it. Default: 30 s.
     pub maximum_inactivity: Option<Duration>,
-    /// The delay before inactivity monitoring starts. This value is also used as the handshake timeout.
-    /// Default: 10 s.
+    /// The delay before inactivity monitoring starts. This value is also used as the handshake
+    /// timeout. Default: 10 s.
     pub initial_delay: Duration,
     /// The host name from the client's connection URL.
     pub host: Option<Arc<str>>,
-    /// Additional properties to send in `WireFormatInfo`. They cannot override the standard options. Peers
-    /// ignore unknown properties.
+    /// Additional properties to send in `WireFormatInfo`. They cannot override the standard
+    /// options. Peers ignore unknown properties.
     pub extra_properties: PrimitiveMap,
 }
 
@@ -113,8 +113,8 @@ const CACHE_SIZE: &str = "CacheSize";
 const TIGHT_ENCODING: &str = "TightEncodingEnabled";
 const STACK_TRACES: &str = "StackTraceEnabled";
 const MAXIMUM_INACTIVITY: &str = "MaxInactivityDuration";
-/// The name of the initial delay property. "Inital" is misspelled in ActiveMQ, so it must be misspelled here
-/// too.
+/// The name of the initial delay property. "Inital" is misspelled in ActiveMQ, so it must be
+/// misspelled here too.
 const INITIAL_DELAY: &str = "MaxInactivityDurationInitalDelay";
 const MAXIMUM_FRAME_SIZE: &str = "MaxFrameSize";
 const HOST: &str = "Host";
@@ -125,8 +125,8 @@ impl WireFormatOptions {
     /// # Errors
     /// Fails if a property cannot be encoded.
     pub fn info(&self) -> Result<WireFormatInfo, EncodeError> {
-        // If a property occurs twice, the last value wins, so the standard properties override the extra
-        // ones.
+        // If a property occurs twice, the last value wins, so the standard properties override the
+        // extra ones.
         let mut properties = self.extra_properties.clone();
         properties.push(TCP_NO_DELAY, self.tcp_no_delay);
         properties.push(SIZE_PREFIX_DISABLED, false);
@@ -145,8 +145,8 @@ impl WireFormatOptions {
         WireFormatInfo::new(Version::MAXIMUM.number().into(), &properties)
     }
 
-    /// Negotiates the wire format with the peer. For each limit, the lower value wins. A feature is enabled
-    /// only if both peers enable it.
+    /// Negotiates the wire format with the peer. For each limit, the lower value wins. A feature is
+    /// enabled only if both peers enable it.
     ///
     /// # Errors
     /// Fails if the peer's version is too old or its properties are malformed.

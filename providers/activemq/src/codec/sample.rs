@@ -1,5 +1,5 @@
-//! Generates arbitrary OpenWire structures for property tests. Each structure is derived from a string of
-//! random bytes, so proptest can shrink a failing case by shrinking the bytes.
+//! Generates arbitrary OpenWire structures for property tests. Each structure is derived from a
+//! string of random bytes, so proptest can shrink a failing case by shrinking the bytes.
 
 use std::sync::Arc;
 

@@ -78,7 +78,8 @@ fn every_type_round_trips_in_every_version() {
     }
 }
 
-/// The expected bytes are written by hand, so that the test does not depend on the encoder that it checks.
+/// The expected bytes are written by hand, so that the test does not depend on the encoder that it
+/// checks.
 #[test]
 fn encoding_matches_known_bytes() {
     let session = |response_required| {
@@ -233,7 +234,8 @@ fn nesting_depth_is_limited() {
     }
     let error_kind = format.encode(&nested, &mut Vec::new()).unwrap_err().kind;
     assert_eq!(error_kind, EncodeErrorKind::TooDeep { maximum: 16 });
-    // A hostile peer can send frames that this encoder rejects: here, deeply nested `DataResponse`s.
+    // A hostile peer can send frames that this encoder rejects: here, deeply nested
+    // `DataResponse`s.
     let forged = Bytes::from(b"\x20\0\0\0\0\0\0\0\0\0\x01".repeat(100_000));
     assert_eq!(
         format.decode(&forged).unwrap_err().kind,

@@ -7,10 +7,12 @@ use super::{CommandReader, CommandWriter, LinkError};
 use crate::codec::Structure;
 use crate::codec::negotiation::{NegotiatedFormat, WireFormatOptions};
 
-/// Exchanges `WireFormatInfo` with the peer and switches the reader and writer to the negotiated format.
+/// Exchanges `WireFormatInfo` with the peer and switches the reader and writer to the negotiated
+/// format.
 ///
 /// # Errors
-/// Fails on an I/O error, a timeout or an incompatible peer. The writer then stays in the initial format.
+/// Fails on an I/O error, a timeout or an incompatible peer. The writer then stays in the initial
+/// format.
 pub async fn handshake(
     reader: &mut CommandReader,
     writer: &mut CommandWriter,

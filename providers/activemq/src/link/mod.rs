@@ -1,5 +1,5 @@
-//! Adapts `corriere-socket` to OpenWire, for both the acceptor and the client: the handshake, and reading and
-//! writing commands.
+//! Adapts `corriere-socket` to OpenWire, for both the acceptor and the client: the handshake, and
+//! reading and writing commands.
 
 mod error;
 mod handshake;

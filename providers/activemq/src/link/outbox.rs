@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// A FIFO queue of outgoing items. Any task can push without blocking, and a single writer task consumes the
-/// items.
+/// A FIFO queue of outgoing items. Any task can push without blocking, and a single writer task
+/// consumes the items.
 ///
-/// The queue is unbounded and keeps growing if the peer stops reading, so callers must limit how much they
-/// push.
+/// The queue is unbounded and keeps growing if the peer stops reading, so callers must limit how
+/// much they push.
 #[derive(Debug)]
 pub struct Outbox<T> {
     state: Mutex<State<T>>,
@@ -69,8 +69,8 @@ impl<T> Outbox<T> {
         drop(abandoned);
     }
 
-    /// Waits until the outbox has items, then moves them all into `batch`. The caller must pass an empty
-    /// `batch`. Returns `false` if the outbox is closed and has no items left.
+    /// Waits until the outbox has items, then moves them all into `batch`. The caller must pass an
+    /// empty `batch`. Returns `false` if the outbox is closed and has no items left.
     ///
     /// This method is cancel safe.
     pub async fn take(&self, batch: &mut VecDeque<T>) -> bool {

@@ -17,7 +17,8 @@ pub struct CommandReader {
 }
 
 impl CommandReader {
-    /// Creates a reader that uses the initial wire format and accepts frames of up to `max_frame_bytes`.
+    /// Creates a reader that uses the initial wire format and accepts frames of up to
+    /// `max_frame_bytes`.
     pub fn new(stream: ReadHalf, max_frame_bytes: usize) -> Self {
         Self {
             socket: Reader::new(stream),
@@ -55,7 +56,8 @@ impl CommandReader {
     /// This method is cancel safe. Cancelling it does not reset the inactivity timer.
     ///
     /// # Errors
-    /// Returns [`LinkError::Closed`] at the end of the stream. Every error is fatal to the connection.
+    /// Returns [`LinkError::Closed`] at the end of the stream. Every error is fatal to the
+    /// connection.
     pub async fn next(&mut self) -> Result<Structure, LinkError> {
         loop {
             if let Some(structure) = self.next_buffered()? {

@@ -137,8 +137,8 @@ async fn keep_alives_prevent_inactivity_timeout() {
     ));
 }
 
-/// The ActiveMQ client may send its first keep-alive as late as the initial delay plus one third of the
-/// inactivity timeout. The connection must not time out before then.
+/// The ActiveMQ client may send its first keep-alive as late as the initial delay plus one third of
+/// the inactivity timeout. The connection must not time out before then.
 #[tokio::test(start_paused = true)]
 async fn inactivity_timeout_is_extended_by_the_initial_delay() {
     let (ours, theirs) = duplex(4_096);

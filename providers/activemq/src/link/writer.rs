@@ -23,8 +23,8 @@ pub struct CommandWriter {
 
 /// An item that [`drain_outbox`] can write.
 pub trait OutboxItem {
-    /// Returns the size of the message that the item delivers to a consumer, or zero. The writer reserves this much
-    /// memory before it encodes the item.
+    /// Returns the size of the message that the item delivers to a consumer, or zero. The writer
+    /// reserves this much memory before it encodes the item.
     fn message_bytes(&self) -> usize {
         0
     }
@@ -33,7 +33,8 @@ pub trait OutboxItem {
 impl OutboxItem for Structure {}
 
 impl CommandWriter {
-    /// Creates a writer that uses the initial wire format, which applies until negotiation completes.
+    /// Creates a writer that uses the initial wire format, which applies until negotiation
+    /// completes.
     pub fn new(stream: WriteHalf) -> Self {
         Self {
             socket: Writer::new(stream),
@@ -68,7 +69,8 @@ impl CommandWriter {
         Ok(self.socket.shutdown(&mut self.output).await?)
     }
 
-    /// Waits for the next event of the socket, and encodes a keep-alive if one is due. This method is cancel safe.
+    /// Waits for the next event of the socket, and encodes a keep-alive if one is due. This method
+    /// is cancel safe.
     async fn advance(&mut self) -> Result<(), LinkError> {
         if self.socket.next(&mut self.output).await? == WriteEvent::HeartbeatDue {
             self.put(&KeepAliveInfo::default().into())?;
@@ -77,8 +79,9 @@ impl CommandWriter {
     }
 }
 
-/// Writes the items in `outbox` to the socket until the outbox is closed and empty. The `put` callback
-/// encodes each item. Sends a keep-alive whenever nothing has been written for the `keep_alive` interval.
+/// Writes the items in `outbox` to the socket until the outbox is closed and empty. The `put`
+/// callback encodes each item. Sends a keep-alive whenever nothing has been written for the
+/// `keep_alive` interval.
 ///
 /// # Errors
 /// Returns the first error from `put` or the socket.
@@ -109,8 +112,8 @@ pub async fn drain_outbox<T: OutboxItem>(
             }
         }
         writer.flush().await?;
-        // Let the other ready connections add their messages. Each would otherwise hand its thread to this task, which
-        // would then make a system call for every message.
+        // Let the other ready connections add their messages. Each would otherwise hand its thread
+        // to this task, which would then make a system call for every message.
         if has_deliveries {
             tokio::task::yield_now().await;
         }

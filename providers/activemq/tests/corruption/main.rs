@@ -1,5 +1,5 @@
-//! Truncates and corrupts recorded frames, and checks that decoding neither panics nor allocates too much
-//! memory.
+//! Truncates and corrupts recorded frames, and checks that decoding neither panics nor allocates
+//! too much memory.
 
 #![allow(
     clippy::unwrap_used,
@@ -25,12 +25,13 @@ static MEMORY: PeakAlloc = PeakAlloc;
 /// Each test holds this lock, because memory use is measured for the whole process.
 static MEASURING: Mutex<()> = Mutex::new(());
 
-/// The number of bytes that the decoder may allocate per input byte, in addition to the fixed allowance
-/// `BASE_BYTES`.
+/// The number of bytes that the decoder may allocate per input byte, in addition to the fixed
+/// allowance `BASE_BYTES`.
 const MAX_EXPANSION: usize = 40;
 const BASE_BYTES: usize = 16 * 1024;
 
-/// The memory limit for converting messages. Peak use can exceed it while a growing buffer is reallocated.
+/// The memory limit for converting messages. Peak use can exceed it while a growing buffer is
+/// reallocated.
 const LIMITS: ConversionLimits = ConversionLimits { memory: 64 * 1024 };
 
 #[test]
@@ -165,7 +166,8 @@ fn check_expansion_limits() {
     }
 }
 
-/// Returns `length` zero bytes compressed with zlib. The result is about 1000 times smaller than the input.
+/// Returns `length` zero bytes compressed with zlib. The result is about 1000 times smaller than
+/// the input.
 fn deflated_zeros(length: usize) -> Vec<u8> {
     let mut encoder = ZlibEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(&vec![0; length]).unwrap();

@@ -150,7 +150,8 @@ fn dead_letter_recorded_from_activemq_includes_its_failure_cause() {
             dead = Some((cause, message));
         }
     }
-    // The Java client redelivers locally after a rollback, so the broker dispatches each message once.
+    // The Java client redelivers locally after a rollback, so the broker dispatches each message
+    // once.
     assert_eq!(counts, BTreeSet::from([1]));
     let (cause, message) = dead.expect("recording should contain a dead letter");
     assert_eq!(message.body(), &Body::text("poison"));

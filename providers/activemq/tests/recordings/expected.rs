@@ -9,8 +9,8 @@ use corriere_activemq::{Structure, WireFormat};
 use corriere_core::DestinationKind;
 use corriere_core::provider::Password;
 
-/// Returns the structures that a recording in `format` should decode to, each paired with its label in the
-/// recording file.
+/// Returns the structures that a recording in `format` should decode to, each paired with its label
+/// in the recording file.
 pub(crate) fn all(format: WireFormat) -> Vec<(&'static str, Structure)> {
     let mut all = connections(format);
     all.extend(control(format));
@@ -121,8 +121,8 @@ pub(crate) fn text(text: &str) -> Option<Arc<str>> {
     Some(text.into())
 }
 
-/// Returns the expected value of a field that exists only in the given protocol `versions`. This is `value`
-/// if `format` uses one of those versions, and `T::default()` otherwise.
+/// Returns the expected value of a field that exists only in the given protocol `versions`. This is
+/// `value` if `format` uses one of those versions, and `T::default()` otherwise.
 pub(crate) fn in_versions<T: Default>(
     format: WireFormat,
     versions: impl RangeBounds<u8>,

@@ -16,8 +16,8 @@ use crate::files;
 
 /// Returns the expected messages, each paired with its label in the recording file.
 ///
-/// The encoded content is copied from the recording itself, so comparing it proves nothing. Other tests
-/// verify the decoded content with [`bodies`] and [`check_values`].
+/// The encoded content is copied from the recording itself, so comparing it proves nothing. Other
+/// tests verify the decoded content with [`bodies`] and [`check_values`].
 pub(crate) fn all(format: WireFormat) -> Vec<(&'static str, Structure)> {
     let blob = Blob {
         remote_blob_url: text("remoteBlobUrl"),
@@ -115,8 +115,8 @@ fn header(format: WireFormat) -> Structure {
     })
 }
 
-/// Returns the expected body for each message type. The recordings contain a compressed and an uncompressed
-/// message with each body.
+/// Returns the expected body for each message type. The recordings contain a compressed and an
+/// uncompressed message with each body.
 pub(crate) fn bodies() -> [(&'static str, Body); 5] {
     let mut bytes = BytesWriter::new();
     bytes.write_i32(7).write_utf("grüße").unwrap();
@@ -135,8 +135,8 @@ pub(crate) fn bodies() -> [(&'static str, Body); 5] {
     ]
 }
 
-/// Asserts that the recorded `MapMessage` was decoded correctly. Its body contains every value type, and its
-/// properties contain nested collections.
+/// Asserts that the recorded `MapMessage` was decoded correctly. Its body contains every value
+/// type, and its properties contain nested collections.
 pub(crate) fn check_values(message: &corriere_core::Message) {
     let map = message.as_map().unwrap();
     let expected = [

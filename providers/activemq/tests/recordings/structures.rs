@@ -51,8 +51,8 @@ fn decoding_and_encoding_a_recorded_frame_reproduces_the_original_bytes() {
     }
 }
 
-/// Maps with several entries are compared after decoding instead of byte for byte, because Java writes map
-/// entries in an unspecified order.
+/// Maps with several entries are compared after decoding instead of byte for byte, because Java
+/// writes map entries in an unspecified order.
 #[test]
 fn recorded_message_bodies_round_trip_through_the_core_message_type() {
     let format = WireFormat::default();

@@ -1,4 +1,5 @@
-//! The list of scenarios. The scenario of a feature must fail without a timeout if the broker lacks the feature.
+//! The list of scenarios. The scenario of a feature must fail without a timeout if the broker lacks
+//! the feature.
 
 mod failures;
 mod optional;

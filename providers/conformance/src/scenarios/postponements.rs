@@ -46,8 +46,8 @@ pub(super) async fn groups_take_turns_and_keep_their_order(fixture: &Fixture) ->
     take_turns(fixture, true).await
 }
 
-/// Checks that a backlog is delivered while some postponed messages (the polls) keep coming due. A starved message ends
-/// the scenario with a timeout.
+/// Checks that a backlog is delivered while some postponed messages (the polls) keep coming due. A
+/// starved message ends the scenario with a timeout.
 async fn take_turns(fixture: &Fixture, has_groups: bool) -> Outcome {
     const POLLS: usize = 6;
     const BACKLOG: usize = 60;
@@ -110,8 +110,8 @@ async fn poll(delivery: &Delivery) -> Outcome<String> {
     Ok(text(delivery).to_owned())
 }
 
-/// Checks that another message gets the turn after a postponed one, even if the listener is rate-limited and takes nothing
-/// until the postponed message is due again.
+/// Checks that another message gets the turn after a postponed one, even if the listener is
+/// rate-limited and takes nothing until the postponed message is due again.
 pub(super) async fn another_message_follows_a_postponed_one(fixture: &Fixture) -> Outcome {
     let queue = fixture.queue("q")?;
     let session = fixture.session(Individual).await?;

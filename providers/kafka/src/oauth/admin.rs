@@ -1,7 +1,8 @@
 //! Creates and deletes topics and groups on a connection that logs in with a token.
 //!
-//! The admin client of `rdkafka` never calls `generate_oauth_token`, and has no safe way to take a token. This module
-//! therefore sends the three requests itself, in versions that Kafka has understood since 2.4.
+//! The admin client of `rdkafka` never calls `generate_oauth_token`, and has no safe way to take a
+//! token. This module therefore sends the three requests itself, in versions that Kafka has
+//! understood since 2.4.
 
 use std::io;
 use std::path::Path;
@@ -41,7 +42,8 @@ pub(crate) enum AdminRequest<'a> {
     DeleteGroup(&'a str),
 }
 
-/// Refuses a TLS property that librdkafka's connections would honour, and those of this module would not.
+/// Refuses a TLS property that librdkafka's connections would honour, and those of this module
+/// would not.
 pub(crate) fn check_tls_option(name: &str, value: &str) -> Result<(), &'static str> {
     match (name, value) {
         ("ssl.ca.location", _) if value == "probe" || Path::new(value).is_dir() => Err(
@@ -130,7 +132,8 @@ async fn converse(
 
     let (api, body) = encode(request);
     let mut response = call(&mut stream, api, &body).await?;
-    // Each of the responses begins with the throttle time, the number of results, and the first one's name and code.
+    // Each of the responses begins with the throttle time, the number of results, and the first
+    // one's name and code.
     let _throttle_millis = response.try_get_i32()?;
     let _results = response.try_get_i32()?;
     let name_bytes = usize::from(response.try_get_u16()?);

@@ -1,7 +1,8 @@
 //! Login by `OAUTHBEARER`.
 //!
-//! librdkafka asks for a token in a callback that must not block, and after a failure it does not ask again for 10 s. So
-//! each connection runs [`Tokens::keep_fresh`], and the callback only hands over the latest token.
+//! librdkafka asks for a token in a callback that must not block, and after a failure it does not
+//! ask again for 10 s. So each connection runs [`Tokens::keep_fresh`], and the callback only hands
+//! over the latest token.
 
 mod admin;
 mod endpoint;
@@ -27,16 +28,18 @@ pub(crate) const MECHANISM: &str = "OAUTHBEARER";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The limit on that time, which doubles with each failure.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
-/// The time after which a token is replaced if it does not tell its lifetime, like those of Amazon MSK.
+/// The time after which a token is replaced if it does not tell its lifetime, like those of Amazon
+/// MSK.
 const OPAQUE_TOKEN_INTERVAL: Duration = Duration::from_secs(30);
-/// The bounds of the lifetime that librdkafka is told. It only determines when librdkafka asks again.
+/// The bounds of the lifetime that librdkafka is told. It only determines when librdkafka asks
+/// again.
 const MIN_HANDOVER_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_HANDOVER_INTERVAL: Duration = Duration::from_secs(60);
 /// The limit on a token's claimed lifetime, which keeps the arithmetic from overflowing.
 const MAX_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The tokens of one login. All connections with that login share them, so that a readiness check or a further listener
-/// does not ask the identity provider again.
+/// The tokens of one login. All connections with that login share them, so that a readiness check
+/// or a further listener does not ask the identity provider again.
 pub(crate) struct Tokens {
     /// Without an endpoint, the password is the token.
     endpoint: Endpoint,
@@ -122,7 +125,8 @@ impl Tokens {
         tokens
     }
 
-    /// Renews the token at half of its lifetime. Returns only when it has expired without a successor.
+    /// Renews the token at half of its lifetime. Returns only when it has expired without a
+    /// successor.
     pub(crate) async fn keep_fresh(&self) -> ProviderError {
         loop {
             if let Err(error) = self.renew_if_due().await {
@@ -132,7 +136,8 @@ impl Tokens {
         }
     }
 
-    /// Reports that Kafka has rejected the token, for example because its signing key has been withdrawn.
+    /// Reports that Kafka has rejected the token, for example because its signing key has been
+    /// withdrawn.
     pub(crate) fn on_rejected(&self) {
         let mut state = self.state.lock();
         if !std::mem::replace(&mut state.is_rejected, true) {

@@ -1,7 +1,7 @@
 //! Elias's gamma code, which encodes a positive number of `n` bits in `2n - 1` bits.
 //!
-//! A commit has 4 KiB for thousands of small numbers. A compressor would pack them too, but could not promise their size in
-//! advance.
+//! A commit has 4 KiB for thousands of small numbers. A compressor would pack them too, but could
+//! not promise their size in advance.
 
 /// Returns the length of the code for `number`, which is at least 1.
 pub(super) fn length(number: u64) -> usize {
@@ -43,7 +43,8 @@ impl BitWriter {
     }
 }
 
-/// Reads what a [`BitWriter`] has written. Each method returns `None` at the end, also within a number.
+/// Reads what a [`BitWriter`] has written. Each method returns `None` at the end, also within a
+/// number.
 pub(super) struct BitReader {
     bytes: Vec<u8>,
     position: usize,

@@ -1,8 +1,9 @@
 //! Remembers which dead letters have been removed, for as long as their topic has them.
 //!
-//! A letter counts as removed once its reader's group has passed it, but Kafka forgets an unused group after a week. The reader
-//! therefore appends its commit to the partition, as a *bookmark*. That needs no further topic or permission, and it is always
-//! younger than the letters that it describes.
+//! A letter counts as removed once its reader's group has passed it, but Kafka forgets an unused
+//! group after a week. The reader therefore appends its commit to the partition, as a *bookmark*.
+//! That needs no further topic or permission, and it is always younger than the letters that it
+//! describes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ pub(super) fn is_bookmark(message: &Message) -> bool {
     matches!(message.body(), Body::Empty) && message.properties().get(COMMIT).is_some()
 }
 
-/// Appends the bookmark for `checkpoint`, and marks it as settled in the checkpoint, so that the group does not count it
-/// as a letter.
+/// Appends the bookmark for `checkpoint`, and marks it as settled in the checkpoint, so that the
+/// group does not count it as a letter.
 pub(super) async fn write(
     cluster: &Cluster,
     queue: &Destination,
@@ -117,8 +118,8 @@ fn search(
         let message = &incoming.message;
         let offset = incoming.tag.offset;
         let text = |name| message.properties().get(name)?.as_str();
-        // A dead letter has the headers that its sender chose. It must not be able to pass for a bookmark and hide the
-        // other letters.
+        // A dead letter has the headers that its sender chose. It must not be able to pass for a
+        // bookmark and hide the other letters.
         if is_bookmark(message)
             && message.original_destination().is_none()
             && text(GROUP) == Some(group)

@@ -1,7 +1,8 @@
 //! What the owner of a partition commits: an offset, and metadata for the next owner.
 //!
-//! The metadata is `corriere:JSON SETTLED RETRIES`. The two lists are [gamma codes](super::bits) in Base64, and any start of
-//! one is valid too. The ledger [reserves](reserved_bits) room for the first, and the second gets the rest.
+//! The metadata is `corriere:JSON SETTLED RETRIES`. The two lists are [gamma codes](super::bits) in
+//! Base64, and any start of one is valid too. The ledger [reserves](reserved_bits) room for the
+//! first, and the second gets the rest.
 
 use std::ops::Range;
 
@@ -11,20 +12,23 @@ use serde::{Deserialize, Serialize};
 
 use super::bits::{self, BitReader, BitWriter};
 
-/// The maximum size of the lists of settled ranges and of retries together. With the JSON, they stay within the default of
-/// a broker's `offset.metadata.max.bytes`, 4,096.
+/// The maximum size of the lists of settled ranges and of retries together. With the JSON, they
+/// stay within the default of a broker's `offset.metadata.max.bytes`, 4,096.
 const LIST_BYTES: usize = 2_880;
-/// The part of `LIST_BYTES` that the ledger may reserve, in bits. The last record and range can exceed it by their own codes.
+/// The part of `LIST_BYTES` that the ledger may reserve, in bits. The last record and range can
+/// exceed it by their own codes.
 pub(super) const MAX_RESERVED_BITS: usize = 21_000;
-/// The units in seconds to which the times of retries are rounded up. A commit uses the first unit with which all retries fit.
+/// The units in seconds to which the times of retries are rounded up. A commit uses the first unit
+/// with which all retries fit.
 const TIME_UNITS: [i64; 3] = [1, 10, 60];
 const METADATA_PREFIX: &str = "corriere:";
 
 /// Checkpoints by partition.
 pub(super) type Commit = Vec<(i32, Checkpoint)>;
 
-/// Returns the number of bits that an unsettled record needs at `distance` from the previous one. The sum over all of them
-/// bounds the list of settled ranges, and does not grow when any of them is settled.
+/// Returns the number of bits that an unsettled record needs at `distance` from the previous one.
+/// The sum over all of them bounds the list of settled ranges, and does not grow when any of them
+/// is settled.
 pub(super) fn reserved_bits(distance: i64) -> usize {
     bits::length(distance.unsigned_abs()) + 1
 }
@@ -49,7 +53,8 @@ pub(super) struct Checkpoint {
     /// The records from `offset` on that have failed or been postponed, by ascending offset.
     #[serde(skip)]
     pub(super) retries: Vec<(i64, Retry)>,
-    /// The offset below which the owner may deliver without another commit. `None` after a clean release.
+    /// The offset below which the owner may deliver without another commit. `None` after a clean
+    /// release.
     pub(super) claim: Option<i64>,
     /// The record that the owner is delivering alone.
     pub(super) attempt: Option<i64>,
@@ -59,13 +64,14 @@ pub(super) struct Checkpoint {
     pub(super) suspect_end: i64,
     /// The offset below which an earlier owner may have delivered a record.
     pub(super) delivered_end: i64,
-    /// The latest timestamp of any record that an owner has fetched. A later record is not one of the `settled` ones, even
-    /// if it has the offset of one.
+    /// The latest timestamp of any record that an owner has fetched. A later record is not one of
+    /// the `settled` ones, even if it has the offset of one.
     pub(super) latest_timestamp: u64,
 }
 
 impl Checkpoint {
-    /// Reads a commit. Ignores the metadata if another client has written it, or if a tool has moved the offset.
+    /// Reads a commit. Ignores the metadata if another client has written it, or if a tool has
+    /// moved the offset.
     pub(super) fn parse(offset: i64, metadata: &str) -> Self {
         match Self::from_metadata(metadata) {
             Some(checkpoint) if checkpoint.offset == offset => checkpoint,

@@ -1,4 +1,5 @@
-//! What the reader and the group member have in common: one of librdkafka's consumers for one topic, and its callbacks.
+//! What the reader and the group member have in common: one of librdkafka's consumers for one
+//! topic, and its callbacks.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -30,7 +31,8 @@ pub(super) enum Rebalance {
 }
 
 impl Rebalance {
-    /// Lets the group continue. The member itself fetches nothing, whatever the group has assigned to it.
+    /// Lets the group continue. The member itself fetches nothing, whatever the group has assigned
+    /// to it.
     pub(super) fn answer(&self, consumer: &BaseConsumer<Events>) -> KafkaResult<()> {
         let nothing = TopicPartitionList::new();
         match (self, consumer.rebalance_protocol()) {
@@ -91,8 +93,8 @@ impl Client {
 
     /// Returns the position in each partition that `start` stands for now.
     ///
-    /// This client must not have fetched yet. If a leader changes, a query for offsets frees metadata that librdkafka reads
-    /// without a lock while it handles the answer to a fetch.
+    /// This client must not have fetched yet. If a leader changes, a query for offsets frees
+    /// metadata that librdkafka reads without a lock while it handles the answer to a fetch.
     pub(super) async fn find_start(
         &self,
         partitions: &[i32],
@@ -123,7 +125,8 @@ impl Client {
         Ok(commit)
     }
 
-    /// Returns the first offset of each partition at or after `time`, which can also be the beginning or the end.
+    /// Returns the first offset of each partition at or after `time`, which can also be the
+    /// beginning or the end.
     async fn find_offsets(
         &self,
         partitions: &[i32],
@@ -167,8 +170,8 @@ impl Client {
     }
 }
 
-/// A consumer's callbacks. Each wakes the receiver, because a poll serves only one event, and librdkafka signals only the
-/// first event in an empty queue.
+/// A consumer's callbacks. Each wakes the receiver, because a poll serves only one event, and
+/// librdkafka signals only the first event in an empty queue.
 #[derive(Default)]
 pub(super) struct Events {
     pub(super) wake: Arc<Notify>,

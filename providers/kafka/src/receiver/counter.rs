@@ -17,7 +17,8 @@ use crate::cluster::{Cluster, retry};
 use crate::error::{self, Operation};
 use crate::names;
 
-/// The client for each topic and group that has been counted. A count is repeated every few seconds.
+/// The client for each topic and group that has been counted. A count is repeated every few
+/// seconds.
 #[derive(Default)]
 pub(crate) struct Counter(Mutex<HashMap<(String, String), Detached<Member>>>);
 
@@ -47,7 +48,8 @@ impl Counter {
         Ok(counts.sum())
     }
 
-    /// Returns the group's commit for each of the partitions with the offsets `logs`. Restores those that Kafka has forgotten.
+    /// Returns the group's commit for each of the partitions with the offsets `logs`. Restores
+    /// those that Kafka has forgotten.
     async fn committed(
         &self,
         cluster: &Cluster,

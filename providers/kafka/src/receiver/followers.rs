@@ -1,4 +1,5 @@
-//! Keeps the records that wait for a failing or slow key outside the window, so that the other keys can pass them.
+//! Keeps the records that wait for a failing or slow key outside the window, so that the other keys
+//! can pass them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -6,8 +7,8 @@ use corriere_provider_kit::{Incoming, Window};
 
 use crate::record::Tag;
 
-/// The number of records at which the partition pauses if their keys are merely busy. Reading further ahead would only
-/// lengthen what the next owner has to repeat.
+/// The number of records at which the partition pauses if their keys are merely busy. Reading
+/// further ahead would only lengthen what the next owner has to repeat.
 const MAX_RECORDS: usize = 1_000;
 /// The same limit if a key has failed, which can last for hours.
 const MAX_RECORDS_BEHIND_FAILURE: usize = 10_000;
@@ -19,8 +20,8 @@ pub(super) struct Followers {
     keys: HashMap<u64, BTreeMap<i64, Incoming<Tag>>>,
     len: usize,
     bytes: usize,
-    /// The partition's watermark when one of the keys was last seen to have failed. Until it moves, a retry that is running
-    /// has not ended the failure.
+    /// The partition's watermark when one of the keys was last seen to have failed. Until it moves,
+    /// a retry that is running has not ended the failure.
     failed_at: Option<i64>,
 }
 
@@ -29,7 +30,8 @@ impl Followers {
         self.len
     }
 
-    /// Returns `true` if records with the key of `incoming` wait here, so that it must not be pushed on its own.
+    /// Returns `true` if records with the key of `incoming` wait here, so that it must not be
+    /// pushed on its own.
     pub(super) fn holds_key_of(&self, incoming: &Incoming<Tag>) -> bool {
         self.len > 0 && incoming.key.is_some_and(|key| self.keys.contains_key(&key))
     }

@@ -33,7 +33,8 @@ pub(super) fn group_of(
     }
 }
 
-/// Returns the group that a consumer's dead letters name. The group that reads them is named after it.
+/// Returns the group that a consumer's dead letters name. The group that reads them is named after
+/// it.
 pub(crate) fn letter_group(
     settings: &Settings,
     destination: &Destination,

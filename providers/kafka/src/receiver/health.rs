@@ -18,8 +18,8 @@ use crate::error;
 use crate::record::Tag;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a cluster may take to replace a node and to rebalance, while the listener stays ready. Every
-/// instance of a service is affected at once, so none could take the others' requests.
+/// How long a cluster may take to replace a node and to rebalance, while the listener stays ready.
+/// Every instance of a service is affected at once, so none could take the others' requests.
 const FAILOVER_TIME: Duration = Duration::from_secs(30);
 
 /// The reason why the receiver cannot work.
@@ -56,13 +56,15 @@ impl KafkaReceiver {
                 if error::code(&error) == Some(Code::UnknownTopicOrPartition)
                     && !self.subscription.destination.is_temporary()
                 {
-                    // librdkafka itself notices a deleted topic only when it refreshes its metadata.
+                    // librdkafka itself notices a deleted topic only when it refreshes its
+                    // metadata.
                     let declared = self
                         .cluster
                         .declare(&self.subscription.destination, Purpose::Receive);
                     Box::pin(declared).await?;
                 }
-                // Only the node that was asked may be silent. The connection's probes notice if all are.
+                // Only the node that was asked may be silent. The connection's probes notice if all
+                // are.
                 self.report(
                     Some(ReceiverProblem::Doubt(format!(
                         "Kafka does not answer its consumer: {error}"

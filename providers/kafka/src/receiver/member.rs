@@ -20,8 +20,9 @@ use crate::error;
 use crate::oauth::Tokens;
 
 const REFUSAL_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The delay of a commit whose connection has failed, which must outlast the search for the coordinator. When librdkafka has
-/// found that, it fails the queued requests, and a failed commit makes it search again. No heartbeat is sent meanwhile.
+/// The delay of a commit whose connection has failed, which must outlast the search for the
+/// coordinator. When librdkafka has found that, it fails the queued requests, and a failed commit
+/// makes it search again. No heartbeat is sent meanwhile.
 const RETRY_BACKOFF_MILLIS: &str = "1000";
 
 /// The member for one topic. Dropping it leaves the group without a commit.
@@ -48,9 +49,9 @@ impl Member {
         .await
     }
 
-    /// Commits the start position of a new group. Without this commit, a subscription would miss what is sent before
-    /// its first assignment. Returns the position instead if the group is already consuming another topic, because only
-    /// its members can commit then.
+    /// Commits the start position of a new group. Without this commit, a subscription would miss
+    /// what is sent before its first assignment. Returns the position instead if the group is
+    /// already consuming another topic, because only its members can commit then.
     pub(super) async fn fix_start(
         &self,
         partitions: &[i32],
@@ -58,7 +59,8 @@ impl Member {
     ) -> KafkaResult<Commit> {
         let unstarted = self.unstarted(partitions).await?;
         let mut commit = self.0.find_start(&unstarted, start).await?;
-        // If another process has subscribed in the meantime, these later offsets would skip its messages.
+        // If another process has subscribed in the meantime, these later offsets would skip its
+        // messages.
         let unstarted = self.unstarted(&unstarted).await?;
         commit.retain(|(id, _)| unstarted.contains(id));
         if commit.is_empty() {
@@ -72,7 +74,8 @@ impl Member {
         }
     }
 
-    /// Waits until Kafka refuses the member. Without a permission on the group, its requests would only time out.
+    /// Waits until Kafka refuses the member. Without a permission on the group, its requests would
+    /// only time out.
     pub(super) async fn wait_for_refusal(&self) -> KafkaError {
         loop {
             match self.poll() {
@@ -82,8 +85,8 @@ impl Member {
         }
     }
 
-    /// Commits the `starts` that are still missing, once the member has joined. The next process would otherwise take their
-    /// partitions for added ones.
+    /// Commits the `starts` that are still missing, once the member has joined. The next process
+    /// would otherwise take their partitions for added ones.
     pub(super) async fn commit_missing(
         &self,
         starts: &HashMap<i32, Checkpoint>,
@@ -101,8 +104,9 @@ impl Member {
         }
     }
 
-    /// Returns the partitions that begin at the start position. Another client commits only those that have had records,
-    /// but this provider commits all, so one that it has missed was added later.
+    /// Returns the partitions that begin at the start position. Another client commits only those
+    /// that have had records, but this provider commits all, so one that it has missed was added
+    /// later.
     async fn unstarted(&self, partitions: &[i32]) -> KafkaResult<Vec<i32>> {
         let are_own = self
             .read_commits(partitions, |_, metadata| Checkpoint::is_own(metadata))

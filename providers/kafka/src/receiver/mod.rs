@@ -1,5 +1,6 @@
-//! Consumes one queue or subscription. A *member* of its consumer group learns which partitions the receiver owns and
-//! commits their progress, and a *reader* fetches them. A subscription without a name has no group.
+//! Consumes one queue or subscription. A *member* of its consumer group learns which partitions the
+//! receiver owns and commits their progress, and a *reader* fetches them. A subscription without a
+//! name has no group.
 
 mod bits;
 mod bookmarks;
@@ -50,14 +51,15 @@ use crate::settings::Settings;
 
 /// The time between commits while records are being settled.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long records are delivered while Kafka stores no commit, as during a rebalance that waits for another member. The
-/// next owner may have to repeat this much work.
+/// How long records are delivered while Kafka stores no commit, as during a rebalance that waits
+/// for another member. The next owner may have to repeat this much work.
 const MAX_UNCOMMITTED_TIME: Duration = Duration::from_secs(1);
 /// How long a handover or a durable acknowledgement waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a receive that does not wait for messages still waits to join the group.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a member stays in its group without consumers. By default, a broker delays a new join by 3 s.
+/// How long a member stays in its group without consumers. By default, a broker delays a new join
+/// by 3 s.
 const LINGER: Duration = Duration::from_secs(2);
 /// The number of records that one partition supplies before the next has its turn.
 const RECORDS_PER_ROUND: usize = 256;
@@ -105,7 +107,8 @@ pub(crate) struct KafkaReceiver {
     next_held_update: Instant,
     survey: Option<oneshot::Receiver<KafkaResult<Survey>>>,
     next_survey: Instant,
-    /// The last time at which the receiver was able to work, on a cluster that could afford to lose a node.
+    /// The last time at which the receiver was able to work, on a cluster that could afford to lose
+    /// a node.
     last_redundant: Option<Instant>,
 }
 
@@ -130,7 +133,8 @@ impl KafkaReceiver {
         );
         let mut properties = cluster.properties.clone();
         let wake = Arc::new(Notify::new());
-        // A reader needs some name. This one is the most likely to be permitted, and nothing depends on that.
+        // A reader needs some name. This one is the most likely to be permitted, and nothing
+        // depends on that.
         let name = group.clone().or_else(|| settings.queue_group(&topic));
         properties.set("group.id", name.as_deref().unwrap_or(&topic));
         let invalid = |error: KafkaError| error::rejected(error.to_string());
@@ -195,7 +199,8 @@ impl KafkaReceiver {
             None => retry(|| client.find_start(ids, start)).await?,
         };
         self.uncommitted_starts.extend(starts);
-        // Nobody competes for a temporary queue, and a broker makes a new group wait for further members.
+        // Nobody competes for a temporary queue, and a broker makes a new group wait for further
+        // members.
         if let Some(member) = self.member.as_deref()
             && !self.subscription.destination.is_temporary()
         {
@@ -354,8 +359,8 @@ impl KafkaReceiver {
         }
     }
 
-    /// Commits until Kafka has the current state of the partition `id`. Returns that state, or `None` if the partition
-    /// has been lost. This method is cancel safe.
+    /// Commits until Kafka has the current state of the partition `id`. Returns that state, or
+    /// `None` if the partition has been lost. This method is cancel safe.
     async fn commit_now(&mut self, id: i32) -> Result<Option<Checkpoint>, ProviderError> {
         while !self.is_evicted() {
             let Some(partition) = self.partition(id) else {
@@ -399,7 +404,8 @@ impl KafkaReceiver {
         let mut starts = Vec::new();
         for ((&id, checkpoint), end) in ids.iter().zip(checkpoints).zip(ends) {
             let checkpoint = checkpoint.or_else(|| self.uncommitted_starts.get(&id).cloned());
-            // A partition without a start was added after the group had started, so all of its records are new.
+            // A partition without a start was added after the group had started, so all of its
+            // records are new.
             let ledger = Ledger::take_over(checkpoint.unwrap_or_default(), end);
             if ledger.is_isolating() {
                 tracing::warn!(
@@ -474,8 +480,8 @@ impl KafkaReceiver {
             .map_err(|error| self.failed(&error))
     }
 
-    /// Removes the revoked partitions, and commits them for the last time. If that fails, the next owner continues
-    /// from the previous commit, as it does after a crash.
+    /// Removes the revoked partitions, and commits them for the last time. If that fails, the next
+    /// owner continues from the previous commit, as it does after a crash.
     async fn hand_over(&mut self) -> Result<(), ProviderError> {
         let revoked = self
             .partitions
@@ -493,7 +499,8 @@ impl KafkaReceiver {
                     bookmarks::write(&self.cluster, queue, name, id, &mut checkpoint).await
             {
                 tracing::warn!(%queue, %error, "cannot write a bookmark; removed letters return if Kafka forgets their group");
-                // The commit matters more than the bookmarks, and must not wait for a timeout in each partition.
+                // The commit matters more than the bookmarks, and must not wait for a timeout in
+                // each partition.
                 group = None;
             }
             commit.push((id, checkpoint));
@@ -509,9 +516,11 @@ impl KafkaReceiver {
         Ok(())
     }
 
-    /// Makes the receiver's last commit. Returns `false` if the group has moved on without this member.
+    /// Makes the receiver's last commit. Returns `false` if the group has moved on without this
+    /// member.
     async fn commit_last(&mut self, commit: Commit) -> Result<bool, ProviderError> {
-        // An evicted member's commit cannot succeed, and waiting for it would only delay the next join.
+        // An evicted member's commit cannot succeed, and waiting for it would only delay the next
+        // join.
         if self.commit.is_some() && !self.is_evicted() {
             self.finish_commit().await?;
         }
@@ -644,7 +653,8 @@ impl Receiver for KafkaReceiver {
         Ok(committed.is_some_and(|checkpoint| checkpoint.covers(offset)))
     }
 
-    /// Keeps the messages for the next local consumer, because only the owner of a partition can deliver them.
+    /// Keeps the messages for the next local consumer, because only the owner of a partition can
+    /// deliver them.
     async fn release(
         &mut self,
         messages: Vec<Incoming<Tag>>,
@@ -723,7 +733,8 @@ impl Receiver for KafkaReceiver {
             && !kind.is_durable()
             && cursor.group.is_none()
         {
-            // Kafka refuses while the subscription has other members, and expires an unused group by itself.
+            // Kafka refuses while the subscription has other members, and expires an unused group
+            // by itself.
             if let Err(error) = self.cluster.delete_group(group).await {
                 tracing::debug!(%error, group, "the group of a non-durable subscription remains");
             }

@@ -22,7 +22,8 @@ use crate::record::Tag;
 const MAX_DELAY: Duration = Duration::from_hours(365 * 24);
 /// The number of finished offsets from which a seek is cheaper than fetching them.
 const MIN_SEEK_OFFSETS: i64 = 1_000;
-/// The offsets at the end of a finished range that are fetched anyway, to see whether they still hold the same records.
+/// The offsets at the end of a finished range that are fetched anyway, to see whether they still
+/// hold the same records.
 const VERIFIED_OFFSETS: i64 = 100;
 
 pub(super) struct Partition {
@@ -95,7 +96,8 @@ impl Partition {
         !self.is_revoked && self.followers.release(self.ledger.watermark(), window)
     }
 
-    /// Pushes, skips or sets aside the next record. Returns `false` if there is none, or if it has to wait.
+    /// Pushes, skips or sets aside the next record. Returns `false` if there is none, or if it has
+    /// to wait.
     pub(super) fn feed(&mut self, reader: &Reader, window: &mut Window<Tag>) -> KafkaResult<bool> {
         if self.is_revoked {
             return Ok(false);
@@ -137,7 +139,8 @@ impl Partition {
             (self.ledger, self.followers, self.progress.reached) = Default::default();
         }
         let is_bookmark = bookmarks::is_bookmark(&incoming.message);
-        // A reader of dead letters has counted the bookmarks of other groups, and passes over them itself.
+        // A reader of dead letters has counted the bookmarks of other groups, and passes over them
+        // itself.
         if is_bookmark && !self.has_bookmarks {
             self.ledger.advance(offset + 1);
             return Ok(true);
@@ -211,7 +214,8 @@ impl Partition {
         }
     }
 
-    /// Passes the transaction markers below the consumer's `position`, which would otherwise count as lag.
+    /// Passes the transaction markers below the consumer's `position`, which would otherwise count
+    /// as lag.
     pub(super) fn on_position(&mut self, position: i64) {
         // Before the first record, the position may be left over from an earlier assignment.
         if self.waiting.is_none() && self.has_fetched && !self.records.is_ahead() {
@@ -224,8 +228,8 @@ impl Partition {
         self.progress.has_news
     }
 
-    /// Takes the end that a survey has found. Returns `true` if the records that the previous one found have not arrived,
-    /// although the receiver has asked for them.
+    /// Takes the end that a survey has found. Returns `true` if the records that the previous one
+    /// found have not arrived, although the receiver has asked for them.
     pub(super) fn on_survey(&mut self, end: i64) -> bool {
         // The leader may have been down at the takeover.
         self.ledger.on_log_end(end);

@@ -1,7 +1,8 @@
 //! Fetches the partitions that the receiver owns.
 //!
-//! The reader is a client of its own, outside the group. librdkafka pauses all partitions of a member until it has answered
-//! a rebalance, and the answer has to wait for the handlers of the partitions that move.
+//! The reader is a client of its own, outside the group. librdkafka pauses all partitions of a
+//! member until it has answered a rebalance, and the answer has to wait for the handlers of the
+//! partitions that move.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,14 +64,15 @@ impl Reader {
     /// Serves the next event.
     pub(super) fn poll(&self) -> KafkaResult<()> {
         match self.0.poll() {
-            // librdkafka insists on a group's name and looks for its coordinator, although the reader never joins.
+            // librdkafka insists on a group's name and looks for its coordinator, although the
+            // reader never joins.
             Err(error) if error::code(&error) == Some(Code::GroupAuthorizationFailed) => Ok(()),
             result => result,
         }
     }
 
-    /// Gives a partition its own queue, before it is started. librdkafka stops fetching while that queue is full.
-    /// Pausing the partition instead would discard what has been fetched.
+    /// Gives a partition its own queue, before it is started. librdkafka stops fetching while that
+    /// queue is full. Pausing the partition instead would discard what has been fetched.
     pub(super) fn split_queue(&self, partition: i32) -> KafkaResult<PartitionQueue<Events>> {
         let queue = self
             .0
@@ -112,7 +114,8 @@ impl Reader {
             .incremental_unassign(&self.0.list(partitions, Offset::Invalid))
     }
 
-    /// Returns the offset after the last record or transaction marker that was polled from each partition.
+    /// Returns the offset after the last record or transaction marker that was polled from each
+    /// partition.
     pub(super) fn positions(&self, partitions: &[i32]) -> KafkaResult<Vec<Option<i64>>> {
         self.0
             .read(&self.0.consumer.position()?, partitions, |offset, _| offset)
@@ -130,7 +133,8 @@ impl Reader {
         tokio::spawn(async move {
             let survey = async {
                 let (mut survey, led) = metadata.await.unwrap_or(Err(KafkaError::Canceled))?;
-                // The reader must not ask for offsets itself, because that can crash a client that fetches.
+                // The reader must not ask for offsets itself, because that can crash a client that
+                // fetches.
                 for (&id, end) in led.iter().zip(cluster.log_ends(&topic, &led).await) {
                     match end {
                         Some(end) => survey.ends.push((id, end)),
@@ -161,8 +165,9 @@ impl Reader {
             if let Some(code) = topic.error() {
                 return Err(KafkaError::MetadataFetch(code.into()));
             }
-            // librdkafka tells a member of a lost coordinator only by revoking its partitions. The member cannot ask either,
-            // because its requests wait for as long as the group rebalances.
+            // librdkafka tells a member of a lost coordinator only by revoking its partitions. The
+            // member cannot ask either, because its requests wait for as long as the group
+            // rebalances.
             let mut coordinator_error = None;
             if partitions.is_empty() {
                 let request = client.list(&[0], Offset::Invalid);

@@ -1,8 +1,9 @@
 //! Takes the fetched records of one partition from librdkafka, and decodes them.
 //!
-//! Decoding costs about as much as the rest of a delivery. While there is a backlog, a *helper* in the runtime's blocking
-//! pool therefore decodes the next batch beside the handlers. The receiver decodes whatever the helper has not, so a single
-//! record crosses no thread, and a busy pool delays nothing.
+//! Decoding costs about as much as the rest of a delivery. While there is a backlog, a *helper* in
+//! the runtime's blocking pool therefore decodes the next batch beside the handlers. The receiver
+//! decodes whatever the helper has not, so a single record crosses no thread, and a busy pool
+//! delays nothing.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -64,7 +65,8 @@ impl Records {
         }
     }
 
-    /// Returns the next record, or `None` if librdkafka has none. The result is pending while the helper decodes it.
+    /// Returns the next record, or `None` if librdkafka has none. The result is pending while the
+    /// helper decodes it.
     pub(super) fn poll(&mut self) -> Poll<Option<Fetched>> {
         if let Some(fetched) = self.batch.pop_front() {
             return Poll::Ready(Some(fetched));
@@ -82,7 +84,8 @@ impl Records {
         Poll::Ready(fetched)
     }
 
-    /// Returns `true` if librdkafka's position may be past a record that [`Self::poll`] has not returned yet.
+    /// Returns `true` if librdkafka's position may be past a record that [`Self::poll`] has not
+    /// returned yet.
     pub(super) fn is_ahead(&self) -> bool {
         !self.batch.is_empty()
             || self
@@ -116,7 +119,8 @@ impl Records {
 
 impl Drop for Records {
     fn drop(&mut self) {
-        // A late helper would otherwise take records from the partition's next assignment, which has the same queue.
+        // A late helper would otherwise take records from the partition's next assignment, which
+        // has the same queue.
         self.source.lock().queue = None;
     }
 }

@@ -1,12 +1,13 @@
-//! Lets one suspect run at a time in the whole process, because a crash counts against every running suspect.
+//! Lets one suspect run at a time in the whole process, because a crash counts against every
+//! running suspect.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The time after which a partition no longer holds back the others. It may have many suspects, or one that is in a
-/// long backoff or waits for them.
+/// The time after which a partition no longer holds back the others. It may have many suspects, or
+/// one that is in a long backoff or waits for them.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The latest turn, and the time at which it began.
@@ -32,7 +33,8 @@ impl Turn {
             self.since = None;
             return false;
         }
-        // If the turn has just been taken from another partition, that one must wait, or both would keep running.
+        // If the turn has just been taken from another partition, that one must wait, or both would
+        // keep running.
         if latest
             .as_ref()
             .is_some_and(|(holder, _)| holder.strong_count() > 0)

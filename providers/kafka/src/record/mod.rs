@@ -99,7 +99,8 @@ impl Record {
         }
     }
 
-    /// Encodes `message` as the `native` record that it was received as, with only the changes that it has had since.
+    /// Encodes `message` as the `native` record that it was received as, with only the changes that
+    /// it has had since.
     fn copy(
         destination: &Destination,
         message: &Message,
@@ -136,7 +137,8 @@ impl Record {
             .extend(stale.map(|(name, _)| (*name).to_owned()));
 
         if let Some(headers) = unusual.and_then(|unusual| unusual.headers.as_ref()) {
-            // None can be removed from these, but the last header with a name is the one that counts.
+            // None can be removed from these, but the last header with a name is the one that
+            // counts.
             record.headers = Some(headers.clone());
         } else {
             for (name, value) in native.headers() {
@@ -228,7 +230,8 @@ impl Decoder {
         );
         let headers = record.headers();
         let (mut raw, is_complete) = read_headers(headers, &mut native);
-        // As a header, the key takes the place of the previous one, which is cheaper than adding a property.
+        // As a header, the key takes the place of the previous one, which is cheaper than adding a
+        // property.
         raw.extend(
             key.filter(|key| str::from_utf8(key).is_ok())
                 .map(|key| (GROUP_ID, key)),
@@ -275,7 +278,8 @@ fn read_headers<'a>(
     let count = headers.count();
     let mut entries = Vec::with_capacity(count + 1);
     for index in 0..count {
-        // `rdkafka` panics if a name is not UTF-8. One such record must not stop its partition forever.
+        // `rdkafka` panics if a name is not UTF-8. One such record must not stop its partition
+        // forever.
         if let Ok(Header { key, value }) = catch_unwind(move || headers.get(index)) {
             native.push_header(key, value);
             entries.push((key, value.unwrap_or_default()));
@@ -304,7 +308,8 @@ fn complete(message: &mut Message, record: &NativeRecord, is_tombstone: bool) {
         headers.timestamp = stored_at;
     }
     if headers.message_id.is_none() {
-        // An inbox needs the same id for each delivery. The time distinguishes the records of a recreated topic.
+        // An inbox needs the same id for each delivery. The time distinguishes the records of a
+        // recreated topic.
         let topic = record.topic();
         let partition = record.partition().unwrap_or(0);
         let producer = format!("ID:KAFKA:{topic}:{}:{partition}", stored_at.0).into();

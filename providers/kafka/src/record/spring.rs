@@ -14,7 +14,8 @@ const CORRELATION_ID: &str = "kafka_correlationId";
 /// The start of a `JMSCorrelationID` that holds percent-encoded bytes.
 const BINARY_PREFIX: &str = "kafka-bytes:";
 
-/// Returns the headers from which Spring reads the type, the reply destination and the correlation id of `message`.
+/// Returns the headers from which Spring reads the type, the reply destination and the correlation
+/// id of `message`.
 pub(super) fn headers(message: &Message) -> Vec<(&'static str, Vec<u8>)> {
     let jms = message.headers();
     let properties = message.properties();
@@ -40,8 +41,8 @@ pub(super) fn headers(message: &Message) -> Vec<(&'static str, Vec<u8>)> {
     headers
 }
 
-/// Moves Spring's reply topic and correlation id from the properties of a received message to its JMS headers, unless
-/// the sender has set those too.
+/// Moves Spring's reply topic and correlation id from the properties of a received message to its
+/// JMS headers, unless the sender has set those too.
 pub(super) fn adopt_headers(message: &mut Message) {
     let properties = message.properties_mut_unchecked();
     let topic = properties.remove(REPLY_TOPIC);

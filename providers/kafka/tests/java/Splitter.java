@@ -6,8 +6,8 @@ import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.StreamsConfig;
 
 /**
- * A Kafka Streams application that makes a record of each number in a JSON array. Its arguments are the servers, the two topics and a
- * directory. It runs until its input closes.
+ * A Kafka Streams application that makes a record of each number in a JSON array. Its arguments are
+ * the servers, the two topics and a directory. It runs until its input closes.
  */
 public class Splitter {
     public static void main(String[] arguments) throws Exception {

@@ -21,8 +21,10 @@ import org.springframework.kafka.support.serializer.JacksonJsonDeserializer;
 import org.springframework.kafka.support.serializer.JacksonJsonSerializer;
 
 /**
- * Sends an order with each compression type, prints the records that it receives, and then makes a request.
- * Arguments: the servers, the topic to write, the topic to read, and the latter's number of partitions.
+ * Sends an order with each compression type, prints the records that it receives, and then makes a
+ * request.
+ * Arguments: the servers, the topic to write, the topic to read, and the latter's number of
+ * partitions.
  */
 public class SpringPeer {
     public record Order(String item) {}

@@ -1,4 +1,5 @@
-//! Grants permissions on the shared node. `rdkafka` has no such request, and Kafka's own tool would start another JVM.
+//! Grants permissions on the shared node. `rdkafka` has no such request, and Kafka's own tool would
+//! start another JVM.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -11,8 +12,8 @@ use crate::support::SERVER;
 const CREATE_ACLS: (i16, i16) = (30, 1);
 const ALLOW: i8 = 3;
 
-/// Grants `user` a permission such as `READ topic orders`. A name that ends with `*` is a prefix. The node applies it
-/// before any topic that is created afterwards.
+/// Grants `user` a permission such as `READ topic orders`. A name that ends with `*` is a prefix.
+/// The node applies it before any topic that is created afterwards.
 pub(crate) fn grant(user: &str, permission: &str) {
     let [operation, kind, name] = Vec::from_iter(permission.split(' '))[..] else {
         panic!("{permission}")
@@ -48,7 +49,8 @@ pub(crate) fn grant(user: &str, permission: &str) {
     socket
         .write_all(&[&(request.len() as u32).to_be_bytes()[..], &request].concat())
         .unwrap();
-    // The length, the correlation id, the throttle time and the number of results precede the error code.
+    // The length, the correlation id, the throttle time and the number of results precede the error
+    // code.
     let mut response = [0; 18];
     socket.read_exact(&mut response).unwrap();
     assert_eq!(

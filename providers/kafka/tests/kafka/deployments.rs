@@ -168,7 +168,8 @@ async fn listeners_share_a_group_and_an_instance_id() {
     or_timeout(app.stop()).await;
 }
 
-/// librdkafka's mock cluster refuses commits, which a real one does only for moments, or behind a slow member.
+/// librdkafka's mock cluster refuses commits, which a real one does only for moments, or behind a
+/// slow member.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for timeouts; run `cargo xtask interop`"]
 async fn deliveries_pause_while_commits_fail_and_a_stop_waits_for_the_last_one() {

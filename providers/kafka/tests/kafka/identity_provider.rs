@@ -28,7 +28,8 @@ static KEY: LazyLock<EcdsaKeyPair> = LazyLock::new(|| {
     EcdsaKeyPair::from_pkcs8(algorithm, key.as_ref(), &random).unwrap()
 });
 
-/// Returns the settings of the listener `OAUTH`. It closes a connection whose token expires without a new login.
+/// Returns the settings of the listener `OAUTH`. It closes a connection whose token expires without
+/// a new login.
 pub(crate) fn listener_config() -> String {
     let (x, y) = KEY.public_key().as_ref()[1..].split_at(32);
     let x = URL_SAFE_NO_PAD.encode(x);

@@ -126,7 +126,8 @@ async fn failing_record_holds_back_only_its_key_and_the_offset_also_across_a_res
     assert_key_order(HANDLED.lock().clone(), 100);
 }
 
-/// Leaves the group of `topic` with a first record that waits for a retry, and `count - 1` finished ones behind it.
+/// Leaves the group of `topic` with a first record that waits for a retry, and `count - 1` finished
+/// ones behind it.
 async fn finish_all_but_the_first(topic: &str, count: u32) {
     create_topics(&[topic], 1).await;
     fill(
@@ -193,7 +194,8 @@ async fn new_records_at_finished_offsets_are_delivered_after_a_topic_is_restored
     let request = TopicPartitionList::from_iter([("restored".to_owned(), 0, Offset::Invalid)]);
     let committed = group.committed_offsets(request, TIMEOUT).unwrap();
 
-    // The topic has its first records again, with old timestamps, and the group has its last commit.
+    // The topic has its first records again, with old timestamps, and the group has its last
+    // commit.
     let admin: AdminClient<_> = native_client("admin").create().unwrap();
     admin
         .delete_topics(&["restored"], &AdminOptions::new())

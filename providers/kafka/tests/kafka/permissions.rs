@@ -16,7 +16,8 @@ use crate::support::{
 
 const GUIDE: &str = include_str!("../../../../docs/guide/kafka.md");
 
-/// Grants `user` the permissions in the guide's row for `task`, with `names` in place of its placeholders.
+/// Grants `user` the permissions in the guide's row for `task`, with `names` in place of its
+/// placeholders.
 fn grant_listed(user: &str, task: &str, names: &[(&str, &str)]) {
     let row = GUIDE
         .lines()
@@ -245,7 +246,8 @@ async fn refused_dead_letter_degrades_health_until_the_permission_is_granted() {
     })
     .await;
 
-    // The letter must not keep its partition from moving. An eager rebalance revokes every partition.
+    // The letter must not keep its partition from moving. An eager rebalance revokes every
+    // partition.
     let second = start(&eager, ListenerDef::new("late", count).queue("late")).await;
     wait_until("the second has begun to join", || {
         LagGauge::all()

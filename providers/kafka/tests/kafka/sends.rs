@@ -1,4 +1,5 @@
-//! Confirmations of sends. librdkafka's mock cluster injects the errors that a real node returns only in a race.
+//! Confirmations of sends. librdkafka's mock cluster injects the errors that a real node returns
+//! only in a race.
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ async fn rejected_first_send_is_not_confirmed_by_the_success_of_the_second() {
         .unwrap();
     let rejection = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION;
     cluster.request_errors(RDKafkaApiKey::Produce, &[rejection]);
-    // The delay lets the second batch leave before the rejection arrives. If it does not, both are stored.
+    // The delay lets the second batch leave before the rejection arrives. If it does not, both are
+    // stored.
     cluster
         .broker_round_trip_time(1, Duration::from_millis(50))
         .unwrap();

@@ -1,4 +1,5 @@
-//! Kafka Streams copies a record's headers, including its ids, to each record that it derives from it.
+//! Kafka Streams copies a record's headers, including its ids, to each record that it derives from
+//! it.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

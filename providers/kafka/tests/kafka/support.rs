@@ -104,7 +104,8 @@ pub(crate) static SERVER: LazyLock<Server> = LazyLock::new(|| {
 
 /// Returns the node's URL. `options` is empty or starts with `&`.
 pub(crate) fn url(options: &str) -> String {
-    // A member learns of a rebalance with its next heartbeat. A busy machine must not get it evicted.
+    // A member learns of a rebalance with its next heartbeat. A busy machine must not get it
+    // evicted.
     format!(
         "{}?kafka.heartbeat.interval.ms=200&kafka.session.timeout.ms=60000{options}",
         SERVER.kafka.url()
@@ -122,7 +123,8 @@ pub(crate) fn url_of(user: &str) -> String {
     )
 }
 
-/// Creates topics with the cluster's defaults, as an operator would, and waits until the node knows them.
+/// Creates topics with the cluster's defaults, as an operator would, and waits until the node knows
+/// them.
 pub(crate) async fn create_topics(names: &[&str], partitions: i32) {
     let admin: AdminClient<_> = native_client("admin").create().unwrap();
     let topics = Vec::from_iter(
@@ -209,7 +211,8 @@ pub(crate) async fn start(url: &str, mut listener: ListenerDef) -> Application {
         .set("connection_factories.main.url", url)
         .listeners([listener]);
     let app = or_timeout(builder.start()).await.unwrap();
-    // Startup does not wait for a queue's listener, which has to find or create its topics before the test uses them.
+    // Startup does not wait for a queue's listener, which has to find or create its topics before
+    // the test uses them.
     for container in app.listener_registry().all() {
         or_timeout(container.ready()).await;
     }

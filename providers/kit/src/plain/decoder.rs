@@ -21,7 +21,8 @@ const MAX_HEADERS: usize = 64;
 pub struct Decoder {
     /// The headers of the message in `model`.
     headers: Vec<Header>,
-    /// The last message that was decoded in full, without its body, and the declared or guessed type of that body.
+    /// The last message that was decoded in full, without its body, and the declared or guessed
+    /// type of that body.
     model: Option<(Message, String)>,
 }
 
@@ -57,7 +58,8 @@ impl Decoder {
         }
 
         let message = decode(destination.clone(), headers.iter().copied(), payload);
-        // A message with a preserved id cannot be the model. It may have been copied from another destination, in which case its id header was decoded as the preserved id.
+        // A message with a preserved id cannot be the model. It may have been copied from another
+        // destination, in which case its id header was decoded as the preserved id.
         if message.headers().preserved_id.is_none() && headers.len() <= MAX_HEADERS {
             self.remember(&message, headers);
         }
@@ -70,7 +72,8 @@ impl Decoder {
         };
         let types = find(HEADER_TYPES).unwrap_or_default();
 
-        // Reuse the buffers. If every message has different headers, this code runs for every message.
+        // Reuse the buffers. If every message has different headers, this code runs for every
+        // message.
         self.headers.resize_with(headers.len(), Header::default);
         for (header, &(name, value)) in self.headers.iter_mut().zip(headers) {
             name.clone_into(&mut header.name);
@@ -132,7 +135,8 @@ impl Decoder {
 
 /// Returns the role of a header of `message` that occurs once and has no declared type.
 fn role_of(name: &str, message: &Message) -> Role {
-    // These headers decide the type of the body, other properties, or whether the ids are valid for this destination.
+    // These headers decide the type of the body, other properties, or whether the ids are valid for
+    // this destination.
     let has_effects = name.starts_with("jms-")
         || name.starts_with("dlq")
         || name == Properties::CONTENT_TYPE

@@ -55,7 +55,8 @@ impl Stored {
             if name == DESTINATION
                 && let Some(destination) = &message.headers().destination
             {
-                // Store the destination with its scheme, such as `queue://`. The reader of a row has no other way to tell a queue from a topic.
+                // Store the destination with its scheme, such as `queue://`. The reader of a row
+                // has no other way to tell a queue from a topic.
                 *text = destination.to_string();
             } else if text.contains('\0') {
                 // PostgreSQL cannot read JSON that has a NUL character.
@@ -116,7 +117,8 @@ impl Stored {
     }
 }
 
-/// Returns a message id that does not start with `ID:`. The decoder does not recognise such an id, and leaves it among the properties.
+/// Returns a message id that does not start with `ID:`. The decoder does not recognise such an id,
+/// and leaves it among the properties.
 fn foreign_id(message: &Message) -> Option<MessageId> {
     let (producer, sequence) = message
         .properties()

@@ -1,4 +1,5 @@
-//! Passes the messages of queue browsers to the client. A browser's *credit* is the number of messages that the client has asked for, and limits how many are passed.
+//! Passes the messages of queue browsers to the client. A browser's *credit* is the number of
+//! messages that the client has asked for, and limits how many are passed.
 
 use std::collections::HashMap;
 use std::sync::Arc;

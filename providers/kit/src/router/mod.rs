@@ -1,5 +1,6 @@
-//! Processes a connection's commands in submission order. The router executes each command itself, or
-//! forwards it to the publisher or to the task that consumes the queue (see the `source` module).
+//! Processes a connection's commands in submission order. The router executes each command itself,
+//! or forwards it to the publisher or to the task that consumes the queue (see the `source`
+//! module).
 
 mod browsers;
 mod subscriptions;
@@ -85,7 +86,8 @@ impl<L: Link> Router<L> {
     pub(crate) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request<L::Record>>) {
         loop {
             let request = tokio::select! {
-                // Apply the sources' reports first, so that a command never sees a consumer or source that had finished before the command was submitted.
+                // Apply the sources' reports first, so that a command never sees a consumer or
+                // source that had finished before the command was submitted.
                 biased;
                 () = self.subscriptions.apply_next_report() => continue,
                 request = requests.recv() => request,
@@ -379,7 +381,8 @@ impl<L: Link> Router<L> {
     }
 }
 
-/// Submits each command to its source, and completes `confirmer` when all commands have taken effect.
+/// Submits each command to its source, and completes `confirmer` when all commands have taken
+/// effect.
 fn submit_all<R: Send + 'static>(commands: Vec<(Source<R>, Command)>, confirmer: Confirmer) {
     let commands = match <[_; 1]>::try_from(commands) {
         Ok([(source, command)]) => return source.submit(command, confirmer),

@@ -1,4 +1,5 @@
-//! Assigns each consumer to the `Source` task of its queue or subscription, and tracks temporary destinations.
+//! Assigns each consumer to the `Source` task of its queue or subscription, and tracks temporary
+//! destinations.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -82,7 +83,8 @@ impl<L: Link> Subscriptions<L> {
             match self.check_sharing(&key, first, subscribe) {
                 Ok(()) => shared = Some(source.clone()),
                 Err(conflict) if self.is_used(&key) => return Err(conflict),
-                // The existing source has conflicting settings, but no consumer uses it. It only holds delayed messages, so it can be replaced.
+                // The existing source has conflicting settings, but no consumer uses it. It only
+                // holds delayed messages, so it can be replaced.
                 Err(_) => {}
             }
         }
@@ -223,7 +225,8 @@ impl<L: Link> Subscriptions<L> {
             .map(|route| route.source.clone())
     }
 
-    /// Returns the sources that were started for `listener`, including those that only hold delayed messages.
+    /// Returns the sources that were started for `listener`, including those that only hold delayed
+    /// messages.
     pub(super) fn sources_of_listener(
         &self,
         listener: &str,

@@ -79,14 +79,15 @@ pub(super) struct KeyState {
     pub(super) failed: usize,
 }
 
-/// A cheap hasher for the ordering keys, which are hashes already. Each message looks up its key four times.
+/// A cheap hasher for the ordering keys, which are hashes already. Each message looks up its key
+/// four times.
 #[derive(Default)]
 pub(super) struct KeyHasher(u64);
 
 impl Hasher for KeyHasher {
     fn write_u64(&mut self, key: u64) {
-        // The multiplier that spreads a key over all bits. A hash table also needs the high bits, which a provider's own
-        // keys may not use.
+        // The multiplier that spreads a key over all bits. A hash table also needs the high bits,
+        // which a provider's own keys may not use.
         const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
         self.0 = (self.0 ^ key).wrapping_mul(GOLDEN_RATIO);
     }
@@ -370,7 +371,8 @@ impl<T> Backlog<T> {
         (self.give_back(postponed), self.give_back(followers))
     }
 
-    /// Removes the ready and the delayed messages that have no key, and returns them with their current counts.
+    /// Removes the ready and the delayed messages that have no key, and returns them with their
+    /// current counts.
     pub(crate) fn take_unkeyed(&mut self) -> Vec<Incoming<T>> {
         let entries = self.extract_deliverable(|message| message.key.is_none());
         self.give_back(entries)
@@ -443,7 +445,8 @@ impl<T> Backlog<T> {
         self.give_back(entries)
     }
 
-    /// Removes the ready, the delayed and the stuck messages whose tags match, and returns them with their current counts.
+    /// Removes the ready, the delayed and the stuck messages whose tags match, and returns them
+    /// with their current counts.
     pub(super) fn withdraw(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<Incoming<T>> {
         let mut entries = self.extract_deliverable(|message| matches(&message.tag));
         let stuck = self

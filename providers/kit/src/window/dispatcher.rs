@@ -1,4 +1,5 @@
-//! Distributes the messages of a window among local consumers and applies their redelivery policies.
+//! Distributes the messages of a window among local consumers and applies their redelivery
+//! policies.
 //!
 //! A message is *postponed* when its handler asks to get it again later. It keeps its arrival
 //! number, so a large number of postponed messages would starve all later messages. Postponed
@@ -23,19 +24,22 @@ use super::backlog::{Backlog, Entry};
 use super::{Incoming, Window};
 use crate::context::Context;
 
-/// How far a message's requeue count may exceed the redelivery limit before the message is assumed to be
-/// crashing its consumers. The margin is needed because brokers also count the requeues of messages that
-/// were only prefetched.
+/// How far a message's requeue count may exceed the redelivery limit before the message is assumed
+/// to be crashing its consumers. The margin is needed because brokers also count the requeues of
+/// messages that were only prefetched.
 const REQUEUE_MARGIN: u32 = 20;
 /// How far a message's requeue count may exceed the redelivery limit before the message becomes a
 /// *suspect*, which is delivered alone.
 ///
-/// A message that crashes the process also raises the requeue counts of the harmless messages that were prefetched ahead of it. Delivering suspects alone lets those messages finish. The crashing message is therefore the oldest message by the time that it reaches [`REQUEUE_MARGIN`].
+/// A message that crashes the process also raises the requeue counts of the harmless messages that
+/// were prefetched ahead of it. Delivering suspects alone lets those messages finish. The crashing
+/// message is therefore the oldest message by the time that it reaches [`REQUEUE_MARGIN`].
 const SUSPECT_MARGIN: u32 = 10;
 /// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// A local consumer, with its credit (the number of messages that it may be given) and the messages that have been dispatched to it.
+/// A local consumer, with its credit (the number of messages that it may be given) and the messages
+/// that have been dispatched to it.
 #[derive(Debug)]
 pub(super) struct Consumer<T> {
     session: SessionId,
@@ -47,7 +51,8 @@ pub(super) struct Consumer<T> {
     is_exclusive: bool,
     /// Whether the consumer is open, and does not have to give way to an exclusive consumer.
     is_active: bool,
-    /// The time until which the consumer receives no messages, because it is waiting out a redelivery delay.
+    /// The time until which the consumer receives no messages, because it is waiting out a
+    /// redelivery delay.
     pub(super) blocked_until: Option<Instant>,
     /// The delayed messages that wait only to slow this consumer down, by due time and arrival.
     throttled: Vec<(Instant, u64)>,
@@ -58,7 +63,8 @@ pub(super) struct Consumer<T> {
     is_told_isolating: bool,
     epoch: u32,
     last_number: u64,
-    /// The dispatched messages that the application is not known to have received, with their delivery numbers.
+    /// The dispatched messages that the application is not known to have received, with their
+    /// delivery numbers.
     prefetched: VecDeque<(u64, Entry<T>)>,
     prefetched_bytes: usize,
     /// The unsettled messages that the application has received, by delivery number.
@@ -137,7 +143,8 @@ impl<T> Consumer<T> {
             .chain(self.delivered.values())
     }
 
-    /// Marks the matching messages as revoked, and returns the delivery numbers of all revoked messages.
+    /// Marks the matching messages as revoked, and returns the delivery numbers of all revoked
+    /// messages.
     pub(super) fn revoke(&mut self, mut matches: impl FnMut(&T) -> bool) -> Vec<u64> {
         let prefetched = self
             .prefetched
@@ -229,7 +236,8 @@ impl<T> Consumer<T> {
 }
 
 impl<T> Window<T> {
-    /// Applies a consumer's command. The caller must call [`Self::dispatch`] before the receiver pushes a message.
+    /// Applies a consumer's command. The caller must call [`Self::dispatch`] before the receiver
+    /// pushes a message.
     pub(crate) fn apply(&mut self, command: Command, now: Instant) {
         match command {
             Command::OpenSubscription(subscribe) => {
@@ -343,7 +351,8 @@ impl<T> Window<T> {
         self.consumers.entry(subscription).and_modify(change);
     }
 
-    /// Removes one delivery, and returns its tag for the caller to acknowledge. Returns `None` if it has been revoked.
+    /// Removes one delivery, and returns its tag for the caller to acknowledge. Returns `None` if
+    /// it has been revoked.
     pub(crate) fn take_delivery(&mut self, subscription: SubscriptionId, number: u64) -> Option<T> {
         let consumer = self.consumers.get_mut(&subscription)?;
         consumer.mark_delivered(number);
@@ -363,7 +372,8 @@ impl<T> Window<T> {
             .collect()
     }
 
-    /// Returns a message that the application is about to handle, with its current counts, if it is a redelivery.
+    /// Returns a message that the application is about to handle, with its current counts, if it is
+    /// a redelivery.
     pub(crate) fn starting_redelivery(
         &mut self,
         subscription: SubscriptionId,
@@ -433,7 +443,8 @@ impl<T> Window<T> {
             }
             AckKind::Redelivered { delay, cause } => {
                 for mut entry in entries {
-                    // Decide again whether a postponed message goes next. The prefetched messages were taken back before they ran, so they do not count as having had a turn.
+                    // Decide again whether a postponed message goes next. The prefetched messages
+                    // were taken back before they ran, so they do not count as having had a turn.
                     self.is_postponed_next =
                         !entry.takes_turns && self.backlog.next_turn().is_some();
                     let outcome = record_failure(&mut entry, cause.kind, &consumer.policy);
@@ -449,7 +460,8 @@ impl<T> Window<T> {
                         matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
                     let blocks = consumer.policy.blocks_consumer(cause.kind, has_key);
                     let due = if is_throttle && blocks && !consumer.is_open {
-                        // Skip the delay, because this consumer has closed. The next consumer would not wait for the delay, so later messages would overtake this message.
+                        // Skip the delay, because this consumer has closed. The next consumer would
+                        // not wait for the delay, so later messages would overtake this message.
                         now
                     } else {
                         now + delay.unwrap_or(default_delay).min(longest_delay(&entry))
@@ -511,7 +523,8 @@ impl<T> Window<T> {
         self.report_overflow();
     }
 
-    /// [Withdraws](Self::withdraw) all waiting messages, and lets the consumers that waited for their retries continue.
+    /// [Withdraws](Self::withdraw) all waiting messages, and lets the consumers that waited for
+    /// their retries continue.
     pub fn abandon_delays(&mut self) -> Vec<Incoming<T>> {
         self.ordered_retry_at = None;
         for consumer in self.consumers.values_mut() {
@@ -596,7 +609,9 @@ impl<T> Window<T> {
 
     /// Assigns the ready messages to consumers, oldest first, for as long as a consumer has room.
     pub(super) fn assign_ready(&mut self) {
-        // Each search continues where the previous search ended. An assignment only uses up credit, so it cannot make a skipped key available. However, giving a postponed message its turn can make a key available, so the search then starts over.
+        // Each search continues where the previous search ended. An assignment only uses up credit,
+        // so it cannot make a skipped key available. However, giving a postponed message its turn
+        // can make a key available, so the search then starts over.
         let mut start = 0;
         self.is_held_up = false;
 
@@ -706,7 +721,8 @@ impl<T> Window<T> {
                 .reject(entry, consumer.policy.attribute(&Cause::failure(cause)));
         }
 
-        // The message has failed in another receiver, and this consumer inherits the rest of its delay.
+        // The message has failed in another receiver, and this consumer inherits the rest of its
+        // delay.
         if let Some(due) = entry.incoming.retry_at {
             let cause = if failures == 0 {
                 CauseKind::Postponed
@@ -721,7 +737,9 @@ impl<T> Window<T> {
                 if consumer.policy.orders_ungrouped() {
                     self.ordered_retry_at = self.ordered_retry_at.max(Some(due));
                 }
-                // Only the broker knows whether a later message has replaced this message. The message must therefore return to the broker before it runs, just as if it had failed in this process.
+                // Only the broker knows whether a later message has replaced this message. The
+                // message must therefore return to the broker before it runs, just as if it had
+                // failed in this process.
                 if self.stores_attempts && entry.incoming.may_be_replaced() {
                     self.backlog.unrecorded.push((due, entry.arrival));
                 }
@@ -811,7 +829,8 @@ fn record_failure<T>(
     policy: &RedeliveryPolicy,
 ) -> FailureOutcome {
     let (kind, delay) = match kind {
-        // Only the first conversion failure is exempt from counting as an attempt. The broker does not record the kind of an earlier failure, so assume that the exemption has been used.
+        // Only the first conversion failure is exempt from counting as an attempt. The broker does
+        // not record the kind of an earlier failure, so assume that the exemption has been used.
         CauseKind::Conversion if entry.attempts.failures() > 0 => (CauseKind::Failure, None),
         // The kit flags the message as redelivered in these cases, and applies no jitter.
         CauseKind::Resource | CauseKind::Overtaken => {

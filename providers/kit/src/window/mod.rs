@@ -1,4 +1,5 @@
-//! The unsettled messages of one receiver, and their distribution among local consumers. This module does no I/O.
+//! The unsettled messages of one receiver, and their distribution among local consumers. This
+//! module does no I/O.
 
 mod backlog;
 mod dispatcher;
@@ -34,9 +35,14 @@ pub struct Incoming<T> {
     /// If the redelivery policy allows no further attempt, the kit dead-letters the message without
     /// delivering it. Default: 0.
     pub failures: u32,
-    /// The number of earlier deliveries, as counted by the broker. Use this field if the broker also counts deliveries in which the message was only prefetched, and never reached a handler.
+    /// The number of earlier deliveries, as counted by the broker. Use this field if the broker
+    /// also counts deliveries in which the message was only prefetched, and never reached a
+    /// handler.
     ///
-    /// Each requeue counts as an attempt. However, a handler may never have seen the message, so it is still delivered when requeues have used up all attempts. If the requeues exceed the redelivery limit by more than 10, the message may be crashing its consumers. Such a message is called a *suspect*, and is delivered alone. Default: 0.
+    /// Each requeue counts as an attempt. However, a handler may never have seen the message, so it
+    /// is still delivered when requeues have used up all attempts. If the requeues exceed the
+    /// redelivery limit by more than 10, the message may be crashing its consumers. Such a message
+    /// is called a *suspect*, and is delivered alone. Default: 0.
     pub requeues: u32,
     /// The number of processes that ended while this message was their [`Window::running_suspect`].
     ///
@@ -48,12 +54,15 @@ pub struct Incoming<T> {
     /// Whether to flag the message as redelivered even if `failures` and `requeues` are both 0.
     /// Default: `false`.
     pub is_redelivered: bool,
-    /// Whether the conversion of the message's payload has failed before. The first such failure does not count as an attempt. Default: `false`.
+    /// Whether the conversion of the message's payload has failed before. The first such failure
+    /// does not count as an attempt. Default: `false`.
     pub has_failed_conversion: bool,
     /// Whether a process has died while it had the message, and the message has not failed in any
     /// other way since.
     ///
-    /// If such a message has used up at least one attempt, no other message runs during its last attempt. This prevents another message from crashing the process during that attempt. Default: `false`.
+    /// If such a message has used up at least one attempt, no other message runs during its last
+    /// attempt. This prevents another message from crashing the process during that attempt.
+    /// Default: `false`.
     pub was_in_crash: bool,
     /// The time at which the message's redelivery delay ends.
     ///
@@ -145,8 +154,8 @@ pub struct Window<T> {
     pub(crate) stores_attempts: bool,
     /// Whether the receiver [keeps messages](crate::Receiver::keeps_messages).
     pub(crate) keeps_messages: bool,
-    /// The latest consumer of each worker whose messages the receiver keeps. Even if it is closed, that consumer stays
-    /// until its session ends.
+    /// The latest consumer of each worker whose messages the receiver keeps. Even if it is closed,
+    /// that consumer stays until its session ends.
     keeping_consumers: HashMap<SessionId, SubscriptionId>,
     pub(crate) backlog: Backlog<T>,
     /// The deliveries to pass to the client.
@@ -282,7 +291,8 @@ impl<T> Window<T> {
         )
     }
 
-    /// Returns the keys whose further messages would have to wait in the window, in no particular order.
+    /// Returns the keys whose further messages would have to wait in the window, in no particular
+    /// order.
     pub fn busy_keys(&self) -> impl Iterator<Item = u64> {
         self.backlog
             .keys
@@ -385,13 +395,15 @@ impl<T> Window<T> {
         self.backlog.has_ready() || dispatched > self.backlog.dispatched_turns
     }
 
-    /// Returns `true` if a running or paused listener [keeps the messages](crate::Receiver::keeps_messages).
+    /// Returns `true` if a running or paused listener
+    /// [keeps the messages](crate::Receiver::keeps_messages).
     #[must_use]
     pub fn is_reserved(&self) -> bool {
         !self.keeping_consumers.is_empty()
     }
 
-    /// Returns `true` if more than one consumer prefetches, in which case only keys guarantee an order.
+    /// Returns `true` if more than one consumer prefetches, in which case only keys guarantee an
+    /// order.
     #[must_use]
     pub fn has_competing_consumers(&self) -> bool {
         self.consumers
@@ -418,7 +430,8 @@ impl<T> Window<T> {
         self.len() == 0
     }
 
-    /// Returns the tags of the unsettled messages that have not been revoked, in no particular order.
+    /// Returns the tags of the unsettled messages that have not been revoked, in no particular
+    /// order.
     pub fn tags(&self) -> impl Iterator<Item = &T> {
         let entries = self
             .backlog

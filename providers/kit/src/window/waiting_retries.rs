@@ -17,7 +17,8 @@ impl<T> Window<T> {
         let mut retries = Vec::new();
         let mut places = Vec::new();
         for (&(due, arrival), entry) in &self.backlog.delayed {
-            // A message without `retry_at` has not failed. It is only waiting, for example because its handler sends to a destination that is full.
+            // A message without `retry_at` has not failed. It is only waiting, for example because
+            // its handler sends to a destination that is full.
             if entry.incoming.retry_at.is_some() && request.selects(&entry.incoming.message) {
                 retries.push(WaitingRetry {
                     message: Arc::clone(&entry.incoming.message),
@@ -53,7 +54,8 @@ impl<T> Window<T> {
         }
     }
 
-    /// Shortens each consumer's wait after an operator has ended delays. A consumer waits no longer than the last blocking message that is still delayed.
+    /// Shortens each consumer's wait after an operator has ended delays. A consumer waits no longer
+    /// than the last blocking message that is still delayed.
     pub(super) fn unblock_consumers(&mut self) {
         let last_blocking = self
             .backlog
@@ -61,7 +63,8 @@ impl<T> Window<T> {
             .iter()
             .rfind(|(_, entry)| entry.is_blocking);
         let end = last_blocking.map(|((due, _), _)| *due);
-        // If no blocking message is left, `end` is `None`. `None` compares as less than any time, so `min` then clears the wait.
+        // If no blocking message is left, `end` is `None`. `None` compares as less than any time,
+        // so `min` then clears the wait.
         self.ordered_retry_at = self.ordered_retry_at.min(end);
         for consumer in self.consumers.values_mut() {
             consumer.blocked_until = consumer.blocked_until.min(end);

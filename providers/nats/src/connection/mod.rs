@@ -26,16 +26,20 @@ use crate::error::{Failure, rejected};
 
 /// The pause before a connection attempt or a request is repeated.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The time that `async-nats` gets to reach a server again, before the application learns of the outage.
+/// The time that `async-nats` gets to reach a server again, before the application learns of the
+/// outage.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A limit that outlasts [`RECONNECT_TIMEOUT`]. Without one, `async-nats` keeps trying after its client is dropped.
+/// A limit that outlasts [`RECONNECT_TIMEOUT`]. Without one, `async-nats` keeps trying after its
+/// client is dropped.
 const MAX_RECONNECTS: usize = 40;
 /// The idle time before a ping. A server that stays silent for three of these is given up.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// The time for which a request to the JetStream API is repeated. It covers the election of a leader.
+/// The time for which a request to the JetStream API is repeated. It covers the election of a
+/// leader.
 const API_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A connection to a NATS cluster, which closes when the last reference and the last subscriber are dropped.
+/// A connection to a NATS cluster, which closes when the last reference and the last subscriber are
+/// dropped.
 pub(crate) struct Connection {
     pub(crate) endpoint: Endpoint,
     pub(crate) context: Arc<Context>,
@@ -74,7 +78,8 @@ impl Connection {
         let inbox = connection
             .subscribe(format!("{}.*", connection.inbox))
             .await?;
-        // The server reports a refused subscription only now, and the echo must exist by then to be told.
+        // The server reports a refused subscription only now, and the echo must exist by then to be
+        // told.
         let echo = if connection.can_echo() {
             Some(connection.send_echo().await?)
         } else {
@@ -122,7 +127,8 @@ impl Connection {
             self.replies.deny_subscription(subject);
             self.context.fail(text);
         } else if text.starts_with("Permissions Violation for Publish") {
-            // No caller waits for the result of an ack or a pull, but nothing can be consumed without them.
+            // No caller waits for the result of an ack or a pull, but nothing can be consumed
+            // without them.
             let is_vital =
                 subject.starts_with("$JS.ACK.") || subject.contains(".API.CONSUMER.MSG.NEXT.");
             if !self.deny(subject) && is_vital {
@@ -133,7 +139,8 @@ impl Connection {
         }
     }
 
-    /// Fails the requests that the server has refused for lack of the permission for `subject`, if there are any.
+    /// Fails the requests that the server has refused for lack of the permission for `subject`, if
+    /// there are any.
     fn deny(&self, subject: &str) -> bool {
         // A server removes its own domain from a subject before it checks the permissions.
         let in_domain = subject
@@ -204,7 +211,8 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Waits until the server has processed what was sent so far. `Client::flush` only writes to the socket.
+    /// Waits until the server has processed what was sent so far. `Client::flush` only writes to
+    /// the socket.
     pub(crate) async fn round_trip(&self) -> Result<(), Failure> {
         self.wait_for_echo(self.send_echo().await?).await
     }
@@ -244,7 +252,8 @@ impl Connection {
         Ok(echo)
     }
 
-    /// Calls an operation of the JetStream API, such as `STREAM.NAMES`, which must be safe to repeat.
+    /// Calls an operation of the JetStream API, such as `STREAM.NAMES`, which must be safe to
+    /// repeat.
     pub(crate) async fn call<T: DeserializeOwned + Send>(
         &self,
         operation: &str,

@@ -1,7 +1,7 @@
 //! Matches replies to requests.
 //!
-//! The requests of `async-nats` cannot be sent now and awaited later, and they time out instead of failing when the
-//! server denies them.
+//! The requests of `async-nats` cannot be sent now and awaited later, and they time out instead of
+//! failing when the server denies them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -57,7 +57,8 @@ impl Replies {
         }
     }
 
-    /// Fails the requests to `subject`, and returns whether there were any. The user lacks the `permission`.
+    /// Fails the requests to `subject`, and returns whether there were any. The user lacks the
+    /// `permission`.
     pub(super) fn deny(&self, subject: &str, permission: &str) -> bool {
         let mut has_found = false;
         for (_, request) in self

@@ -1,7 +1,8 @@
 //! Counts the crashes that a message causes, in the metadata of its JetStream consumer.
 //!
-//! The delivery count of NATS cannot tell them from the restarts of processes that had only prefetched the message. A
-//! suspect's count therefore rises before its handler starts, and is removed if the process survives.
+//! The delivery count of NATS cannot tell them from the restarts of processes that had only
+//! prefetched the message. A suspect's count therefore rises before its handler starts, and is
+//! removed if the process survives.
 
 use std::collections::HashMap;
 
@@ -16,7 +17,8 @@ const KEY_PREFIX: &str = "corriere.crashes.";
 
 pub(super) struct CrashCounts {
     consumer: Consumer,
-    /// The counts when the receiver opened, by position. That is recent enough, because each crash causes a restart.
+    /// The counts when the receiver opened, by position. That is recent enough, because each crash
+    /// causes a restart.
     counts: HashMap<u64, u32>,
     running: Option<u64>,
 }

@@ -1,4 +1,5 @@
-//! Reads and writes the metadata of a JetStream consumer, which is all that its processes can share about a message.
+//! Reads and writes the metadata of a JetStream consumer, which is all that its processes can share
+//! about a message.
 
 use std::collections::HashMap;
 
@@ -47,7 +48,8 @@ impl ConsumerMetadata {
         self.ack_floor.stream_seq
     }
 
-    /// NATS has no conditional update, so a process that writes at the same moment can undo this one.
+    /// NATS has no conditional update, so a process that writes at the same moment can undo this
+    /// one.
     pub(super) async fn write(self, consumer: &Consumer) -> Result<(), Failure> {
         let request =
             json!({ "stream_name": consumer.stream, "action": "update", "config": self.config });

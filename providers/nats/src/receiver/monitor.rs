@@ -99,8 +99,8 @@ impl Monitor {
         findings.retries_until = findings.retries_until.max(Some(due));
     }
 
-    /// Notes that the unacknowledged messages in `info` may include one that breaks the connection. Returns whether the
-    /// same was suspected of them before.
+    /// Notes that the unacknowledged messages in `info` may include one that breaks the connection.
+    /// Returns whether the same was suspected of them before.
     pub(super) fn suspect_messages(&self, info: &Info, reason: String) -> bool {
         let mut findings = self.0.lock();
         let is_repeated = findings.loss.as_ref().is_some_and(|loss| loss.lasts(info));
@@ -123,7 +123,8 @@ impl Monitor {
             .is_some_and(|loss| Instant::now() < loss.until)
     }
 
-    /// Ends the connection if the consumer cannot deliver, so that the application declares it again.
+    /// Ends the connection if the consumer cannot deliver, so that the application declares it
+    /// again.
     pub(super) async fn run(self, consumer: Consumer, subscription: Subscription) {
         let reason = loop {
             match consumer.info().await {
@@ -163,7 +164,8 @@ impl Monitor {
         let limit = info.config.max_ack_pending;
         health.set_stuck(match &findings.loss {
             Some(loss) if loss.is_repeated && loss.lasts(info) => Some(loss.reason.clone()),
-            // That is the operator's wish, and no reason to take the service out of its load balancer.
+            // That is the operator's wish, and no reason to take the service out of its load
+            // balancer.
             _ if info.paused => Some(format!("{consumer} is paused")),
             _ if findings.is_blocked => Some(format!(
                 "messages that are postponed or wait for a retry hold back the others, because \

@@ -38,13 +38,15 @@ const INTERRUPTED_PULL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limits of one pull, which stay below the buffers of `async-nats` and of the server.
 const MAX_PULL_MESSAGES: usize = 10_000;
 const MAX_PULL_BYTES: usize = 8 * 1024 * 1024;
-/// The number of requeues from which an ack waits for the server, because the next message may crash the process.
+/// The number of requeues from which an ack waits for the server, because the next message may
+/// crash the process.
 const SUSPECT_REQUEUES: u32 = 10;
 
 /// A receiver that has one short pull open at a time.
 ///
-/// A pull cannot be cancelled safely: the messages that are on their way would wait for `ack_wait`, and later ones
-/// would overtake them. The receiver therefore lets each pull end, which the message streams of `async-nats` do not.
+/// A pull cannot be cancelled safely: the messages that are on their way would wait for `ack_wait`,
+/// and later ones would overtake them. The receiver therefore lets each pull end, which the message
+/// streams of `async-nats` do not.
 pub(crate) struct PullReceiver {
     consumer: Consumer,
     config: Config,
@@ -60,14 +62,16 @@ pub(crate) struct PullReceiver {
     inbox: String,
     deliveries: Subscriber,
     pull: Pull,
-    /// The redelivered messages whose [`Returns`] have yet to be read, and those that have arrived behind them.
+    /// The redelivered messages whose [`Returns`] have yet to be read, and those that have arrived
+    /// behind them.
     arrived: Vec<Incoming<Tag>>,
     /// The stream positions of the unsettled messages.
     held: HashSet<u64>,
-    /// The earliest time at which the acknowledgement timeout of a held message can have begun. `None` while the receiver
-    /// holds no message.
+    /// The earliest time at which the acknowledgement timeout of a held message can have begun.
+    /// `None` while the receiver holds no message.
     extended_at: Option<Instant>,
-    /// The due times and the positions of the messages that this receiver has left on the server for a retry.
+    /// The due times and the positions of the messages that this receiver has left on the server
+    /// for a retry.
     retries: BTreeSet<(Instant, u64)>,
     /// The subjects that the listener wants, if the consumer that it has named selects all.
     wanted: Option<Vec<String>>,
@@ -95,7 +99,8 @@ struct Pull {
     deadline: Instant,
     /// The time at which it does so if the connection has been replaced.
     check_at: Instant,
-    /// The connection's epoch at the start. A message that arrives in a later one could overtake a lost one.
+    /// The connection's epoch at the start. A message that arrives in a later one could overtake a
+    /// lost one.
     epoch: u64,
     /// Whether messages may have been lost on their way.
     is_broken: bool,
@@ -143,7 +148,8 @@ impl PullReceiver {
         let mut receiver = Self {
             pull_subject: consumer.pull_subject(),
             crashes: (!is_foreign).then(|| CrashCounts::new(consumer.clone(), &config)),
-            // A non-blocking subscription has no order to keep, and its retries would lose their delays.
+            // A non-blocking subscription has no order to keep, and its retries would lose their
+            // delays.
             reclaims: !is_foreign && !subscription.is_non_blocking,
             monitor: Monitor::default(),
             search,
@@ -202,7 +208,8 @@ impl PullReceiver {
         }
     }
 
-    /// Deals with what a broken pull has lost. Returns `false` if it must be called again before the next pull.
+    /// Deals with what a broken pull has lost. Returns `false` if it must be called again before
+    /// the next pull.
     async fn recover(&mut self, window: &mut Window<Tag>) -> bool {
         let cause = if self.is_interrupted() {
             self.remove_unreadable(window).await
@@ -222,7 +229,8 @@ impl PullReceiver {
         true
     }
 
-    /// Dead-letters the messages that may have broken the connection, because they would break the next one too.
+    /// Dead-letters the messages that may have broken the connection, because they would break the
+    /// next one too.
     async fn remove_unreadable(&mut self, window: &mut Window<Tag>) -> Break {
         let known = self.accounted_for();
         let info = match self.consumer.info().await {
@@ -315,7 +323,8 @@ impl PullReceiver {
         }
     }
 
-    /// Returns the messages that have arrived, after subtracting from their `requeues` the deliveries that were not attempts.
+    /// Returns the messages that have arrived, after subtracting from their `requeues` the
+    /// deliveries that were not attempts.
     async fn take_arrived(&mut self) -> Vec<Incoming<Tag>> {
         let mut messages = take(&mut self.arrived);
         if self.is_foreign() || messages.iter().all(|message| message.requeues == 0) {
@@ -336,7 +345,8 @@ impl PullReceiver {
         messages
     }
 
-    /// Records that the current deliveries of `messages` are not attempts, unless they have failed in this process.
+    /// Records that the current deliveries of `messages` are not attempts, unless they have failed
+    /// in this process.
     async fn record_returns(&self, messages: &[Incoming<Tag>]) {
         if self.is_foreign() || messages.is_empty() {
             return;
@@ -403,7 +413,8 @@ impl PullReceiver {
             .keep_alive_time()
             .is_some_and(|time| time <= Instant::now())
         {
-            // No message fits into one byte, so this only keeps NATS from deleting an idle subscription.
+            // No message fits into one byte, so this only keeps NATS from deleting an idle
+            // subscription.
             self.start_pull(
                 BatchConfig {
                     max_bytes: 1,
@@ -478,13 +489,15 @@ impl PullReceiver {
         self.config.ack_wait / 3
     }
 
-    /// Returns whether this process has been paused for so long that NATS considers its messages abandoned.
+    /// Returns whether this process has been paused for so long that NATS considers its messages
+    /// abandoned.
     fn has_lapsed(&self) -> bool {
         self.extended_at
             .is_some_and(|time| time.elapsed() > self.config.ack_wait)
     }
 
-    /// Gives up the held messages if another process may have received them. NATS does not tell whether that has happened.
+    /// Gives up the held messages if another process may have received them. NATS does not tell
+    /// whether that has happened.
     async fn resolve_lapse(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         self.extended_at = None;
         if !self
@@ -573,8 +586,8 @@ impl PullReceiver {
             .await
     }
 
-    /// Settles a message, and waits until the consumer has processed that and all earlier settlements. Returns
-    /// `false` if that is not confirmed.
+    /// Settles a message, and waits until the consumer has processed that and all earlier
+    /// settlements. Returns `false` if that is not confirmed.
     async fn settle_and_wait(
         &self,
         subject: Subject,
@@ -596,7 +609,8 @@ impl PullReceiver {
         Ok(true)
     }
 
-    /// Builds a request for `count` messages within the consumer's limits. Without an expiry, it does not wait.
+    /// Builds a request for `count` messages within the consumer's limits. Without an expiry, it
+    /// does not wait.
     fn batch(&self, count: usize, expires: Option<Duration>) -> BatchConfig {
         let limited = |wanted: usize, limit: i64| match usize::try_from(limit) {
             Ok(limit @ 1..) => wanted.min(limit),
@@ -649,7 +663,8 @@ impl PullReceiver {
         Ok(())
     }
 
-    /// Returns `None` for a consumer that NATS keeps anyway. A pull that is too small can reorder its redeliveries.
+    /// Returns `None` for a consumer that NATS keeps anyway. A pull that is too small can reorder
+    /// its redeliveries.
     fn keep_alive_time(&self) -> Option<Instant> {
         if self.config.inactive_threshold.is_zero() {
             return None;
@@ -715,7 +730,8 @@ impl PullReceiver {
                 self.consumer, reply.subject, self.subscription.destination
             )));
         }
-        // After a pause or an election, NATS can redeliver a message that is still here. One settlement covers both.
+        // After a pause or an election, NATS can redeliver a message that is still here. One
+        // settlement covers both.
         if !self.held.insert(metadata.sequence) {
             return Ok(None);
         }
@@ -798,7 +814,8 @@ impl PullReceiver {
                     self.consumer
                 )));
             }
-            // In a cluster, the status can overtake messages whose delivery is still being replicated.
+            // In a cluster, the status can overtake messages whose delivery is still being
+            // replicated.
             Some(unsent) => self.pull.remaining = self.pull.remaining.saturating_sub(unsent),
             None if matches!(
                 reply.status,

@@ -1,7 +1,8 @@
 //! Counts the deliveries that were not attempts, in the metadata of their JetStream consumer.
 //!
-//! NATS counts each delivery, whether the message failed, was interrupted by a graceful stop or was only prefetched. A
-//! receiver that returns a message without a failure therefore records that first, and the next one subtracts it.
+//! NATS counts each delivery, whether the message failed, was interrupted by a graceful stop or was
+//! only prefetched. A receiver that returns a message without a failure therefore records that
+//! first, and the next one subtracts it.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +11,16 @@ use crate::consumers::Consumer;
 use crate::error::Failure;
 
 const KEY: &str = "corriere.returns";
-/// The maximum number of ranges, which keeps the metadata entry well below the 128 KiB that NATS allows for metadata. The
-/// oldest ranges are dropped first.
+/// The maximum number of ranges, which keeps the metadata entry well below the 128 KiB that NATS
+/// allows for metadata. The oldest ranges are dropped first.
 const MAX_RANGES: usize = 2_000;
 /// The most positions in one range, which bounds the work of reading a damaged entry.
 const MAX_RANGE_POSITIONS: u64 = 1_000;
 /// How often a write is repeated that another process has undone, as when all of them stop at once.
 const MAX_WRITES: usize = 4;
 
-/// The number of returns of each unacknowledged message that has had any, by position in the stream.
+/// The number of returns of each unacknowledged message that has had any, by position in the
+/// stream.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Returns(BTreeMap<u64, u32>);
 

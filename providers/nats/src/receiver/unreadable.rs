@@ -1,8 +1,9 @@
 //! Finds the messages that `async-nats` cannot parse.
 //!
-//! NATS stores any bytes as headers or as a subject, but `async-nats` drops its connection if they are not well-formed
-//! UTF-8. Such a message would come first again after each reconnect, and nothing behind it would ever arrive. The
-//! JetStream API returns messages in Base64, so it can show which of the lost ones is at fault.
+//! NATS stores any bytes as headers or as a subject, but `async-nats` drops its connection if they
+//! are not well-formed UTF-8. Such a message would come first again after each reconnect, and
+//! nothing behind it would ever arrive. The JetStream API returns messages in Base64, so it can
+//! show which of the lost ones is at fault.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -36,7 +37,8 @@ pub(super) struct Unreadable {
     pub(super) payload: Vec<u8>,
 }
 
-/// A search that covers what was delivered last, and all unacknowledged messages if the connection then breaks again.
+/// A search that covers what was delivered last, and all unacknowledged messages if the connection
+/// then breaks again.
 pub(super) struct Search {
     /// The position up to which the first deliveries are known to have arrived, here or elsewhere.
     arrived_position: u64,
@@ -100,7 +102,8 @@ impl Search {
         }
     }
 
-    /// Adds the unreadable messages that may await an acknowledgement to `messages`, except those that are `held`.
+    /// Adds the unreadable messages that may await an acknowledgement to `messages`, except those
+    /// that are `held`.
     pub(super) async fn run(
         &mut self,
         consumer: &Consumer,

@@ -73,7 +73,8 @@ async fn reject(_: Message) -> Result<(), ListenerError> {
     Err(ListenerError::dead_letter("rejected"))
 }
 
-/// Waits for the first `count` messages of `stream`. A consumer keeps repeated headers, unlike `get_raw_message`.
+/// Waits for the first `count` messages of `stream`. A consumer keeps repeated headers, unlike
+/// `get_raw_message`.
 async fn read(stream: &Stream, count: usize) -> Vec<async_nats::Message> {
     let consumer = or_timeout(stream.create_consumer(pull::OrderedConfig::default()))
         .await

@@ -34,7 +34,8 @@ fn excerpt(start: &str, end: &str) -> &'static str {
         .0
 }
 
-/// Starts a server with the guide's users, and creates the stream and the consumer that they rely on.
+/// Starts a server with the guide's users, and creates the stream and the consumer that they rely
+/// on.
 async fn start_team_server() -> (Nats, Stream) {
     let lists = excerpt("WORKER = {", "```");
     let mut users = "{ user: admin, password: p }\n".to_owned();

@@ -53,7 +53,8 @@ BEGIN
         IF v_other.is_exclusive AND (v_other.arrival < v_me.arrival OR NOT v_me.is_exclusive) THEN
             RETURN;
         END IF;
-        -- After a crash, a single worker must not overtake the messages that its previous process had claimed.
+        -- After a crash, a single worker must not overtake the messages that its previous process
+        -- had claimed.
         IF v_me.is_ordered AND v_other.is_silent THEN
             PERFORM FROM corriere.queue_messages
             WHERE queue = v_me.queue AND state = 'claimed' AND consumer = v_other.id LIMIT 1;
@@ -265,8 +266,8 @@ BEGIN
     ) AS candidate;
 END $$;
 
--- Parks the messages that a claim has passed without taking them. Returns their number, and the lowest id that has
--- become ready instead.
+-- Parks the messages that a claim has passed without taking them. Returns their number, and the
+-- lowest id that has become ready instead.
 CREATE OR REPLACE FUNCTION corriere.queue_park(
     p_queue text, p_passed bigint[], p_taken bigint[], p_busy_groups bigint[], OUT parked integer, OUT lowest bigint
 ) LANGUAGE plpgsql AS $$
@@ -322,7 +323,8 @@ BEGIN
     END IF;
     v_found := corriere.queue_candidates(p_queue, lowest, v_first, v_levels, p_limit + p_lookahead);
 
-    -- 2. Leave the candidates to the next call if they need the exclusive lock, or if some have been replaced.
+    -- 2. Leave the candidates to the next call if they need the exclusive lock, or if some have
+    -- been replaced.
     IF v_found.has_groups AND NOT has_groups THEN
         has_groups := true;
         RETURN;

@@ -39,7 +39,8 @@ CREATE OR REPLACE VIEW corriere.messages AS
     LEFT JOIN corriere.queue_subscriptions AS subscription ON subscription.queue = message.queue,
     LATERAL (SELECT corriere.json_or_null(convert_to(message.headers, 'UTF8')) AS headers) AS parsed;
 
--- Sends JSON in the caller's transaction, and returns the id of the message. `payload` can be `json`, `jsonb` or text.
+-- Sends JSON in the caller's transaction, and returns the id of the message. `payload` can be
+-- `json`, `jsonb` or text.
 --
 -- Converting the payload can run a cast that the caller has defined. This function therefore runs
 -- with the caller's rights and search path, and qualifies each name with its schema.
@@ -49,7 +50,8 @@ CREATE OR REPLACE FUNCTION corriere.send(
 ) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
     v_json pg_catalog.json := payload::pg_catalog.text::pg_catalog.json;
-    -- The connections of a `#[corriere::test]` name the schema of that test, so that a trigger cannot reach real queues.
+    -- The connections of a `#[corriere::test]` name the schema of that test, so that a trigger
+    -- cannot reach real queues.
     v_test_schema pg_catalog.text := pg_catalog.current_setting('corriere_test.schema', true);
     v_id pg_catalog.text;
 BEGIN

@@ -217,7 +217,8 @@ BEGIN
     );
 END $$;
 
--- Ends the lease of a process, unless it has been renewed since it had `p_version`. Returns the clients that it has covered.
+-- Ends the lease of a process, unless it has been renewed since it had `p_version`. Returns the
+-- clients that it has covered.
 CREATE OR REPLACE FUNCTION corriere.queue_end_lease(p_process bigint, p_version bigint) RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
     v_ending text;
@@ -271,7 +272,8 @@ BEGIN
     IF NOT FOUND THEN
         RAISE 'the lease of consumer % has ended', p_consumer USING ERRCODE = 'CQ001';
     END IF;
-    -- A handler's transaction that has lost its connection just before the commit still locks the message's row.
+    -- A handler's transaction that has lost its connection just before the commit still locks the
+    -- message's row.
     PERFORM corriere.queue_evict('message ' || id) FROM corriere.queue_messages
     WHERE id = ANY (v_settling) AND consumer = p_consumer
         AND corriere.queue_lock_key('message ' || id) IN (SELECT key FROM corriere.queue_lock_holders());

@@ -32,7 +32,8 @@ CREATE OR REPLACE FUNCTION corriere.queue_shown_state(
     END
 $$;
 
--- Returns the queues that have messages. Each costs one lookup in each index, however many messages it has.
+-- Returns the queues that have messages. Each costs one lookup in each index, however many messages
+-- it has.
 CREATE OR REPLACE FUNCTION corriere.queue_names() RETURNS SETOF text LANGUAGE plpgsql STABLE AS $$
 DECLARE
     v_queue text COLLATE "C" := '';
@@ -80,7 +81,8 @@ BEGIN
             min(coalesce(due_at, CASE WHEN state <> 'retrying' THEN enqueued_at END))
                 FILTER (WHERE is_counted AND state <> 'running') AS first_due
         FROM (
-            -- The ready messages that have been delayed use up the limit here, but are counted below.
+            -- The ready messages that have been delayed use up the limit here, but are counted
+            -- below.
             SELECT 'waiting' AS state, delayed_as IS NULL AS is_counted, enqueued_at, NULL::timestamptz AS due_at FROM (
                 (SELECT delayed_as, enqueued_at FROM corriere.queue_messages WHERE queue = name AND state = 'ready' LIMIT v_limit)
                 UNION ALL
@@ -263,7 +265,8 @@ BEGIN
     RETURN v_ids;
 END $$;
 
--- Ends the delays of messages, and returns their number. A message that is due already keeps its place.
+-- Ends the delays of messages, and returns their number. A message that is due already keeps its
+-- place.
 CREATE OR REPLACE FUNCTION corriere.queue_run_now(p_queue text, p_state text, p_ids bigint[], p_revisions bigint[])
 RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE

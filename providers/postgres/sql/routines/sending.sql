@@ -1,7 +1,7 @@
 -- SENDING
 
--- Stores one message. 0 or an empty value stands for "none", because not every caller can bind a null. Returns
--- `stored`, `replaced`, `duplicate`, `no_subscriber` or `no_destination`.
+-- Stores one message. 0 or an empty value stands for "none", because not every caller can bind a
+-- null. Returns `stored`, `replaced`, `duplicate`, `no_subscriber` or `no_destination`.
 CREATE OR REPLACE FUNCTION corriere.queue_send(
     p_destination text, p_headers text, p_body bytea, p_priority bigint, p_group_key bigint, p_replace_key bytea,
     p_duplicate_id bytea, p_delay_ms bigint, p_job_id text
@@ -136,8 +136,8 @@ BEGIN
         DELETE FROM corriere.queue_messages WHERE id = v_message.id;
         CONTINUE WHEN NOT FOUND;
         v_groups := v_groups || v_message.group_key;
-        -- As in `queue_send`, the successor takes the place of the replaced message. A key that is sent often would
-        -- otherwise never get its turn.
+        -- As in `queue_send`, the successor takes the place of the replaced message. A key that is
+        -- sent often would otherwise never get its turn.
         IF v_message.state = 'ready' AND v_successor > v_message.id THEN
             UPDATE corriere.queue_messages SET id = v_message.id WHERE id = (
                 SELECT id FROM corriere.queue_messages
@@ -206,7 +206,8 @@ BEGIN
     RETURN true;
 END $$;
 
--- Sends `p_notifications[i]` if `p_transactions[i]` is not positive or has ended. Returns the transactions that are still open.
+-- Sends `p_notifications[i]` if `p_transactions[i]` is not positive or has ended. Returns the
+-- transactions that are still open.
 CREATE OR REPLACE FUNCTION corriere.queue_announce(p_notifications text[], p_transactions bigint[])
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE

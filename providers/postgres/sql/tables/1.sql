@@ -1,18 +1,21 @@
 -- Version 1 of the queues of Corriere.
 --
--- Each operation is a function, because a function takes a new snapshot after each lock within one round trip, and
--- can fix the planner's settings without changing the session.
+-- Each operation is a function, because a function takes a new snapshot after each lock within one
+-- round trip, and can fix the planner's settings without changing the session.
 
 -- TABLES
 
--- The lease of a process, which covers all that its clients hold. It ends when another process deletes this row.
+-- The lease of a process, which covers all that its clients hold. It ends when another process
+-- deletes this row.
 CREATE TABLE corriere.queue_leases (
     process bigint PRIMARY KEY,
-    -- The transaction of the latest renewal, which differs from the previous one whatever the clock does.
+    -- The transaction of the latest renewal, which differs from the previous one whatever the clock
+    -- does.
     version bigint NOT NULL DEFAULT pg_current_xact_id()::text::bigint,
     renewed_at timestamptz NOT NULL,
     lease interval NOT NULL,
-    -- When a process first noticed that a whole lease has passed without a renewal. A late renewal still keeps the lease.
+    -- When a process first noticed that a whole lease has passed without a renewal. A late renewal
+    -- still keeps the lease.
     missed_at timestamptz
 );
 
@@ -25,7 +28,8 @@ CREATE TABLE corriere.queue_clients (
     opened_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     -- `lost` or `crashed`, once no lease covers the client. Any process may then end it.
     ending text,
-    -- Whether the client's messages have been returned, except for those that an open transaction has locked.
+    -- Whether the client's messages have been returned, except for those that an open transaction
+    -- has locked.
     has_ended boolean NOT NULL DEFAULT false
 );
 
@@ -52,17 +56,20 @@ CREATE TABLE corriere.queue_consumers (
     queue text COLLATE "C" NOT NULL,
     is_exclusive boolean NOT NULL,
     is_ordered boolean NOT NULL,
-    -- Whether an operator has changed a message for whose retry the consumer may be waiting, or one behind it.
+    -- Whether an operator has changed a message for whose retry the consumer may be waiting, or one
+    -- behind it.
     must_reload boolean NOT NULL DEFAULT false,
     created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 CREATE INDEX ON corriere.queue_consumers (queue);
 CREATE UNIQUE INDEX ON corriere.queue_consumers (client, request);
 
--- The queues that have ever had a consumer. A send to any other queue is probably a mistake, and gets a warning.
+-- The queues that have ever had a consumer. A send to any other queue is probably a mistake, and
+-- gets a warning.
 CREATE TABLE corriere.queue_consumed (queue text COLLATE "C" PRIMARY KEY);
 
--- A subscription is a queue that gets a copy of each message of its topic. A new one never reuses a queue.
+-- A subscription is a queue that gets a copy of each message of its topic. A new one never reuses a
+-- queue.
 CREATE TABLE corriere.queue_subscriptions (
     name text COLLATE "C" PRIMARY KEY,
     queue text COLLATE "C" NOT NULL UNIQUE,
@@ -101,16 +108,17 @@ CREATE TABLE corriere.queue_messages (
     group_key bigint,
     consumer bigint,
     enqueued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    -- The end of a delay. A ready or claimed message has one if later messages must wait for its retry, and
-    -- keeps it when its retry has had its turn.
+    -- The end of a delay. A ready or claimed message has one if later messages must wait for its
+    -- retry, and keeps it when its retry has had its turn.
     due_at timestamptz,
     state corriere.queue_state NOT NULL,
-    -- `scheduled` or `retrying`, if the message has been in that state. An operator sees that state until the message
-    -- runs, and so a purge of the waiting messages spares it.
+    -- `scheduled` or `retrying`, if the message has been in that state. An operator sees that state
+    -- until the message runs, and so a purge of the waiting messages spares it.
     delayed_as corriere.queue_state,
     failures integer NOT NULL DEFAULT 0,
     priority smallint NOT NULL,
-    -- 1: redelivered. 2: has failed a conversion. 4: was held by a process that died. 8: a handler has it.
+    -- 1: redelivered. 2: has failed a conversion. 4: was held by a process that died. 8: a handler
+    -- has it.
     flags smallint NOT NULL DEFAULT 0,
     -- Such as `queue://orders`. The scheduled messages of all topics wait in `topics`.
     queue text COLLATE "C" NOT NULL,
@@ -118,7 +126,8 @@ CREATE TABLE corriere.queue_messages (
     scheduled_for text COLLATE "C",
     job_id text COLLATE "C",
     replace_key bytea,
-    -- Orders the messages of one replace key. Their ids do not, because a message inherits the id of one that it replaces.
+    -- Orders the messages of one replace key. Their ids do not, because a message inherits the id
+    -- of one that it replaces.
     revision bigint,
     last_error text,
     -- The message's headers, as a JSON object of strings.
@@ -136,14 +145,16 @@ CREATE TABLE corriere.queue_messages (
 -- Tools that move a database find a sequence through its owner.
 ALTER SEQUENCE corriere.queue_message_ids OWNED BY corriere.queue_messages.id;
 
--- The table is empty at one moment and huge at the next, so its statistics mean nothing. Each query below is therefore
--- written so that only one index can answer it. That is the reason for conditions such as `a >= x AND a <= x`, and for
--- `id + 0`: with the plain form, the planner may walk the primary key instead.
+-- The table is empty at one moment and huge at the next, so its statistics mean nothing. Each query
+-- below is therefore written so that only one index can answer it. That is the reason for
+-- conditions such as `a >= x AND a <= x`, and for `id + 0`: with the plain form, the planner may
+-- walk the primary key instead.
 CREATE INDEX queue_messages_ready ON corriere.queue_messages (queue, priority, id) WHERE state = 'ready';
 CREATE INDEX queue_messages_waiting_in_group ON corriere.queue_messages (queue, group_key, id)
     WHERE state IN ('ready', 'parked') AND group_key IS NOT NULL;
 CREATE INDEX queue_messages_parked ON corriere.queue_messages (queue) WHERE state = 'parked';
--- A claim changes `consumer`. If it changed no column of this index, each full page would be searched for old versions.
+-- A claim changes `consumer`. If it changed no column of this index, each full page would be
+-- searched for old versions.
 CREATE INDEX queue_messages_held ON corriere.queue_messages (queue, group_key, consumer)
     WHERE state IN ('claimed', 'retrying');
 CREATE INDEX queue_messages_due ON corriere.queue_messages (queue, state, due_at, id)
@@ -153,8 +164,8 @@ CREATE INDEX queue_messages_no_longer_delayed ON corriere.queue_messages (delaye
 CREATE INDEX queue_messages_replaceable ON corriere.queue_messages (replace_key) WHERE replace_key IS NOT NULL;
 CREATE INDEX queue_messages_job ON corriere.queue_messages USING hash (job_id) WHERE job_id IS NOT NULL;
 
--- The replaced messages that their successor's transaction could not delete, such as those that were running. A mark in
--- the message's own row would need its lock.
+-- The replaced messages that their successor's transaction could not delete, such as those that
+-- were running. A mark in the message's own row would need its lock.
 CREATE TABLE corriere.queue_replacements (
     revision bigint,
     successor bigint,
@@ -162,19 +173,22 @@ CREATE TABLE corriere.queue_replacements (
     PRIMARY KEY (revision, successor)
 );
 
--- Where `send` puts its messages. An application whose data source has this schema writes the only row at startup.
+-- Where `send` puts its messages. An application whose data source has this schema writes the only
+-- row at startup.
 -- Without that row there is no outbox, and they go into the queues of this schema.
 CREATE TABLE corriere.send_target (
     id integer PRIMARY KEY CHECK (id = 1),
     broker text NOT NULL,
     -- The schema of the queues. It is null unless the broker is a schema of this database.
     queue_schema text,
-    -- The arguments of `send` that the broker cannot honour, and the characters that its destinations cannot have.
+    -- The arguments of `send` that the broker cannot honour, and the characters that its
+    -- destinations cannot have.
     refused_arguments text[] NOT NULL,
     refused_characters text NOT NULL
 );
 
--- The latest count of all queues. The instances share it, so that counting costs no more when there are more of them.
+-- The latest count of all queues. The instances share it, so that counting costs no more when there
+-- are more of them.
 CREATE TABLE corriere.queue_census (
     id integer PRIMARY KEY CHECK (id = 1),
     counted_at timestamptz NOT NULL,

@@ -1,4 +1,5 @@
-//! Tells the receivers of all processes about new messages, so that they need not wait for their next poll.
+//! Tells the receivers of all processes about new messages, so that they need not wait for their
+//! next poll.
 //!
 //! A transaction that contains a `NOTIFY` holds a server-wide lock while it commits. For that
 //! reason, only one open transaction at a time, across all processes, sends its own notification.
@@ -25,22 +26,26 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// A transaction that stays open for longer than this is not announced. A poll finds its messages
 /// instead.
 const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(2);
-/// A placeholder id with two uses. As a transaction id, it means that the transaction has already committed. As the process id in a notification, it means that the sender has not woken its own receivers.
+/// A placeholder id with two uses. As a transaction id, it means that the transaction has already
+/// committed. As the process id in a notification, it means that the sender has not woken its own
+/// receivers.
 const NONE: i64 = 0;
-/// The id that stands for a transaction of another driver, whose end cannot be observed. Such a transaction is announced
-/// after each of the `UNKNOWN_COMMIT_TIMES`.
+/// The id that stands for a transaction of another driver, whose end cannot be observed. Such a
+/// transaction is announced after each of the `UNKNOWN_COMMIT_TIMES`.
 const UNKNOWN: i64 = -1;
 const UNKNOWN_COMMIT_TIMES: [Duration; 3] = [
     Duration::from_millis(10),
     Duration::from_millis(50),
     Duration::from_millis(250),
 ];
-/// How long this process's transactions stop trying to notify, after one of them found that another transaction was already notifying. They rely on announcements during that time.
+/// How long this process's transactions stop trying to notify, after one of them found that another
+/// transaction was already notifying. They rely on announcements during that time.
 const CONTENTION_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(super) struct Announcements {
-    /// The destinations to announce, each with the application's transaction that must commit first.
+    /// The destinations to announce, each with the application's transaction that must commit
+    /// first.
     pending: HashMap<(Option<Destination>, i64), Timing>,
     is_running: bool,
     contended_until: Option<Instant>,
@@ -64,7 +69,8 @@ impl Instance {
         self.add_announcement(Some(destination.clone()), transaction);
     }
 
-    /// Announces that messages have returned to their queues. A receiver would not find them by itself, because its cursor has already passed their ids.
+    /// Announces that messages have returned to their queues. A receiver would not find them by
+    /// itself, because its cursor has already passed their ids.
     pub(crate) fn announce_returns(self: &Arc<Self>) {
         self.poll_requested.notify_one();
         self.add_announcement(None, NONE);
@@ -92,7 +98,8 @@ impl Instance {
     }
 
     pub(super) fn on_notification(&self, payload: &str) {
-        // Ignore a payload in another format, because the application may use the same channel for its own notifications.
+        // Ignore a payload in another format, because the application may use the same channel for
+        // its own notifications.
         let Some((process, destination)) = payload.split_once(' ') else {
             return;
         };

@@ -1,4 +1,5 @@
-//! Defines an *instance*: the state that is shared by all provider connections from one process to one database.
+//! Defines an *instance*: the state that is shared by all provider connections from one process to
+//! one database.
 //!
 //! Because of this sharing, the load on the database does not grow with the number of provider
 //! connections.
@@ -67,8 +68,8 @@ struct Clients {
 }
 
 impl Instance {
-    /// Returns the instance for a database and a login. Sockets and tasks end with their runtime, so each runtime has
-    /// its own instance.
+    /// Returns the instance for a database and a login. Sockets and tasks end with their runtime,
+    /// so each runtime has its own instance.
     pub(crate) fn shared(
         settings: &Arc<Settings>,
         login: &ConnectOptions,
@@ -133,7 +134,8 @@ impl Instance {
                 migrate(&mut connection, self.settings()),
             )
             .await?;
-            // Close this connection instead of reusing it. If a connection pooler does not track prepared statements, the errors appear only once a second connection is used.
+            // Close this connection instead of reusing it. If a connection pooler does not track
+            // prepared statements, the errors appear only once a second connection is used.
             _ = timeout(self.settings().poll_interval(), connection.close()).await;
             self.is_migrated.store(true, Ordering::Relaxed);
         }
@@ -224,7 +226,8 @@ impl Instance {
             .find(|it| it.context.options().connection == *connection && !it.context.has_ended())
     }
 
-    /// Forgets what the instance has learnt about the server, because another server may be answering now.
+    /// Forgets what the instance has learnt about the server, because another server may be
+    /// answering now.
     fn on_reconnected(&self) {
         self.database.mark_stale();
         self.is_migrated.store(false, Ordering::Relaxed);

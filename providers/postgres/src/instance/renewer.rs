@@ -23,7 +23,8 @@ use corriere_database::lease::{LeaseRow, patience, renewal_interval, run_on_own_
 /// The number of attempts that can wait at once, which determines their timeout.
 const MAX_ATTEMPTS: u32 = 5;
 
-/// Renews the lease until there are no clients, or the future is dropped. Fails if the thread cannot start, or panics.
+/// Renews the lease until there are no clients, or the future is dropped. Fails if the thread
+/// cannot start, or panics.
 pub(super) async fn keep_renewing(instance: Arc<Instance>) -> io::Result<()> {
     run_on_own_thread(Renewer::new(instance).run()).await
 }
@@ -196,7 +197,8 @@ impl Renewer {
     fn on_failed(&mut self, failure: &Failure) {
         tracing::debug!(%failure, "cannot renew the lease; retrying");
         self.renewal_problem = Some(failure.to_string());
-        // Close the idle connections. They may be broken too, or they may occupy the last connection slots of the server, which the renewal needs.
+        // Close the idle connections. They may be broken too, or they may occupy the last
+        // connection slots of the server, which the renewal needs.
         self.instance.database.close_idle();
         if self.attempts.is_empty() {
             self.next_attempt = Instant::now() + renewal_interval(self.length) / 2;

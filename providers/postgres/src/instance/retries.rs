@@ -11,7 +11,8 @@ use crate::client::Client;
 use crate::database::{Statement, only_row};
 use crate::failure::Failure;
 
-/// The initial timeout of a statement. The timeout doubles whenever it runs out, because the statement may only be slow.
+/// The initial timeout of a statement. The timeout doubles whenever it runs out, because the
+/// statement may only be slow.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 const FIRST_PAUSE: Duration = Duration::from_millis(20);

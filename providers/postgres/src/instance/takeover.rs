@@ -70,7 +70,9 @@ impl Instance {
 
     /// Ends the client that holds `client_id`, if that client's lease has lapsed.
     ///
-    /// The old holder may still be alive, and may have missed its renewals only because the database was down. This process has made no renewals yet, so it cannot know whether there was such an outage. It therefore gives the old holder time to reconnect.
+    /// The old holder may still be alive, and may have missed its renewals only because the
+    /// database was down. This process has made no renewals yet, so it cannot know whether there
+    /// was such an outage. It therefore gives the old holder time to reconnect.
     pub(super) async fn free_client_id(&self, client_id: Option<&str>) -> Result<(), Failure> {
         let statement = self
             .database
@@ -93,7 +95,8 @@ impl Instance {
         self.take_over(&clients).await
     }
 
-    /// Ends the lease of `process`, and returns the clients of that process. Does nothing if the lease's version is no longer `version`, which means that it has been renewed.
+    /// Ends the lease of `process`, and returns the clients of that process. Does nothing if the
+    /// lease's version is no longer `version`, which means that it has been renewed.
     async fn end_lease(&self, process: i64, version: i64) -> Result<Vec<i64>, Failure> {
         let statement = self
             .database

@@ -1,4 +1,5 @@
-//! The background work of an instance that has connections: it renews their lease, polls and listens.
+//! The background work of an instance that has connections: it renews their lease, polls and
+//! listens.
 //!
 //! Polling alone is enough to deliver every message. Notifications only shorten the wait.
 
@@ -21,7 +22,8 @@ use crate::record::duration;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between two polls while notifications do not arrive.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// During fast polling, the pause after a poll is at least this many times as long as the poll took. This keeps the polls from overloading a slow database.
+/// During fast polling, the pause after a poll is at least this many times as long as the poll
+/// took. This keeps the polls from overloading a slow database.
 const FAST_POLL_PAUSE_FACTOR: u32 = 10;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The queue in which the scheduled messages of all topics wait.
@@ -76,7 +78,8 @@ impl Instance {
         }
     }
 
-    /// Wakes the receivers that have work, and does the work that belongs to no receiver. Returns the time until the next poll.
+    /// Wakes the receivers that have work, and does the work that belongs to no receiver. Returns
+    /// the time until the next poll.
     async fn poll(self: &Arc<Self>, sweep_at: &mut Instant) -> Result<Duration, Failure> {
         self.end_abandoned_clients().await?;
 
@@ -159,7 +162,8 @@ impl Instance {
         Ok(())
     }
 
-    /// Passes the counts of the queues on to the lag gauges of the consumers. The queues are never counted just to update these gauges.
+    /// Passes the counts of the queues on to the lag gauges of the consumers. The queues are never
+    /// counted just to update these gauges.
     pub(crate) fn update_lags(&self, queues: &[QueueCounts]) {
         for watch in self.watches() {
             let Some(counts) = queues.iter().find(|counts| counts.queue == watch.queue) else {

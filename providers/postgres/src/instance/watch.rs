@@ -21,7 +21,8 @@ pub(crate) struct Watch {
     is_suspended: AtomicBool,
     needs_recovery: AtomicBool,
     must_reload: AtomicBool,
-    /// The lowest id of a ready message that a poll has seen since the receiver last read this value.
+    /// The lowest id of a ready message that a poll has seen since the receiver last read this
+    /// value.
     lowest_id: AtomicI64,
     signal: Notify,
 }
@@ -85,7 +86,8 @@ impl Watch {
         self.signal.notify_one();
     }
 
-    /// Wakes the receiver for the message `id`, which the receiver's cursor may already have passed.
+    /// Wakes the receiver for the message `id`, which the receiver's cursor may already have
+    /// passed.
     pub(super) fn wake_at(&self, id: i64) {
         self.lowest_id.fetch_min(id, Ordering::AcqRel);
         self.wake();

@@ -1,10 +1,11 @@
 //! An AMQP channel that receives from one queue and tracks its unacknowledged deliveries.
 //!
-//! RabbitMQ passes a channel's acks to a quorum queue as one command per frame and consumer, where each `basic.get`
-//! counts as a consumer. While too many commands await replication, the channel holds further acks back, and it
-//! discards them if it is closed. Their messages are then redelivered. AMQP does not confirm acks, but the queue
-//! answers `basic.get`, `basic.consume` and `basic.cancel` only after the earlier commands, which makes the channel
-//! send the acks that it held. [`QueueChannel::close`] makes such a request if necessary.
+//! RabbitMQ passes a channel's acks to a quorum queue as one command per frame and consumer, where
+//! each `basic.get` counts as a consumer. While too many commands await replication, the channel
+//! holds further acks back, and it discards them if it is closed. Their messages are then
+//! redelivered. AMQP does not confirm acks, but the queue answers `basic.get`, `basic.consume` and
+//! `basic.cancel` only after the earlier commands, which makes the channel send the acks that it
+//! held. [`QueueChannel::close`] makes such a request if necessary.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,10 +27,12 @@ use crate::error::REPLY_SUCCESS;
 use crate::names::{binding_key, exchange};
 use crate::topology::inspect;
 
-/// How long to wait for a closed channel's consumers to disappear. New consumers of other processes can hide that.
+/// How long to wait for a closed channel's consumers to disappear. New consumers of other processes
+/// can hide that.
 const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The number of unreplicated commands beyond which RabbitMQ holds acks back (`quorum_commands_soft_limit`).
+/// The number of unreplicated commands beyond which RabbitMQ holds acks back
+/// (`quorum_commands_soft_limit`).
 const MAX_PENDING_COMMANDS: usize = 32;
 
 /// How a message leaves its queue.
@@ -58,7 +61,8 @@ impl AckBacklog {
         }
     }
 
-    /// Records that the queue has answered a request. The held acks are now on their way, one command per consumer.
+    /// Records that the queue has answered a request. The held acks are now on their way, one
+    /// command per consumer.
     fn record_answer(&mut self) {
         self.commands = self
             .commands
@@ -72,17 +76,21 @@ impl AckBacklog {
 pub(super) struct QueueChannel {
     connection: Arc<Connection>,
     pub(super) queue: ShortString,
-    /// Whether the queue is exclusive to the connection. Such a queue is not replicated, so no acks are held back.
+    /// Whether the queue is exclusive to the connection. Such a queue is not replicated, so no acks
+    /// are held back.
     is_exclusive: bool,
     channel: Option<Channel>,
-    /// The unsettled delivery tags up to `last_tag`, including those of deliveries that have not been read yet.
+    /// The unsettled delivery tags up to `last_tag`, including those of deliveries that have not
+    /// been read yet.
     unacked: BTreeSet<u64>,
     last_tag: u64,
     consumers_started: u64,
-    /// The consumers that have not been cancelled. They can have messages that have not arrived yet.
+    /// The consumers that have not been cancelled. They can have messages that have not arrived
+    /// yet.
     active_consumers: usize,
     backlog: AckBacklog,
-    /// The consumer that [`Self::flush_acks`] has started. It is never read, and dropping it would cancel it.
+    /// The consumer that [`Self::flush_acks`] has started. It is never read, and dropping it would
+    /// cancel it.
     flusher: Option<Consumer>,
 }
 
@@ -120,7 +128,8 @@ impl QueueChannel {
 
     /// Records a delivery that the caller has read from a consumer.
     pub(super) fn record(&mut self, delivery: &Delivery) {
-        // A skipped tag belongs to another consumer's unread delivery, which a cumulative ack must not cover.
+        // A skipped tag belongs to another consumer's unread delivery, which a cumulative ack must
+        // not cover.
         self.unacked
             .extend(self.last_tag + 1..=delivery.delivery_tag);
         self.last_tag = self.last_tag.max(delivery.delivery_tag);
@@ -165,7 +174,8 @@ impl QueueChannel {
         Ok(consumer)
     }
 
-    /// Cancels `consumer` and returns its unread deliveries. Its deliveries can still be settled afterwards.
+    /// Cancels `consumer` and returns its unread deliveries. Its deliveries can still be settled
+    /// afterwards.
     pub(super) async fn cancel(&mut self, consumer: Consumer) -> Result<Vec<Delivery>> {
         self.open()
             .await?
@@ -180,8 +190,8 @@ impl QueueChannel {
         Ok(unread)
     }
 
-    /// Returns `true` if the queue has no ready messages. In that case, also waits until the deliveries in
-    /// transit to this channel have arrived.
+    /// Returns `true` if the queue has no ready messages. In that case, also waits until the
+    /// deliveries in transit to this channel have arrived.
     pub(super) async fn is_queue_empty(&mut self) -> Result<bool> {
         let queue = self.queue.clone();
         if inspect(self.open().await?, &queue).await?.message_count() > 0 {
@@ -213,7 +223,8 @@ impl QueueChannel {
         Ok(())
     }
 
-    /// Acknowledges `tags`. The tags that precede the oldest unacknowledged delivery share one frame.
+    /// Acknowledges `tags`. The tags that precede the oldest unacknowledged delivery share one
+    /// frame.
     async fn ack(&mut self, mut tags: Vec<u64>) -> Result<()> {
         tags.sort_unstable();
         tags.retain(|tag| self.unacked.remove(tag));
@@ -237,7 +248,8 @@ impl QueueChannel {
         .map(drop)
     }
 
-    /// Returns `true` if RabbitMQ may be holding acks back, which closing the channel would discard.
+    /// Returns `true` if RabbitMQ may be holding acks back, which closing the channel would
+    /// discard.
     pub(super) fn may_hold_acks(&self) -> bool {
         self.backlog.may_be_held && !self.is_exclusive
     }
@@ -250,18 +262,20 @@ impl QueueChannel {
         };
     }
 
-    /// Makes RabbitMQ send the acks that it may be holding back. This can take one message from the queue, so the
-    /// channel must be closed next.
+    /// Makes RabbitMQ send the acks that it may be holding back. This can take one message from the
+    /// queue, so the channel must be closed next.
     pub(super) async fn flush_acks(&mut self) {
         if !self.may_hold_acks() {
             return;
         }
-        // With a low priority, the consumer gets a message only if no other consumer has room for it.
+        // With a low priority, the consumer gets a message only if no other consumer has room for
+        // it.
         let mut arguments = FieldTable::default();
         arguments.insert("x-priority".into(), AMQPValue::LongInt(i32::MIN));
         match self.consume_with(1, arguments).await {
             Ok(consumer) => self.flusher = Some(consumer),
-            // The queue has been deleted or the channel has failed, so there are no acks left to save.
+            // The queue has been deleted or the channel has failed, so there are no acks left to
+            // save.
             Err(_) => self.confirm_acks(),
         }
     }
@@ -284,7 +298,8 @@ impl QueueChannel {
                 )
                 .await?;
         }
-        // A nack has no response. This round trip keeps a consumer on another channel from overtaking it.
+        // A nack has no response. This round trip keeps a consumer on another channel from
+        // overtaking it.
         self.round_trip().await
     }
 
@@ -292,7 +307,8 @@ impl QueueChannel {
     pub(super) async fn delete_queue(&mut self, topic: &Destination) -> Result<()> {
         let queue = self.queue.clone();
         let channel = self.open().await?;
-        // RabbitMQ rejects a message that it routes to a queue that is being deleted, which would fail the send.
+        // RabbitMQ rejects a message that it routes to a queue that is being deleted, which would
+        // fail the send.
         channel
             .queue_unbind(
                 queue.clone(),
@@ -307,8 +323,8 @@ impl QueueChannel {
             .map(drop)
     }
 
-    /// Closes the channel, which ends its consumers and requeues its unacknowledged messages. The next use
-    /// opens a new channel.
+    /// Closes the channel, which ends its consumers and requeues its unacknowledged messages. The
+    /// next use opens a new channel.
     pub(super) async fn close(&mut self) -> Result<()> {
         self.flush_acks().await;
         let _flusher = self.flusher.take();
@@ -326,8 +342,9 @@ impl QueueChannel {
         if !may_have_messages || self.consumers_started == 0 || self.is_exclusive {
             return channel.close(REPLY_SUCCESS, "OK".into()).await;
         }
-        // A quorum queue requeues the messages only after RabbitMQ has confirmed the close, at the moment when it
-        // removes the channel's consumers. A consumer that started earlier would get newer messages first.
+        // A quorum queue requeues the messages only after RabbitMQ has confirmed the close, at the
+        // moment when it removes the channel's consumers. A consumer that started earlier would get
+        // newer messages first.
         let observer = self.connection.create_channel().await?;
         let before = inspect(&observer, &self.queue)
             .await

@@ -1,8 +1,9 @@
 //! Consumes one RabbitMQ queue, and adapts the AMQP consumers to what the local consumers need.
 //!
-//! AMQP cannot resize a consumer's prefetch window, so a window that has the wrong size ends and another one follows. That
-//! would give away the turn of a single active consumer, and delete an auto-delete queue. Unless its queue is known to be
-//! neither, a listener therefore has a *fixed* window, and fetches single messages from beyond it to pass waiting retries.
+//! AMQP cannot resize a consumer's prefetch window, so a window that has the wrong size ends and
+//! another one follows. That would give away the turn of a single active consumer, and delete an
+//! auto-delete queue. Unless its queue is known to be neither, a listener therefore has a *fixed*
+//! window, and fetches single messages from beyond it to pass waiting retries.
 
 mod channel;
 mod reader;
@@ -37,12 +38,14 @@ use crate::{letter, message, names};
 
 /// The factor by which a listener may hold more than its workers ask for.
 const OVERSIZE_FACTOR: usize = 4;
-/// The number of extra messages for waiting retries in a fixed window, if the queue allows no fetching beyond the window.
+/// The number of extra messages for waiting retries in a fixed window, if the queue allows no
+/// fetching beyond the window.
 const RETRY_ROOM: u16 = 32;
-/// The time between two fetches beyond a fixed window while the queue is empty. The receiver polls because an additional
-/// consumer might never be served.
+/// The time between two fetches beyond a fixed window while the queue is empty. The receiver polls
+/// because an additional consumer might never be served.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The time between checks whether a window that may grow is what limits its listener. Each takes two round trips.
+/// The time between checks whether a window that may grow is what limits its listener. Each takes
+/// two round trips.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a fixed window stays full before the first warning, and between further warnings.
 const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
@@ -70,7 +73,8 @@ pub(crate) struct RabbitReceiver {
     kind: Kind,
     /// Whether the first AMQP consumer must stay, and with it the size of the window.
     is_fixed: bool,
-    /// The message that has shown the queue to have no single active consumer, until the window takes it.
+    /// The message that has shown the queue to have no single active consumer, until the window
+    /// takes it.
     probed: Option<(Tag, Delivery)>,
     /// The time before which a fixed window's listener does not ask the empty queue again.
     poll_at: Option<Instant>,
@@ -83,7 +87,8 @@ pub(crate) struct RabbitReceiver {
     next_growth_check: Instant,
     /// Whether a message has been settled since the listener last paused.
     is_advancing: bool,
-    /// The number of the queue's consumers in all processes, as of the latest measurement of the lag.
+    /// The number of the queue's consumers in all processes, as of the latest measurement of the
+    /// lag.
     queue_consumers: Arc<AtomicU32>,
     /// The time of the next warning. Set only while a fixed window keeps its consumer from working.
     warn_at: Option<Instant>,
@@ -198,7 +203,8 @@ impl Receiver for RabbitReceiver {
     }
 
     fn has_surplus(&self, window: &Window<Unacked>) -> bool {
-        // Flushing acks can requeue a message, which must happen before the application opens its next consumer.
+        // Flushing acks can requeue a message, which must happen before the application opens its
+        // next consumer.
         if !window.has_consumers() && self.reader.may_hold_acks() {
             return true;
         }
@@ -272,7 +278,8 @@ impl RabbitReceiver {
         let is_fixed = subscription.is_exclusive || (is_listener && !is_ordinary);
         let mut subscription = subscription.clone();
         if is_listener && is_single_active && !subscription.destination.is_topic() {
-            // The destination of its messages tells the listener that no other process may run their retries.
+            // The destination of its messages tells the listener that no other process may run
+            // their retries.
             let exclusive = Destination::queue(&format!("{queue}?consumer.exclusive=true"));
             subscription.destination = exclusive.unwrap_or(subscription.destination);
         }
@@ -328,7 +335,8 @@ impl RabbitReceiver {
         }
     }
 
-    /// Returns the size of a listener's fixed window, whose first worker asks for `wanted` messages.
+    /// Returns the size of a listener's fixed window, whose first worker asks for `wanted`
+    /// messages.
     fn fixed_size(&self, wanted: u16) -> u16 {
         let Subscription {
             options,
@@ -336,7 +344,8 @@ impl RabbitReceiver {
             is_ordered,
             ..
         } = &self.subscription;
-        // Each deployment returns every prefetched message, which counts towards its delivery limit.
+        // Each deployment returns every prefetched message, which counts towards its delivery
+        // limit.
         let may_prefetch =
             !options.has_default_prefetch || (*is_exclusive && self.returns.are_free());
         let share = if may_prefetch { wanted.max(1) } else { 1 };
@@ -351,7 +360,8 @@ impl RabbitReceiver {
             .saturating_add(if needs_room { RETRY_ROOM } else { 0 })
     }
 
-    /// Returns the size of a new window. Workers that are busy with earlier messages enlarge it when they are free.
+    /// Returns the size of a new window. Workers that are busy with earlier messages enlarge it
+    /// when they are free.
     fn window_size(&self, window: &Window<Unacked>) -> u16 {
         let prefetch = self.prefetch(window).max(1);
         if window.has_competing_consumers() && !self.is_fixed {
@@ -361,7 +371,8 @@ impl RabbitReceiver {
         }
     }
 
-    /// Returns whether a return would put an ordered listener's messages behind others that returned with them before.
+    /// Returns whether a return would put an ordered listener's messages behind others that
+    /// returned with them before.
     fn must_collect(&self) -> bool {
         self.subscription.is_ordered
             && self.kind == Kind::Quorum
@@ -369,7 +380,8 @@ impl RabbitReceiver {
             && self.reader.may_collect(self.returns.affordable())
     }
 
-    /// Takes the messages that must return together with those that the receiver is about to requeue.
+    /// Takes the messages that must return together with those that the receiver is about to
+    /// requeue.
     async fn collect_for_close(&mut self) -> Result<Vec<Tag>, ProviderError> {
         if !self.must_collect() {
             return Ok(Vec::new());
@@ -395,7 +407,8 @@ impl RabbitReceiver {
             self.returns.fetch_mode = FetchMode::Single;
         }
         if self.is_resizable(window) {
-            // A message that has failed did not crash the process, but the process can be killed during its delay.
+            // A message that has failed did not crash the process, but the process can be killed
+            // during its delay.
             if self.is_only_worker
                 && self.must_collect()
                 && window.failed_and_waiting().next().is_some()
@@ -412,7 +425,8 @@ impl RabbitReceiver {
         }
         let prefetch = self.prefetch(window);
         if prefetch == 0 && self.subscription.destination.is_temporary() {
-            // The queue may be deleted next. It does not survive its node, so a cancel cannot strand messages.
+            // The queue may be deleted next. It does not survive its node, so a cancel cannot
+            // strand messages.
             for delivery in self.reader.cancel_consumers().await? {
                 self.accept(delivery, window);
             }
@@ -440,13 +454,15 @@ impl RabbitReceiver {
         Ok(())
     }
 
-    /// Returns whether the window belongs to a listener, and can be replaced by one of another size.
+    /// Returns whether the window belongs to a listener, and can be replaced by one of another
+    /// size.
     fn is_resizable(&self, window: &Window<Unacked>) -> bool {
         let is_listener = window.is_reserved() || self.subscription.redelivery.listener.is_some();
         is_listener && window.has_consumers() && !self.is_fixed && self.reader.prefetch() > 0
     }
 
-    /// Ends the window of a listener that has paused, and prepares the growth of one that has become faster.
+    /// Ends the window of a listener that has paused, and prepares the growth of one that has
+    /// become faster.
     async fn follow_listener(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
         let prefetch = self.prefetch(window);
         if prefetch == 0 && !self.reader.is_full() {
@@ -456,7 +472,8 @@ impl RabbitReceiver {
             && window.has_demand()
             && self.next_growth_check <= Instant::now()
         {
-            // Only a full window grows, but one whose messages are acknowledged as they arrive never looks full.
+            // Only a full window grows, but one whose messages are acknowledged as they arrive
+            // never looks full.
             self.await_transit(window, GROWTH_CHECK_INTERVAL).await?;
             self.next_growth_check = Instant::now() + GROWTH_CHECK_INTERVAL;
         }
@@ -486,10 +503,12 @@ impl RabbitReceiver {
         Ok(())
     }
 
-    /// Returns `true` if a listener that was fast has become slow, and should let other processes have its messages.
-    /// RabbitMQ counts that as a return, so it happens only once to each message.
+    /// Returns `true` if a listener that was fast has become slow, and should let other processes
+    /// have its messages. RabbitMQ counts that as a return, so it happens only once to each
+    /// message.
     fn holds_too_many(&self, window: &Window<Unacked>) -> bool {
-        // RabbitMQ 3 can requeue at the back, which would change the order of a queue's only worker.
+        // RabbitMQ 3 can requeue at the back, which would change the order of a queue's only
+        // worker.
         let has_other_consumers =
             self.queue_consumers.load(Ordering::Relaxed) as usize > self.reader.consumers().max(1);
         let may_reorder = !self.subscription.is_ordered || has_other_consumers;
@@ -513,7 +532,8 @@ impl RabbitReceiver {
         self.warn_at = None;
         self.is_advancing = window.prefetch() > 0;
         if self.reader.consumers() > 1 {
-            // The measurement may include consumers that end now, which would then pass for another process's.
+            // The measurement may include consumers that end now, which would then pass for another
+            // process's.
             self.queue_consumers.store(0, Ordering::Relaxed);
         }
         let is_oversized = usize::from(self.reader.prefetch())
@@ -533,8 +553,8 @@ impl RabbitReceiver {
         self.reader.settle(&tags, disposition, prefetch).await
     }
 
-    /// Reports a single active consumer that cannot receive until it settles a message. This is not an error, because
-    /// the application may be about to commit.
+    /// Reports a single active consumer that cannot receive until it settles a message. This is not
+    /// an error, because the application may be about to commit.
     fn warn_if_stalled(&mut self, window: &Window<Unacked>) {
         let is_working = window.is_reserved() && window.has_runnable_messages();
         let is_stalled = self.is_fixed
@@ -558,7 +578,8 @@ impl RabbitReceiver {
         }
     }
 
-    /// Returns `true` if a local consumer could take a message, but RabbitMQ will send none unless asked.
+    /// Returns `true` if a local consumer could take a message, but RabbitMQ will send none unless
+    /// asked.
     fn needs_request(&self, window: &Window<Unacked>) -> bool {
         if self.replies.is_some() || matches!(self.returns.fetch_mode, FetchMode::Isolating(_)) {
             return false;
@@ -570,14 +591,16 @@ impl RabbitReceiver {
         if !self.is_fixed || size == 0 {
             return true;
         }
-        // A listener fetches extra messages only for the part of its window that waiting retries occupy.
+        // A listener fetches extra messages only for the part of its window that waiting retries
+        // occupy.
         let has_its_share = window.is_reserved()
             && window.has_runnable_messages()
             && window.len() >= size + window.failed_and_waiting().count();
         !self.reader.refuses_get && self.poll_at.is_none() && !has_its_share
     }
 
-    /// Starts an AMQP consumer or, if the prefetch window is full, fetches one message from beyond it.
+    /// Starts an AMQP consumer or, if the prefetch window is full, fetches one message from beyond
+    /// it.
     async fn request(&mut self, window: &mut Window<Unacked>) -> lapin::Result<Supply> {
         let prefetch = self.prefetch(window);
         if self.returns.fetch_mode == FetchMode::Single {
@@ -611,8 +634,8 @@ impl RabbitReceiver {
             Fetched::Empty => supply = Supply::Empty,
             Fetched::SingleActiveConsumer if self.is_fixed => supply = Supply::Empty,
             Fetched::SingleActiveConsumer => {
-                // Only a replacement of the full consumer can receive more. A node failure does requeue the
-                // messages of such a queue's cancelled consumers.
+                // Only a replacement of the full consumer can receive more. A node failure does
+                // requeue the messages of such a queue's cancelled consumers.
                 for delivery in self.reader.cancel_consumers().await? {
                     self.accept(delivery, window);
                 }
@@ -622,13 +645,14 @@ impl RabbitReceiver {
                 }
             }
         }
-        // Workers have been added. A single local consumer gets no second AMQP consumer, because the deliveries to
-        // the two would be out of order.
+        // Workers have been added. A single local consumer gets no second AMQP consumer, because
+        // the deliveries to the two would be out of order.
         if prefetch > self.reader.prefetch()
             && window.has_competing_consumers()
             && window.has_demand()
         {
-            // A new consumer covers at least half of the missing prefetch, so that the consumers stay few.
+            // A new consumer covers at least half of the missing prefetch, so that the consumers
+            // stay few.
             let missing = prefetch - self.reader.prefetch();
             self.reader
                 .add_consumer(room(window).clamp(missing / 2, missing))
@@ -670,7 +694,8 @@ impl RabbitReceiver {
             .on_arrival(&self.subscription.destination, count);
         let mut incoming = self.incoming(Some(tag), delivery);
         if self.subscription.redelivery.listener.is_none() {
-            // A consumer may be opened for each receive, so nothing else remembers that its message has failed.
+            // A consumer may be opened for each receive, so nothing else remembers that its message
+            // has failed.
             incoming.requeues = count;
         }
         // The receiver detects crashes itself, so the kit must not estimate them too.
@@ -737,12 +762,14 @@ fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
     message
 }
 
-/// Returns how many messages the workers can take now. It is at least 1, because a prefetch count of 0 has no limit.
+/// Returns how many messages the workers can take now. It is at least 1, because a prefetch count
+/// of 0 has no limit.
 fn room(window: &Window<Unacked>) -> u16 {
     window.room().max(1).try_into().unwrap_or(u16::MAX)
 }
 
-/// Reports the number of ready messages and of consumers. Uses a channel of its own, because a failed request closes it.
+/// Reports the number of ready messages and of consumers. Uses a channel of its own, because a
+/// failed request closes it.
 async fn measure_lag(
     connection: Arc<Connection>,
     queue: ShortString,

@@ -1,13 +1,15 @@
 //! Receives the messages of one queue, within a fixed prefetch window and beyond it.
 //!
-//! When a node fails, a quorum queue requeues the messages of that node's consumers, except for consumers that
-//! had been cancelled. Their messages stay unavailable until the node returns. The reader therefore avoids
-//! cancelling a consumer while its messages are being processed. It uses two channels:
+//! When a node fails, a quorum queue requeues the messages of that node's consumers, except for
+//! consumers that had been cancelled. Their messages stay unavailable until the node returns. The
+//! reader therefore avoids cancelling a consumer while its messages are being processed. It uses
+//! two channels:
 //!
 //! - The *window* channel has consumers with a fixed prefetch count. Closing it stops them.
-//! - The *pull* channel fetches single messages with `basic.get`, for pull consumers and when the window is full
-//!   of uncommitted or delayed messages. If the queue is empty, a consumer with a prefetch count of 1 waits for
-//!   the next message. That consumer is cancelled just before its message is settled.
+//! - The *pull* channel fetches single messages with `basic.get`, for pull consumers and when the
+//!   window is full of uncommitted or delayed messages. If the queue is empty, a consumer with a
+//!   prefetch count of 1 waits for the next message. That consumer is cancelled just before its
+//!   message is settled.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -31,13 +33,14 @@ use crate::message::requeue_count;
 /// How long to wait for the messages that are in transit.
 pub(super) const TRANSIT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum number of consumers that are kept only because their message waits for a retry. Each is a burden on the queue.
+/// The maximum number of consumers that are kept only because their message waits for a retry. Each
+/// is a burden on the queue.
 const MAX_SERVED_CONSUMERS: usize = 1_000;
-/// The maximum number of consumers that collect returned messages. RabbitMQ 3 requeues the messages of up to 32 consumers
-/// in order.
+/// The maximum number of consumers that collect returned messages. RabbitMQ 3 requeues the messages
+/// of up to 32 consumers in order.
 const MAX_COLLECTORS: usize = 28;
-/// The largest prefetch count of a consumer that collects returned messages, which bounds the new messages that the last
-/// one takes.
+/// The largest prefetch count of a consumer that collects returned messages, which bounds the new
+/// messages that the last one takes.
 const MAX_COLLECTOR_PREFETCH: u16 = 32;
 
 /// The identity of an unacknowledged delivery.
@@ -51,14 +54,16 @@ pub(super) struct Tag {
 pub(super) enum Fetched {
     Message(Box<(Tag, Delivery)>),
     Empty,
-    /// The queue is a quorum queue with `x-single-active-consumer`, which does not support `basic.get`.
+    /// The queue is a quorum queue with `x-single-active-consumer`, which does not support
+    /// `basic.get`.
     SingleActiveConsumer,
 }
 
 pub(super) struct QueueReader {
     window_channel: QueueChannel,
     window: Window,
-    /// The consumers of earlier windows. They are full, and are cancelled just before one of their messages is settled.
+    /// The consumers of earlier windows. They are full, and are cancelled just before one of their
+    /// messages is settled.
     retired: Vec<Consumer>,
     /// The last delivery tag that the `retired` consumers have had.
     retired_until: u64,
@@ -69,8 +74,8 @@ pub(super) struct QueueReader {
     served: HashMap<u64, Consumer>,
     /// Whether the queue is known to answer [`Self::get`] with [`Fetched::SingleActiveConsumer`].
     pub(super) refuses_get: bool,
-    /// How often the latest delivery had been returned. If it had been returned at all, further returned messages may be
-    /// in the queue.
+    /// How often the latest delivery had been returned. If it had been returned at all, further
+    /// returned messages may be in the queue.
     latest_returns: u32,
 }
 
@@ -110,7 +115,8 @@ impl QueueReader {
         self.window.prefetch
     }
 
-    /// Returns `true` if no consumer has room for a message, so that none can be on its way from RabbitMQ.
+    /// Returns `true` if no consumer has room for a message, so that none can be on its way from
+    /// RabbitMQ.
     pub(super) fn is_full(&self) -> bool {
         self.waiting.is_none() && self.window.unacked >= self.window.prefetch.into()
     }
@@ -120,7 +126,8 @@ impl QueueReader {
         self.window_channel.unacked() + self.pull_channel.unacked() == 0
     }
 
-    /// Returns `true` if RabbitMQ may be holding acks back. [`Self::release`] and [`Self::close`] make it send them.
+    /// Returns `true` if RabbitMQ may be holding acks back. [`Self::release`] and [`Self::close`]
+    /// make it send them.
     pub(super) fn may_hold_acks(&self) -> bool {
         self.window_channel.may_hold_acks() || self.pull_channel.may_hold_acks()
     }
@@ -175,18 +182,21 @@ impl QueueReader {
         Ok(())
     }
 
-    /// Ends a full window, so that another one can follow it. Nothing is in transit that the new one could overtake.
+    /// Ends a full window, so that another one can follow it. Nothing is in transit that the new
+    /// one could overtake.
     pub(super) fn retire_window(&mut self) {
         self.retired.extend(take(&mut self.window).consumers);
         self.retired_until = self.window_channel.last_tag();
     }
 
-    /// Returns `true` if the queue may have returned messages, and they have had fewer than `affordable` returns.
+    /// Returns `true` if the queue may have returned messages, and they have had fewer than
+    /// `affordable` returns.
     pub(super) fn may_collect(&self, affordable: u32) -> bool {
         (1..affordable).contains(&self.latest_returns)
     }
 
-    /// Takes the rest of the returned messages. A quorum queue would put those that the reader holds behind them.
+    /// Takes the rest of the returned messages. A quorum queue would put those that the reader
+    /// holds behind them.
     ///
     /// Only a first delivery shows where they end, so this fills one small window after the other.
     pub(super) async fn collect_returned(
@@ -243,7 +253,8 @@ impl QueueReader {
                 Err(error) if !matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => {
                     return Err(error);
                 }
-                // RabbitMQ has closed the channel. It had no messages, because this was its first request.
+                // RabbitMQ has closed the channel. It had no messages, because this was its first
+                // request.
                 Err(_) => self.pull_channel.close().await?,
             }
             self.refuses_get = true;
@@ -261,7 +272,8 @@ impl QueueReader {
         Ok(())
     }
 
-    /// Withdraws the request of [`Self::wait_for_message`], and requeues its message if that is in transit.
+    /// Withdraws the request of [`Self::wait_for_message`], and requeues its message if that is in
+    /// transit.
     pub(super) async fn stop_waiting(&mut self) -> Result<()> {
         match self.waiting.take() {
             Some(consumer) => cancel_and_requeue_unread(&mut self.pull_channel, consumer).await,
@@ -269,8 +281,9 @@ impl QueueReader {
         }
     }
 
-    /// Waits for the next delivery that is in transit to a consumer. Returns `None` if the consumers are full, if
-    /// the queue is empty, or at `deadline`. A non-empty queue may be reserved for another process's consumer.
+    /// Waits for the next delivery that is in transit to a consumer. Returns `None` if the
+    /// consumers are full, if the queue is empty, or at `deadline`. A non-empty queue may be
+    /// reserved for another process's consumer.
     pub(super) async fn next_in_transit(
         &mut self,
         deadline: Instant,
@@ -297,8 +310,8 @@ impl QueueReader {
         }
     }
 
-    /// Settles `tags`. If that empties a full window whose size is not `prefetch`, ends the window instead of
-    /// letting RabbitMQ refill it.
+    /// Settles `tags`. If that empties a full window whose size is not `prefetch`, ends the window
+    /// instead of letting RabbitMQ refill it.
     pub(super) async fn settle(
         &mut self,
         tags: &[Tag],
@@ -311,9 +324,11 @@ impl QueueReader {
         if prefetched.is_empty() {
             return Ok(());
         }
-        // A waiting consumer would compete with the window, and their deliveries could be out of order.
+        // A waiting consumer would compete with the window, and their deliveries could be out of
+        // order.
         self.stop_waiting().await?;
-        // A window with room can have messages in transit, which a cancel would requeue ahead of the unread ones.
+        // A window with room can have messages in transit, which a cancel would requeue ahead of
+        // the unread ones.
         let is_obsolete = prefetch != self.window.prefetch && self.is_full();
         if is_obsolete && prefetched.len() == self.window_channel.unacked() {
             self.retire_window();
@@ -331,7 +346,8 @@ impl QueueReader {
         self.window_channel.settle(prefetched, disposition).await
     }
 
-    /// Ends the prefetch window, and requeues `tags` and the messages in transit in their order of arrival.
+    /// Ends the prefetch window, and requeues `tags` and the messages in transit in their order of
+    /// arrival.
     pub(super) async fn release(&mut self, mut tags: Vec<Tag>) -> Result<()> {
         let deadline = Instant::now() + TRANSIT_TIMEOUT;
         let is_whole_window =
@@ -339,15 +355,16 @@ impl QueueReader {
         if is_whole_window && !self.pull_channel.may_hold_acks() {
             return self.close_window(deadline).await;
         }
-        // Closing the channel would requeue messages that the application holds, or put them ahead of pulled
-        // messages. A cancel requeues the messages in transit first, so wait for them.
+        // Closing the channel would requeue messages that the application holds, or put them ahead
+        // of pulled messages. A cancel requeues the messages in transit first, so wait for them.
         self.stop_waiting().await?;
         while let Some((tag, _)) = self.next_in_transit(deadline).await? {
             tags.push(tag);
         }
         tags.extend(self.cancel_window().await?.into_iter().map(|(tag, _)| tag));
         if self.pull_channel.may_hold_acks() {
-            // Any request flushes the acks. After the requeues, it would take the oldest message and put it last.
+            // Any request flushes the acks. After the requeues, it would take the oldest message
+            // and put it last.
             self.wait_for_message().await?;
             tags.extend(self.next_in_transit(deadline).await?.map(|(tag, _)| tag));
             self.stop_waiting().await?;
@@ -369,11 +386,13 @@ impl QueueReader {
     /// Closes the window channel, which requeues its messages in order.
     async fn close_window(&mut self, deadline: Instant) -> Result<()> {
         if self.window_channel.may_hold_acks() && self.window.prefetch > 0 {
-            // Let the acks refill the window first, so that flushing them cannot take a message out of order.
+            // Let the acks refill the window first, so that flushing them cannot take a message out
+            // of order.
             self.stop_waiting().await?;
             while self.next_in_transit(deadline).await?.is_some() {}
             if self.is_full() && self.window.start == 0 {
-                // Only a processed ack makes room for a message, and the channel has had no other consumers.
+                // Only a processed ack makes room for a message, and the channel has had no other
+                // consumers.
                 self.window_channel.confirm_acks();
             }
         }
@@ -383,7 +402,8 @@ impl QueueReader {
         Ok(())
     }
 
-    /// Cancels the window's consumers and the served consumers, and returns the window's unread deliveries.
+    /// Cancels the window's consumers and the served consumers, and returns the window's unread
+    /// deliveries.
     pub(super) async fn cancel_consumers(&mut self) -> Result<Vec<(Tag, Delivery)>> {
         self.cancel_served(&self.served.keys().copied().collect::<Vec<_>>())
             .await?;
@@ -403,7 +423,8 @@ impl QueueReader {
             .collect())
     }
 
-    /// Cancels the consumers that received `tags`, so that settling these messages does not fetch more.
+    /// Cancels the consumers that received `tags`, so that settling these messages does not fetch
+    /// more.
     async fn cancel_served(&mut self, tags: &[u64]) -> Result<()> {
         for tag in tags {
             if let Some(consumer) = self.served.remove(tag) {
@@ -461,8 +482,8 @@ fn split(tags: &[Tag]) -> (Vec<u64>, Vec<u64>) {
     (pulled, prefetched)
 }
 
-/// Cancels `consumer`. Its unread deliveries are not handed to the application, because a node failure would not
-/// requeue them.
+/// Cancels `consumer`. Its unread deliveries are not handed to the application, because a node
+/// failure would not requeue them.
 async fn cancel_and_requeue_unread(channel: &mut QueueChannel, consumer: Consumer) -> Result<()> {
     let unread = channel.cancel(consumer).await?;
     channel

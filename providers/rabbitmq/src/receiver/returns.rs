@@ -1,8 +1,10 @@
-//! Uses the number of times that RabbitMQ has taken a message back to find the messages that crash the process.
+//! Uses the number of times that RabbitMQ has taken a message back to find the messages that crash
+//! the process.
 //!
-//! A quorum queue counts a crash, a deployment and a lost connection alike, against every message that the process held.
-//! At its delivery limit, which a policy can hide, it drops the message. So a listener starts with one message, and
-//! asks for more only when it has one that is not suspected of crashing the process.
+//! A quorum queue counts a crash, a deployment and a lost connection alike, against every message
+//! that the process held. At its delivery limit, which a policy can hide, it drops the message. So
+//! a listener starts with one message, and asks for more only when it has one that is not suspected
+//! of crashing the process.
 
 use std::mem::take;
 use std::time::Duration;
@@ -14,24 +16,27 @@ use tokio::time::Instant;
 
 use crate::queue_settings::{Kind, Origin, QueueSettings};
 
-/// The number of returns that makes a message a suspect, that is, a possible cause of crashes. Any deployment explains the
-/// first return.
+/// The number of returns that makes a message a suspect, that is, a possible cause of crashes. Any
+/// deployment explains the first return.
 const SUSPECT_RETURNS: u32 = 2;
-/// How long a new suspect runs alone. Each further return doubles it, which finds a late crash too, while a long job that
-/// deployments have interrupted does not keep the other workers idle.
+/// How long a new suspect runs alone. Each further return doubles it, which finds a late crash too,
+/// while a long job that deployments have interrupted does not keep the other workers idle.
 const FIRST_ISOLATION: Duration = Duration::from_secs(2);
 const MAX_ISOLATION: Duration = Duration::from_secs(600);
-/// How long a listener runs suspected messages one at a time, provided that it has run one for each worker by then. A
-/// crash has one of the oldest messages as its cause, whereas restarts during an outage make the whole backlog suspect.
+/// How long a listener runs suspected messages one at a time, provided that it has run one for each
+/// worker by then. A crash has one of the oldest messages as its cause, whereas restarts during an
+/// outage make the whole backlog suspect.
 const ISOLATION_PHASE: Duration = Duration::from_secs(5);
-/// The number of returns at which a message of a foreign queue is dead-lettered. By default, RabbitMQ 4 drops it after 20.
+/// The number of returns at which a message of a foreign queue is dead-lettered. By default,
+/// RabbitMQ 4 drops it after 20.
 const MAX_FOREIGN_RETURNS: u32 = 15;
-/// The further returns that are allowed behind a message that was dead-lettered, because that message has probably caused them.
+/// The further returns that are allowed behind a message that was dead-lettered, because that
+/// message has probably caused them.
 const FOLLOWER_MARGIN: u32 = 3;
 /// How far the returns may exceed the redelivery limit in a queue that has no delivery limit.
 const OWN_MARGIN: u32 = 20;
-/// The delivery limit that is assumed if a foreign queue does not reveal its own. The returns that keep messages in order
-/// must stay below it.
+/// The delivery limit that is assumed if a foreign queue does not reveal its own. The returns that
+/// keep messages in order must stay below it.
 const ASSUMED_LIMIT: u32 = 5;
 
 /// How a receiver asks for messages.
@@ -39,7 +44,8 @@ const ASSUMED_LIMIT: u32 = 5;
 pub(super) enum FetchMode {
     /// The receiver asks for one message at a time.
     Single,
-    /// The receiver asks for no messages while a suspected message runs, but at most until this time.
+    /// The receiver asks for no messages while a suspected message runs, but at most until this
+    /// time.
     Isolating(Instant),
     Prefetching,
 }
@@ -48,7 +54,8 @@ pub(super) struct Returns {
     pub(super) fetch_mode: FetchMode,
     policy: RedeliveryPolicy,
     queue: QueueSettings,
-    /// The number of returns at which a message of a foreign queue is considered to be the cause of those returns.
+    /// The number of returns at which a message of a foreign queue is considered to be the cause of
+    /// those returns.
     dead_letter_threshold: u32,
     has_given_up: bool,
     /// The minimum number of further suspected messages that must run alone.
@@ -111,7 +118,8 @@ impl Returns {
             .is_some_and(|limit| limit <= MAX_FOREIGN_RETURNS)
     }
 
-    /// Returns whether the queue has been declared without a delivery limit, and no policy is known to set one.
+    /// Returns whether the queue has been declared without a delivery limit, and no policy is known
+    /// to set one.
     pub(super) fn are_free(&self) -> bool {
         self.queue.origin == Origin::Provider && !self.has_low_limit()
     }
@@ -158,7 +166,8 @@ impl Returns {
         self.fetch_mode = FetchMode::Isolating(Instant::now() + time.min(MAX_ISOLATION));
     }
 
-    /// Returns the cause if a message that has been returned `count` times is to be dead-lettered without another run.
+    /// Returns the cause if a message that has been returned `count` times is to be dead-lettered
+    /// without another run.
     pub(super) fn give_up(&mut self, count: u32) -> Option<String> {
         let blamed = if self.has_given_up {
             count.saturating_sub(FOLLOWER_MARGIN)

@@ -48,8 +48,8 @@ impl Harness {
         )
     }
 
-    /// Submits a subscribe request in session 1 for the durable subscription named `d`. `number` is the
-    /// consumer's `SubscriptionId`.
+    /// Submits a subscribe request in session 1 for the durable subscription named `d`. `number` is
+    /// the consumer's `SubscriptionId`.
     fn submit_durable(
         &mut self,
         connection: ConnectionKey,

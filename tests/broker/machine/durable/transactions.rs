@@ -70,8 +70,8 @@ fn row(stored: u64) -> RecoveredMessage {
     }
 }
 
-/// Returns recovered state with one subscription, two messages, and a prepared transaction that acknowledges
-/// the first message and sends a third.
+/// Returns recovered state with one subscription, two messages, and a prepared transaction that
+/// acknowledges the first message and sends a third.
 fn recovered() -> Recovered {
     let subscription = SubscriptionName {
         client_id: "c".into(),

@@ -40,8 +40,8 @@ pub(crate) fn poison() -> AckKind {
 }
 
 impl Harness {
-    /// Submits an admin request that selects messages by applying `filter` to their sequence numbers. The
-    /// result is stored in `admin_results`.
+    /// Submits an admin request that selects messages by applying `filter` to their sequence
+    /// numbers. The result is stored in `admin_results`.
     pub(crate) fn submit_admin(
         &mut self,
         queue: &Destination,
@@ -78,8 +78,8 @@ impl Harness {
         request_id
     }
 
-    /// Runs an admin request on the messages whose sequence number matches `filter`, and returns its result.
-    /// Panics unless the request completes immediately.
+    /// Runs an admin request on the messages whose sequence number matches `filter`, and returns
+    /// its result. Panics unless the request completes immediately.
     #[track_caller]
     pub(crate) fn run_admin(
         &mut self,
@@ -128,7 +128,8 @@ impl Harness {
         self.connect_as(None)
     }
 
-    /// Opens a connection with the given client id, then creates a session and a producer, each with id 1.
+    /// Opens a connection with the given client id, then creates a session and a producer, each
+    /// with id 1.
     pub(crate) fn connect_as(&mut self, client_id: Option<&str>) -> ConnectionKey {
         self.last_connection += 1;
         let connection = ConnectionKey(self.last_connection);

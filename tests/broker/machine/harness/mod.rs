@@ -1,5 +1,6 @@
-//! Test harness for the broker state machine, with a pausable fake store, per-consumer inboxes and a manual
-//! clock. After each step, it checks that every destination's statistics account for all of its messages.
+//! Test harness for the broker state machine, with a pausable fake store, per-consumer inboxes and
+//! a manual clock. After each step, it checks that every destination's statistics account for all
+//! of its messages.
 
 mod commands;
 
@@ -45,12 +46,14 @@ pub(crate) struct Harness {
     pub(crate) skew_millis: i64,
     /// Batches that the store has not completed.
     pub(crate) pending_batches: VecDeque<BatchId>,
-    /// One flag per entry in `pending_batches`: `true` if the batch moves a message between destinations.
-    /// Moves are tracked because a full store accepts or rejects them independently of sends.
+    /// One flag per entry in `pending_batches`: `true` if the batch moves a message between
+    /// destinations. Moves are tracked because a full store accepts or rejects them independently
+    /// of sends.
     moves: VecDeque<bool>,
     /// All operations submitted to the store.
     pub(crate) operations: Vec<StoreOperation>,
-    /// The length of `operations` after each batch. A crash can leave any of these prefixes in the store.
+    /// The length of `operations` after each batch. A crash can leave any of these prefixes in the
+    /// store.
     pub(crate) batch_ends: Vec<usize>,
     /// Whether batches wait for [`Harness::complete_batch`] instead of completing immediately.
     pub(crate) store_paused: bool,
@@ -67,23 +70,25 @@ pub(crate) struct Harness {
     pub(crate) warnings: Vec<FlowWarning>,
     pub(crate) discards: Vec<Discard>,
     pub(crate) quarantined: Vec<QuarantinedMessage>,
-    /// The destination events and prefetch events that the broker emitted, each with the connection that it
-    /// was sent to.
+    /// The destination events and prefetch events that the broker emitted, each with the connection
+    /// that it was sent to.
     pub(crate) events: Vec<(ConnectionKey, Event)>,
-    /// The browsers that reached the end of their queue, each with the number of messages in its inbox at
-    /// that moment.
+    /// The browsers that reached the end of their queue, each with the number of messages in its
+    /// inbox at that moment.
     pub(crate) browse_ends: Vec<(Consumer, usize)>,
-    /// The slow-consumer events that the broker emitted, each with the connection that it was sent to.
+    /// The slow-consumer events that the broker emitted, each with the connection that it was sent
+    /// to.
     pub(crate) slow_consumers: Vec<(ConnectionKey, Event)>,
     pub(crate) admin_results: Vec<(RequestId, Result<Managed, ProviderError>)>,
-    /// The bitmaps of dispatched messages that the broker has saved, keyed by the store slot that holds each.
-    /// Saving to a slot overwrites its previous bitmap.
+    /// The bitmaps of dispatched messages that the broker has saved, keyed by the store slot that
+    /// holds each. Saving to a slot overwrites its previous bitmap.
     pub(crate) marks: BTreeMap<u32, DispatchMark>,
-    /// All writes to the store's log of delivery attempts, in order. Each entry holds a consumer's slot in
-    /// that log and the new value, where `None` clears the slot.
+    /// All writes to the store's log of delivery attempts, in order. Each entry holds a consumer's
+    /// slot in that log and the new value, where `None` clears the slot.
     pub(crate) attempts: Vec<(AttemptSlot, Option<Attempt>)>,
-    /// Whether each step checks the counters of every destination and subscription. A test that creates
-    /// thousands of them turns this off during its setup, which would otherwise take quadratic time.
+    /// Whether each step checks the counters of every destination and subscription. A test that
+    /// creates thousands of them turns this off during its setup, which would otherwise take
+    /// quadratic time.
     pub(crate) checks_counters: bool,
     outcomes: BTreeMap<RequestId, Outcome>,
     inboxes: BTreeMap<(ConnectionKey, SubscriptionId), Vec<Dispatch>>,
@@ -251,7 +256,8 @@ impl Harness {
         }
     }
 
-    /// Returns the sequence numbers of all messages submitted to the store for appending, including retries.
+    /// Returns the sequence numbers of all messages submitted to the store for appending, including
+    /// retries.
     pub(crate) fn appended(&self) -> Vec<u64> {
         let sequence = |operation: &StoreOperation| match operation {
             StoreOperation::Append { message, .. } => {
@@ -279,8 +285,8 @@ impl Harness {
             })
     }
 
-    /// Simulates a store scan of `range`. Supports only non-transacted sends. Unlike a real store, it also
-    /// returns messages that have been removed.
+    /// Simulates a store scan of `range`. Supports only non-transacted sends. Unlike a real store,
+    /// it also returns messages that have been removed.
     pub(crate) fn scan(&self, range: &ScanRange) -> Vec<RecoveredMessage> {
         let appended = self
             .operations
@@ -371,8 +377,8 @@ impl Harness {
         self.moves.front() == Some(&true)
     }
 
-    /// Advances the clock. Sends `Input::Tick` at every wakeup time that the state machine requests along the
-    /// way.
+    /// Advances the clock. Sends `Input::Tick` at every wakeup time that the state machine requests
+    /// along the way.
     pub(crate) fn advance(&mut self, by: Duration) {
         let end = self.now.saturating_add(by);
         while let Some(wake_at) = self.wake_at.filter(|wake_at| *wake_at <= end) {

@@ -1,4 +1,5 @@
-//! Runs the examples of the chapter on evolving a payload. They are tests, which rustdoc does not run.
+//! Runs the examples of the chapter on evolving a payload. They are tests, which rustdoc does not
+//! run.
 
 #![allow(
     clippy::unused_async,

@@ -1,4 +1,5 @@
-//! Runs a scenario: injects its faults, moves the clock, consumes the outputs and answers the requests.
+//! Runs a scenario: injects its faults, moves the clock, consumes the outputs and answers the
+//! requests.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use super::handler::follow_script;
 use super::history::History;
 use super::scenario::{Interruption, Scenario, Script};
 
-/// How long the outputs stay unconsumed after a pause or a stop has begun. It exceeds the send timeout.
+/// How long the outputs stay unconsumed after a pause or a stop has begun. It exceeds the send
+/// timeout.
 const SUSPENSION_TICKS: u64 = 5;
 
 pub(super) async fn run(app: TestApp, scenario: &Scenario) -> History {
@@ -103,7 +105,8 @@ impl Driver {
         }
     }
 
-    /// Stops the application. After `ticks`, consumes the outputs that its handlers may be waiting for.
+    /// Stops the application. After `ticks`, consumes the outputs that its handlers may be waiting
+    /// for.
     async fn stop(&self, app: RunningTestApp, ticks: u64) -> RunningTestApp {
         let stopping = tokio::spawn(app.stop());
         self.tick(ticks).await;
@@ -115,7 +118,8 @@ impl Driver {
         self.broker.counts(&queue(name)).unwrap_or_default().pending == 0
     }
 
-    /// Lets `ticks` seconds pass on the broker's clock, and gives the listener a moment to react to each.
+    /// Lets `ticks` seconds pass on the broker's clock, and gives the listener a moment to react to
+    /// each.
     async fn tick(&self, ticks: u64) {
         for _ in 0..ticks {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -123,7 +127,8 @@ impl Driver {
         }
     }
 
-    /// Leaves the outputs unconsumed until none has arrived for `ticks`, or the listener has finished.
+    /// Leaves the outputs unconsumed until none has arrived for `ticks`, or the listener has
+    /// finished.
     async fn stall(&self, ticks: u64) {
         let enqueued = || {
             self.broker

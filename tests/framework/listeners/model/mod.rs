@@ -1,8 +1,8 @@
-//! Runs generated listeners through full destinations, pauses, stops and lost connections, and checks what happened
-//! against the rules of `docs/acknowledgement.md`.
+//! Runs generated listeners through full destinations, pauses, stops and lost connections, and
+//! checks what happened against the rules of `docs/acknowledgement.md`.
 //!
-//! `CORRIERE_SEED` sets the first seed, and `CORRIERE_CASES` the number of scenarios for each transport. A seed
-//! determines the scenario but not its timing. The rules hold for every timing.
+//! `CORRIERE_SEED` sets the first seed, and `CORRIERE_CASES` the number of scenarios for each
+//! transport. A seed determines the scenario but not its timing. The rules hold for every timing.
 
 mod driver;
 mod handler;

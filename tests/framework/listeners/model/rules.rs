@@ -14,15 +14,16 @@ pub(super) fn check(scenario: &Scenario, history: &History) -> Verdict {
         }
     }
     check_output_order(scenario, history)?;
-    // A worker that has lost its connection can still be in a handler while another one takes over its group.
+    // A worker that has lost its connection can still be in a handler while another one takes over
+    // its group.
     if scenario.has_one_worker() || !scenario.loses_connections() {
         check_call_order(scenario, history)?;
     }
     Ok(())
 }
 
-/// Only a message's own failures use up its attempts. The broker cannot tell a lost connection from a crash, so each
-/// may count once.
+/// Only a message's own failures use up its attempts. The broker cannot tell a lost connection from
+/// a crash, so each may count once.
 fn check_attempts(scenario: &Scenario, history: &History, message: usize) -> Verdict {
     let mut failures = scenario.lost_connections();
     for call in history.calls_of(message) {
@@ -98,7 +99,8 @@ fn check_output_order(scenario: &Scenario, history: &History) -> Verdict {
     Ok(())
 }
 
-/// If a handler runs again, so do those of the later messages. State that they overwrite thus ends up current.
+/// If a handler runs again, so do those of the later messages. State that they overwrite thus ends
+/// up current.
 fn check_call_order(scenario: &Scenario, history: &History) -> Verdict {
     let last_call = |message| {
         history

@@ -127,11 +127,13 @@ impl Scenario {
         }
         scenario.faults.sort_by_key(|(calls, _)| *calls);
 
-        // Only groups have an order among consumers, and a lost consumer can briefly coexist with its successor.
+        // Only groups have an order among consumers, and a lost consumer can briefly coexist with
+        // its successor.
         let has_groups =
             !scenario.has_one_worker() || scenario.loses_connections() || random.one_in(2);
         let groups = random.between(1, 3);
-        // Each scenario omits most behaviours, because one that drains the pipeline would hide the others.
+        // Each scenario omits most behaviours, because one that drains the pipeline would hide the
+        // others.
         let actions = [
             Action::Yield,
             Action::Forward,
@@ -176,8 +178,8 @@ impl Scenario {
         scenario
     }
 
-    /// Generates healthy messages for one worker, which is paused or stopped while its target is full. No group
-    /// protects their order. [`Self::generate`] rarely combines all of this.
+    /// Generates healthy messages for one worker, which is paused or stopped while its target is
+    /// full. No group protects their order. [`Self::generate`] rarely combines all of this.
     pub(super) fn generate_back_pressure(seed: u64) -> Self {
         let random = &mut Random::new(seed);
         let mut scenario = Self {
@@ -232,7 +234,8 @@ impl Scenario {
         if self.scripts.iter().all(|script| script.group.is_some()) {
             return "1s";
         }
-        // An ungrouped message's own failure holds back later messages only while the consumer stays open.
+        // An ungrouped message's own failure holds back later messages only while the consumer
+        // stays open.
         let keeps_consumer = self.has_one_worker()
             && self
                 .faults

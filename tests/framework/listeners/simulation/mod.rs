@@ -1,8 +1,9 @@
-//! Runs the container's real settlement machine against a simulated provider, and checks the rules of
-//! `docs/acknowledgement.md` on the trace.
+//! Runs the container's real settlement machine against a simulated provider, and checks the rules
+//! of `docs/acknowledgement.md` on the trace.
 //!
-//! There are no threads and no clock. A seed determines the scenario and all of its timing, so it reproduces a failure
-//! exactly. `CORRIERE_SEED` sets the first seed, and `CORRIERE_CASES` the number of cases in tens.
+//! There are no threads and no clock. A seed determines the scenario and all of its timing, so it
+//! reproduces a failure exactly. `CORRIERE_SEED` sets the first seed, and `CORRIERE_CASES` the
+//! number of cases in tens.
 
 mod provider;
 mod rules;

@@ -1,4 +1,5 @@
-//! A broker with one queue, one consumer and one target for all outputs. It counts attempts with the real rule.
+//! A broker with one queue, one consumer and one target for all outputs. It counts attempts with
+//! the real rule.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -225,7 +226,8 @@ impl<'a> Provider<'a> {
         (0..self.messages.len()).filter(is_delivered).collect()
     }
 
-    /// Returns the unsettled messages with a flag. If the process `has_crashed`, the recorded attempts count.
+    /// Returns the unsettled messages with a flag. If the process `has_crashed`, the recorded
+    /// attempts count.
     pub(super) fn disconnect(&mut self, has_crashed: bool) {
         for message in self.delivered() {
             let counts = has_crashed

@@ -65,7 +65,8 @@ struct Call {
     retained_bytes: usize,
     must_be_alone: bool,
     has_committed_participant: bool,
-    /// Whether something has happened since the call began that can justify running its handler again.
+    /// Whether something has happened since the call began that can justify running its handler
+    /// again.
     is_disturbed: bool,
 }
 
@@ -141,7 +142,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Some messages settle alone, the window is bounded, and a handler that runs again sees the flag.
+    /// Some messages settle alone, the window is bounded, and a handler that runs again sees the
+    /// flag.
     fn on_called(&mut self, messages: &[usize], is_redelivered: bool, waited: Duration) -> Verdict {
         let earlier = self.window.iter().map(|call| &self.calls[*call]);
         let is_alone =
@@ -181,7 +183,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// A send outside a transaction returns only when it is confirmed. A reply comes after the handler's end.
+    /// A send outside a transaction returns only when it is confirmed. A reply comes after the
+    /// handler's end.
     fn on_produced(&mut self, output: Output, is_retained: bool) -> Verdict {
         let call = &mut self.calls[output.call];
         let may_be_retained = output.is_transacted || call.result.is_some();
@@ -193,7 +196,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// A failed handler's transacted sends are discarded, and outputs keep the order of their inputs.
+    /// A failed handler's transacted sends are discarded, and outputs keep the order of their
+    /// inputs.
     fn on_accepted(&mut self, output: Output) -> Verdict {
         let call = &mut self.calls[output.call];
         let is_discarded = output.is_transacted && call.result != Some(CallResult::Succeeded);
@@ -218,7 +222,8 @@ impl Judge<'_> {
         }
     }
 
-    /// A message is acknowledged only after its outputs and its participant, and after the earlier messages.
+    /// A message is acknowledged only after its outputs and its participant, and after the earlier
+    /// messages.
     fn on_removed(&mut self, message: usize, fate: Fate) -> Verdict {
         self.messages[message].fate = Some(fate);
         // The broker has dead-lettered it after a counted attempt, which has been checked.
@@ -251,7 +256,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Only a message's own failure costs it an attempt, and a batch's failure is nobody's. A postponed batch is not split.
+    /// Only a message's own failure costs it an attempt, and a batch's failure is nobody's. A
+    /// postponed batch is not split.
     fn on_returned(&mut self, message: usize, is_counted: bool, kind: CauseKind) -> Verdict {
         let (group, orders_ungrouped) = (
             self.scenario.scripts[message].group,
@@ -268,7 +274,8 @@ impl Judge<'_> {
         })?;
         self.messages[message].was_postponed |= kind == CauseKind::Postponed;
         let is_own = call.is_some_and(|call| call.is_at_fault() && call.messages.len() == 1);
-        // Back pressure on the message's own output flags nothing, because the broker has seen no effect.
+        // Back pressure on the message's own output flags nothing, because the broker has seen no
+        // effect.
         self.messages[message].has_succeeded =
             call.is_some_and(|call| call.is_complete() && call.messages.len() == 1);
         ensure(!is_counted || is_own, || {
@@ -322,7 +329,8 @@ impl Judge<'_> {
     fn predecessors(&self, message: usize) -> impl Iterator<Item = (usize, &Message)> {
         let Scenario { setup, scripts, .. } = self.scenario;
         let group = scripts[message].group;
-        // Without atomic commits, a rejected output can be overtaken by one that is already under way.
+        // Without atomic commits, a rejected output can be overtaken by one that is already under
+        // way.
         let is_exempt =
             !setup.has_atomic_commits && (setup.can_pipeline_outputs || setup.is_non_blocking);
         let has_order = !is_exempt && (group.is_some() || setup.orders_ungrouped);

@@ -137,7 +137,8 @@ impl Scenario {
 
 fn generate_scripts(random: &mut Random, is_batch: bool) -> Vec<Script> {
     let delay = Duration::from_millis(100);
-    // Each scenario omits most behaviours, because one that empties the window would hide the others.
+    // Each scenario omits most behaviours, because one that empties the window would hide the
+    // others.
     let operations = [
         Operation::Wait,
         Operation::Outlast,

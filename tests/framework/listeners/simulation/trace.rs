@@ -10,13 +10,15 @@ pub(super) type Trace = Vec<Event>;
 /// Messages and handler calls are numbered from 0.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Event {
-    /// The next call begins. `waited` is how long the oldest message's own send or commit has been unconfirmed.
+    /// The next call begins. `waited` is how long the oldest message's own send or commit has been
+    /// unconfirmed.
     Called {
         messages: Vec<usize>,
         is_redelivered: bool,
         waited: Duration,
     },
-    /// A handler has made a send or returned a reply. It `is_retained` unless the handler waits for the broker.
+    /// A handler has made a send or returned a reply. It `is_retained` unless the handler waits for
+    /// the broker.
     Produced {
         output: Output,
         is_retained: bool,

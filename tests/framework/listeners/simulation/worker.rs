@@ -1,4 +1,5 @@
-//! A worker that follows the machine's calling protocol. In each round, a random one of its handler and its broker acts.
+//! A worker that follows the machine's calling protocol. In each round, a random one of its handler
+//! and its broker acts.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -554,7 +555,8 @@ impl Worker<'_> {
             && run.patience.take().is_some()
         {
             if let Some(Remedy::GiveUp(_)) = self.machine.on_blocked() {
-                // The requeue follows a commit that has been submitted, and any other transaction is rolled back.
+                // The requeue follows a commit that has been submitted, and any other transaction
+                // is rolled back.
                 self.record(Event::Fault(Fault::GaveUp));
                 return;
             }

@@ -16,10 +16,11 @@ import org.apache.activemq.ActiveMQXAConnectionFactory;
 import org.springframework.jms.core.JmsTemplate;
 
 /**
- * Moves a message between two queues in a transaction with two XA branches, while the broker crashes.
+ * Moves a message between two queues in a transaction with two XA branches, while the broker
+ * crashes.
  *
- * <p>Usage: {@code java BitronixRecovery LOG_DIRECTORY}. Whenever the program prints {@code restart}, the caller
- * must kill the broker, start it again and write its URL to standard input.
+ * <p>Usage: {@code java BitronixRecovery LOG_DIRECTORY}. Whenever the program prints {@code
+ * restart}, the caller must kill the broker, start it again and write its URL to standard input.
  */
 public final class BitronixRecovery {
     private static final BufferedReader INPUT = new BufferedReader(new InputStreamReader(System.in));
@@ -56,7 +57,8 @@ public final class BitronixRecovery {
         try {
             transactions.commit();
         } catch (Exception error) {
-            // The connections are gone. The recovery below determines the outcome from the transaction log.
+            // The connections are gone. The recovery below determines the outcome from the
+            // transaction log.
         }
         pools.forEach(PoolingConnectionFactory::close);
         int inDoubt = countPrepared();

@@ -9,8 +9,8 @@ import org.apache.activemq.broker.region.policy.PolicyMap;
 import org.apache.activemq.command.ActiveMQQueue;
 
 /**
- * Runs a non-persistent ActiveMQ broker on a free local port. Prints {@code url tcp://...} and exits when
- * standard input is closed. Each line of input names a dead-letter queue to retry.
+ * Runs a non-persistent ActiveMQ broker on a free local port. Prints {@code url tcp://...} and
+ * exits when standard input is closed. Each line of input names a dead-letter queue to retry.
  */
 public final class Broker {
     public static void main(String[] arguments) throws Exception {

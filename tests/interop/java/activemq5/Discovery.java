@@ -6,9 +6,10 @@ import org.apache.activemq.broker.BrokerService;
 import org.apache.activemq.broker.TransportConnector;
 
 /**
- * Runs an ActiveMQ broker that announces itself to the group {@code activemq} and updates its failover clients.
- * Meanwhile, a client discovers a broker of the group {@code corriere} and sends it a message. Exits when
- * standard input is closed. It uses multicast, so run it only in a network namespace.
+ * Runs an ActiveMQ broker that announces itself to the group {@code activemq} and updates its
+ * failover clients.
+ * Meanwhile, a client discovers a broker of the group {@code corriere} and sends it a message.
+ * Exits when standard input is closed. It uses multicast, so run it only in a network namespace.
  */
 public final class Discovery {
     public static void main(String[] arguments) throws Exception {

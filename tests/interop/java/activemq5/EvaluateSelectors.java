@@ -8,7 +8,8 @@ import org.apache.activemq.filter.MessageEvaluationContext;
 import org.apache.activemq.selector.SelectorParser;
 
 /**
- * Evaluates selectors with ActiveMQ. Each argument is a message, written as {@code name,type,value;...}.
+ * Evaluates selectors with ActiveMQ. Each argument is a message, written as {@code
+ * name,type,value;...}.
  * Reads one selector per line and prints one line for each, with one letter per message:
  * T (true), F (false), U (unknown), I (invalid selector) or E (evaluation threw an exception).
  */

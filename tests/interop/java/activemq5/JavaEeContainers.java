@@ -30,7 +30,10 @@ import org.springframework.jms.listener.endpoint.JmsMessageEndpointManager;
 import org.springframework.transaction.jta.JtaTransactionManager;
 import org.springframework.transaction.jta.TransactionFactory;
 
-/** Runs a transacted listener with JTA and JCA. Bitronix and Spring's work manager exist only for Java EE. */
+/**
+ * Runs a transacted listener with JTA and JCA. Bitronix and Spring's work manager exist only for
+ * Java EE.
+ */
 final class JavaEeContainers {
     private JavaEeContainers() {}
 
@@ -67,7 +70,10 @@ final class JavaEeContainers {
         return pool;
     }
 
-    /** Receives through the adapter's message endpoint in XA transactions, and sends through its managed factory. */
+    /**
+     * Receives through the adapter's message endpoint in XA transactions, and sends through its
+     * managed factory.
+     */
     private static void resourceAdapter(TestContext context) throws Exception {
         ActiveMQResourceAdapter adapter = new ActiveMQResourceAdapter();
         adapter.setServerUrl(context.broker.url);
@@ -99,7 +105,10 @@ final class JavaEeContainers {
         });
     }
 
-    /** Runs a two-phase commit on one resource. Bitronix cannot be used, because it enlists only its own pools. */
+    /**
+     * Runs a two-phase commit on one resource. Bitronix cannot be used, because it enlists only its
+     * own pools.
+     */
     private static final class TwoPhaseTransactions implements TransactionFactory {
         @Override
         public Transaction createTransaction(String name, int timeout) {

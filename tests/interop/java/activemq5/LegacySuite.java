@@ -1,6 +1,8 @@
 package suite;
 
-/** Runs the core of the {@link Suite}, and the cases that need Java EE, with the ActiveMQ 5 client. */
+/**
+ * Runs the core of the {@link Suite}, and the cases that need Java EE, with the ActiveMQ 5 client.
+ */
 public final class LegacySuite {
     public static void main(String[] arguments) {
         Suite suite = new Suite();

@@ -158,7 +158,8 @@ final class OpenWireCases {
                 parts.add(name + "=" + map.getString(name.toString()));
             }
         }
-        // Corriere puts U+FFFD in the place of half a surrogate pair, and so does the client in a property.
+        // Corriere puts U+FFFD in the place of half a surrogate pair, and so does the client in a
+        // property.
         return parts.toString().replaceAll("[\\p{Cs}\ufffd]+", "\ufffd");
     }
 }

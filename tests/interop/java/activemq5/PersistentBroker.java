@@ -4,8 +4,8 @@ import org.apache.activemq.broker.region.policy.PolicyEntry;
 import org.apache.activemq.broker.region.policy.PolicyMap;
 
 /**
- * Runs ActiveMQ with KahaDB in the given directory, and optionally on the given URL. Prints its URL and exits when
- * standard input is closed.
+ * Runs ActiveMQ with KahaDB in the given directory, and optionally on the given URL. Prints its URL
+ * and exits when standard input is closed.
  */
 public final class PersistentBroker {
     public static void main(String[] arguments) throws Exception {

@@ -9,10 +9,11 @@ import javax.jms.Session;
 import org.apache.activemq.ActiveMQConnectionFactory;
 
 /**
- * A requester that uses Google's Protobuf library. Its payloads are well-known types, whose generated classes come with
- * the library.
+ * A requester that uses Google's Protobuf library. Its payloads are well-known types, whose
+ * generated classes come with the library.
  *
- * <p>Usage: {@code java ProtobufApp URL}. Sends three requests to {@code doubler} and prints the replies.
+ * <p>Usage: {@code java ProtobufApp URL}. Sends three requests to {@code doubler} and prints the
+ * replies.
  */
 public class ProtobufApp {
     public static void main(String[] arguments) throws Exception {
@@ -34,7 +35,9 @@ public class ProtobufApp {
         }
     }
 
-    /** Sends a request, prints the content type and the type id of the reply, and returns its body. */
+    /**
+     * Sends a request, prints the content type and the type id of the reply, and returns its body.
+     */
     private static byte[] call(Session session, Message payload) throws JMSException {
         BytesMessage request = session.createBytesMessage();
         request.writeBytes(payload.toByteArray());

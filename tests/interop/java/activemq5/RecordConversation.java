@@ -33,8 +33,9 @@ import org.apache.activemq.broker.BrokerService;
 import org.apache.activemq.command.XATransactionId;
 
 /**
- * Records the traffic between an ActiveMQ client and broker. Each line holds a direction marker and one
- * frame in hex, without its size prefix: {@code >} is from the client and {@code <} from the broker.
+ * Records the traffic between an ActiveMQ client and broker. Each line holds a direction marker and
+ * one frame in hex, without its size prefix: {@code >} is from the client and {@code <} from the
+ * broker.
  *
  * <p>Usage: {@code java RecordConversation FILE}. Ids and timestamps differ between runs.
  */
@@ -168,7 +169,9 @@ public final class RecordConversation {
         connection.close();
     }
 
-    /** Exercises a durable subscription, a browser, selectors, pulls and individual acknowledgement. */
+    /**
+     * Exercises a durable subscription, a browser, selectors, pulls and individual acknowledgement.
+     */
     private static void subscriptions(String url) throws Exception {
         Connection connection = connect(url + "&jms.prefetchPolicy.queuePrefetch=0&jms.clientID=client", false);
         Session session = connection.createSession(false, ActiveMQSession.INDIVIDUAL_ACKNOWLEDGE);

@@ -11,11 +11,11 @@ import org.apache.activemq.openwire.OpenWireFormat;
 import org.apache.activemq.util.ByteSequence;
 
 /**
- * Records how ActiveMQ encodes each OpenWire structure in versions 9 to 12 (loose encoding, no cache). Each
- * line holds a label and one frame in hex, without its size prefix.
+ * Records how ActiveMQ encodes each OpenWire structure in versions 9 to 12 (loose encoding, no
+ * cache). Each line holds a label and one frame in hex, without its size prefix.
  *
- * <p>Usage: {@code java RecordOpenWire DIRECTORY}. Keep the field values in sync with the Rust recordings
- * tests.
+ * <p>Usage: {@code java RecordOpenWire DIRECTORY}. Keep the field values in sync with the Rust
+ * recordings tests.
  */
 public final class RecordOpenWire {
     private static final String CONNECTION = "ID:host-1-2-1:1";

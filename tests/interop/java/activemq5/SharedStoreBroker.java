@@ -2,8 +2,8 @@ import org.apache.activemq.broker.BrokerService;
 import org.apache.activemq.store.kahadb.KahaDBPersistenceAdapter;
 
 /**
- * Runs one broker of an ActiveMQ master/slave pair that shares a KahaDB directory. Prints the same status lines as
- * {@code corriere broker --standby}.
+ * Runs one broker of an ActiveMQ master/slave pair that shares a KahaDB directory. Prints the same
+ * status lines as {@code corriere broker --standby}.
  *
  * <p>Usage: {@code java SharedStoreBroker DIRECTORY}.
  */

@@ -8,7 +8,10 @@ import java.util.Map;
 import java.util.Random;
 import java.util.TreeMap;
 
-/** Generates the STOMP cases of {@link Tolerance}. Each character of a string is one byte on the wire. */
+/**
+ * Generates the STOMP cases of {@link Tolerance}. Each character of a string is one byte on the
+ * wire.
+ */
 final class StompCases {
     private static final List<String> VERSIONS = List.of("1.0", "1.1", "1.2");
     private static final List<String> KINDS = List.of("/queue/", "/topic/");
@@ -108,7 +111,10 @@ final class StompCases {
         subscribe("{}.a", "\ntransformation:unknown", "A `transformation` header");
     }
 
-    /** Adds a case in which a client sends one message. {@code {}} stands for the kind and the prefix of a destination. */
+    /**
+     * Adds a case in which a client sends one message. {@code {}} stands for the kind and the
+     * prefix of a destination.
+     */
     private void send(String name, String headers, String body, String listed) {
         String version = Tolerance.pick(random, VERSIONS);
         String kind = kindFor(name);
@@ -158,7 +164,10 @@ final class StompCases {
         }));
     }
 
-    /** ActiveMQ gives a subscriber of several topics only one of the copies for a composite destination. */
+    /**
+     * ActiveMQ gives a subscriber of several topics only one of the copies for a composite
+     * destination.
+     */
     private String kindFor(String name) {
         return name.contains(",{}") ? "/queue/" : Tolerance.pick(random, KINDS);
     }
@@ -190,7 +199,10 @@ final class StompCases {
         }
     }
 
-    /** Adds a case in which a client receives four messages and then takes {@code steps}. It delivers what stays in the queue. */
+    /**
+     * Adds a case in which a client receives four messages and then takes {@code steps}. It
+     * delivers what stays in the queue.
+     */
     private void sequence(String steps, String version, String mode, String listed) {
         String receipt = random.nextBoolean() ? "\nreceipt:odd" : "";
         cases.add(new Tolerance.Case("STOMP " + version + " ack:" + mode + " " + steps + receipt, listed, (target, prefix) -> {

@@ -13,7 +13,10 @@ import java.util.Map;
 import java.util.TreeMap;
 import java.util.function.Predicate;
 
-/** A STOMP client that escapes and checks nothing. Each character of its strings is one byte on the wire. */
+/**
+ * A STOMP client that escapes and checks nothing. Each character of its strings is one byte on the
+ * wire.
+ */
 final class StompPeer implements AutoCloseable {
     record Frame(String command, Map<String, String> headers, String body) {}
 
@@ -44,7 +47,10 @@ final class StompPeer implements AutoCloseable {
         }
     }
 
-    /** Writes a frame and waits for its answer. Returns false if the broker closes the connection instead. */
+    /**
+     * Writes a frame and waits for its answer. Returns false if the broker closes the connection
+     * instead.
+     */
     boolean request(String head, String body) throws IOException {
         String id = "r" + ++receipts;
         write(head + "\nreceipt:" + id, body);

@@ -10,20 +10,26 @@ import org.apache.activemq.broker.region.policy.PolicyMap;
 /**
  * Sends generated odd input to an embedded ActiveMQ and to Corriere, and compares what happens.
  *
- * <p>The arguments are Corriere's OpenWire and STOMP URLs, a seed and a number of rounds. A round tries each oddity once,
- * in a random setting. Prints {@code listed <input>} for each kind of input that differs on purpose, and {@code unexpected}
- * with the details of any other difference.
+ * <p>The arguments are Corriere's OpenWire and STOMP URLs, a seed and a number of rounds. A round
+ * tries each oddity once, in a random setting. Prints {@code listed <input>} for each kind of input
+ * that differs on purpose, and {@code unexpected} with the details of any other difference.
  */
 public final class Tolerance {
     static final int TIMEOUT_MILLIS = 60_000;
-    /** The body of the message that follows all others to an observer, so that no case waits for a timeout. */
+    /**
+     * The body of the message that follows all others to an observer, so that no case waits for a
+     * timeout.
+     */
     static final String END = "end";
 
     record Target(String openWire, String stomp) {}
 
     record Outcome(List<String> delivered, boolean survives, List<String> errors) {}
 
-    /** Input that Corriere treats differently on purpose is {@code listed} under that name on the compatibility page. */
+    /**
+     * Input that Corriere treats differently on purpose is {@code listed} under that name on the
+     * compatibility page.
+     */
     record Oddity(String text, String listed) {}
 
     interface Script {
@@ -78,7 +84,10 @@ public final class Tolerance {
         }
     }
 
-    /** Corriere may accept what ActiveMQ refuses, but must otherwise deliver the same and complain no more. */
+    /**
+     * Corriere may accept what ActiveMQ refuses, but must otherwise deliver the same and complain
+     * no more.
+     */
     private static boolean isAsTolerant(Outcome corriere, Outcome activeMq) {
         if (!activeMq.survives()) {
             return true;
@@ -105,7 +114,8 @@ public final class Tolerance {
         broker.setUseJmx(false);
         broker.setUseShutdownHook(false);
         broker.setAdvisorySupport(false);
-        // A queue then dispatches a message before it confirms it, so END cannot overtake it in another queue.
+        // A queue then dispatches a message before it confirms it, so END cannot overtake it in
+        // another queue.
         PolicyEntry policy = new PolicyEntry();
         policy.setOptimizedDispatch(true);
         PolicyMap policies = new PolicyMap();

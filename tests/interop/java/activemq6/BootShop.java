@@ -25,11 +25,12 @@ import org.springframework.jms.core.JmsTemplate;
 import org.springframework.util.Assert;
 
 /**
- * A Spring Boot application that knows nothing of Corriere. It asks for a quote and places an order, a transacted
- * listener turns the order into an invoice and a shipment, and a transacted Camel route ships it.
+ * A Spring Boot application that knows nothing of Corriere. It asks for a quote and places an
+ * order, a transacted listener turns the order into an invoice and a shipment, and a transacted
+ * Camel route ships it.
  *
- * <p>For each line of input, prints {@code working after LINE} once new orders have been shipped. At the end of the
- * input, fails unless each order has been invoiced and shipped exactly once.
+ * <p>For each line of input, prints {@code working after LINE} once new orders have been shipped.
+ * At the end of the input, fails unless each order has been invoiced and shipped exactly once.
  *
  * <p>Usage: {@code java BootShop --spring.activemq.broker-url=URL}.
  */
@@ -49,7 +50,10 @@ public class BootShop {
         this.template = template;
     }
 
-    /** With any broker, the client waits for ever if a failover interrupts the deletion of a temporary queue. */
+    /**
+     * With any broker, the client waits for ever if a failover interrupts the deletion of a
+     * temporary queue.
+     */
     @Bean
     static ActiveMQConnectionFactoryCustomizer requestTimeout() {
         return factory -> factory.setRequestTimeout(30_000);

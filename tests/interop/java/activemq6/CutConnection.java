@@ -69,7 +69,10 @@ public final class CutConnection {
         }
     }
 
-    /** Fails over twice during one call of a listener, and prints the next message that the listener receives. */
+    /**
+     * Fails over twice during one call of a listener, and prints the next message that the listener
+     * receives.
+     */
     private static void cutTwiceInListener() throws Exception {
         BlockingQueue<Message> received = new LinkedBlockingQueue<>();
         CompletableFuture<Void> mayReturn = new CompletableFuture<>();
@@ -115,7 +118,10 @@ public final class CutConnection {
         });
     }
 
-    /** Cuts the connection after the session has decided to commit, and before the commit is written. */
+    /**
+     * Cuts the connection after the session has decided to commit, and before the commit is
+     * written.
+     */
     private static final class CommitInterceptor extends TransportFilter {
         CommitInterceptor(Transport next) {
             super(next);

@@ -10,8 +10,8 @@ import java.util.concurrent.FutureTask;
 import org.apache.activemq.ActiveMQConnectionFactory;
 
 /**
- * Sends and receives persistent messages over a failover transport until standard input is closed. Fails if a message
- * is lost, or if it is received again without {@code JMSRedelivered}.
+ * Sends and receives persistent messages over a failover transport until standard input is closed.
+ * Fails if a message is lost, or if it is received again without {@code JMSRedelivered}.
  *
  * <p>Usage: {@code java FailoverLoad URL}.
  */
@@ -19,7 +19,8 @@ public final class FailoverLoad {
     public static void main(String[] arguments) throws Exception {
         Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
         ActiveMQConnectionFactory factory = new ActiveMQConnectionFactory(arguments[0]);
-        // The client must not hide duplicates, or give up on a message that was in flight during many kills.
+        // The client must not hide duplicates, or give up on a message that was in flight during
+        // many kills.
         factory.setCheckForDuplicates(false);
         factory.getRedeliveryPolicy().setMaximumRedeliveries(-1);
         Connection connection = factory.createConnection();

@@ -9,8 +9,8 @@ import org.apache.activemq.ActiveMQConnectionFactory;
 /**
  * Receives COUNT text messages over a failover transport, one per transaction.
  *
- * <p>Prints {@code committed TEXT}, {@code rolled back TEXT} or {@code failed TEXT ERROR} for each commit,
- * and {@code exception ERROR} for each call of the exception listener.
+ * <p>Prints {@code committed TEXT}, {@code rolled back TEXT} or {@code failed TEXT ERROR} for each
+ * commit, and {@code exception ERROR} for each call of the exception listener.
  *
  * <p>Usage: {@code java FailoverReceiver URL QUEUE COUNT}.
  */

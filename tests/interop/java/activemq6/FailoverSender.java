@@ -6,8 +6,8 @@ import org.apache.activemq.ActiveMQConnectionFactory;
 /**
  * Sends COUNT numbered persistent messages over a failover transport, a few milliseconds apart.
  *
- * <p>Prints {@code sent NUMBER} or {@code failed NUMBER ERROR} for each send, and {@code exception ERROR}
- * for each call of the exception listener.
+ * <p>Prints {@code sent NUMBER} or {@code failed NUMBER ERROR} for each send, and {@code exception
+ * ERROR} for each call of the exception listener.
  *
  * <p>Usage: {@code java FailoverSender URL QUEUE COUNT}.
  */

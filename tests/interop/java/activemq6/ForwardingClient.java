@@ -8,7 +8,8 @@ import org.apache.activemq.command.ActiveMQDestination;
 import org.apache.activemq.command.ActiveMQMessage;
 
 /**
- * The OpenWire client of `forwarding.py`, which sends one command on each line and gets one line of JSON back.
+ * The OpenWire client of `forwarding.py`, which sends one command on each line and gets one line of
+ * JSON back.
  * Usage: ForwardingClient HOST:PORT USER
  */
 public class ForwardingClient {

@@ -10,8 +10,8 @@ import org.springframework.jms.support.converter.MessagingMessageConverter;
 /**
  * A Spring requester and responder that convert payloads with Jackson and type ids.
  *
- * <p>Usage: {@code java JacksonApp URL}. Sends an order to {@code rust.orders} and prints the reply. Until then, it
- * replies to the orders on {@code spring.orders}.
+ * <p>Usage: {@code java JacksonApp URL}. Sends an order to {@code rust.orders} and prints the
+ * reply. Until then, it replies to the orders on {@code spring.orders}.
  */
 public class JacksonApp {
     /** A payload with a mapped type id. */

@@ -22,8 +22,8 @@ import org.apache.activemq.ActiveMQConnectionFactory;
 /**
  * Receives messages with a listener and prints their bodies, headers and properties.
  *
- * <p>Usage: {@code java JmsReceiver URL QUEUE COUNT}. Exits after COUNT messages, or with status 3 if the
- * connection is lost.
+ * <p>Usage: {@code java JmsReceiver URL QUEUE COUNT}. Exits after COUNT messages, or with status 3
+ * if the connection is lost.
  */
 public final class JmsReceiver implements MessageListener {
     private final CountDownLatch expected;

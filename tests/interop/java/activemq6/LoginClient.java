@@ -2,9 +2,11 @@ import jakarta.jms.Connection;
 import jakarta.jms.JMSException;
 
 /**
- * Logs in once for each group of arguments, sends and receives a message, and prints each outcome on one line.
+ * Logs in once for each group of arguments, sends and receives a message, and prints each outcome
+ * on one line.
  *
- * <p>Usage: {@code java LoginClient CA_PEM (URL USER PASSWORD CLIENT_PEM)...}. All but URL may be empty.
+ * <p>Usage: {@code java LoginClient CA_PEM (URL USER PASSWORD CLIENT_PEM)...}. All but URL may be
+ * empty.
  */
 public final class LoginClient {
     public static void main(String[] arguments) throws Exception {

@@ -9,7 +9,9 @@ import java.util.List;
 import java.util.TreeMap;
 import org.apache.activemq.ActiveMQConnectionFactory;
 
-/** The OpenWire client of `matrix.rs`. Usage: MatrixClient NAME HOST:PORT send|receive PROTOCOL... */
+/**
+ * The OpenWire client of `matrix.rs`. Usage: MatrixClient NAME HOST:PORT send|receive PROTOCOL...
+ */
 public class MatrixClient {
     private static final ObjectMapper JSON = new ObjectMapper();
 

@@ -7,7 +7,8 @@ import jakarta.jms.TextMessage;
 import org.apache.activemq.ActiveMQConnectionFactory;
 
 /**
- * Sends one text message with a property, then closes the connection without closing the session first.
+ * Sends one text message with a property, then closes the connection without closing the session
+ * first.
  *
  * <p>Usage: {@code java PlainProducer URL QUEUE}.
  */

@@ -7,7 +7,10 @@ import static suite.SpringContainers.runContainer;
 import org.apache.activemq.jms.pool.PooledConnectionFactory;
 import org.springframework.jms.connection.JmsTransactionManager;
 
-/** Runs a transacted listener on ActiveMQ's connection pool. {@code BootShop} uses the pool of Spring Boot. */
+/**
+ * Runs a transacted listener on ActiveMQ's connection pool. {@code BootShop} uses the pool of
+ * Spring Boot.
+ */
 final class Pools {
     private Pools() {}
 

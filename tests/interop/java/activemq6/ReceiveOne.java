@@ -5,7 +5,8 @@ import jakarta.jms.TextMessage;
 import org.apache.activemq.ActiveMQConnectionFactory;
 
 /**
- * Prints {@code waiting} when its consumer is open, and then {@code received TEXT} or {@code timed out}.
+ * Prints {@code waiting} when its consumer is open, and then {@code received TEXT} or {@code timed
+ * out}.
  *
  * <p>Usage: {@code java ReceiveOne URL QUEUE}.
  */

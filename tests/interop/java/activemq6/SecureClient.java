@@ -19,9 +19,11 @@ import javax.net.ssl.TrustManagerFactory;
 import org.apache.activemq.ActiveMQSslConnectionFactory;
 
 /**
- * Sends and receives a message as the user "ada" once for each group of arguments, and prints each outcome on one line.
+ * Sends and receives a message as the user "ada" once for each group of arguments, and prints each
+ * outcome on one line.
  *
- * <p>Usage: {@code java SecureClient TLS_VERSION CA_PEM (URL PASSWORD CLIENT_PEM QUEUE)...}. CLIENT_PEM may be empty.
+ * <p>Usage: {@code java SecureClient TLS_VERSION CA_PEM (URL PASSWORD CLIENT_PEM QUEUE)...}.
+ * CLIENT_PEM may be empty.
  */
 public final class SecureClient {
     public static void main(String[] arguments) throws Exception {
@@ -39,8 +41,8 @@ public final class SecureClient {
             try {
                 return roundTrip(factory.createConnection("ada", password), queue);
             } catch (JMSException error) {
-                // The client's reader thread races the caller to perform the handshake. If the reader wins,
-                // the caller sees only a closed socket instead of the cause.
+                // The client's reader thread races the caller to perform the handshake. If the
+                // reader wins, the caller sees only a closed socket instead of the cause.
                 boolean hasCause = error instanceof JMSSecurityException || error.toString().contains("SSLHandshakeException");
                 if (hasCause || attempt == 20) {
                     return error.toString();

@@ -17,8 +17,8 @@ import org.springframework.jms.core.JmsMessagingTemplate;
 import org.springframework.jms.core.JmsTemplate;
 
 /**
- * A Spring application with a replying listener, a listener with a selector, a {@code JmsTemplate} and a
- * {@code JmsMessagingTemplate}.
+ * A Spring application with a replying listener, a listener with a selector, a {@code JmsTemplate}
+ * and a {@code JmsMessagingTemplate}.
  *
  * <p>Usage: {@code java SpringApp URL}. Prints {@code OK} on success.
  */
@@ -27,8 +27,9 @@ public final class SpringApp {
     private static String url;
 
     /**
-     * Bean definitions. Debian's Spring 4.3 cannot generate classes at run time, so {@code @Configuration}
-     * and {@code @EnableJms} do not work. The first two beans replace {@code @EnableJms}.
+     * Bean definitions. Debian's Spring 4.3 cannot generate classes at run time, so {@code
+     * @Configuration} and {@code @EnableJms} do not work. The first two beans replace {@code
+     * @EnableJms}.
      */
     public static class Config {
         @Bean(name = "org.springframework.jms.config.internalJmsListenerAnnotationProcessor")
@@ -105,7 +106,8 @@ public final class SpringApp {
         sendColoured(template, "pale", "white", 9);
         sendColoured(template, "ruby", "red", 3);
         boolean listenersCalled = RECEIVED.await(30, TimeUnit.SECONDS);
-        // The selected message may not be acknowledged yet, so the browser counts only the other message.
+        // The selected message may not be acknowledged yet, so the browser counts only the other
+        // message.
         int browsed = template.browseSelected("app.sel", "colour = 'white'",
                 (session, browser) -> Collections.list((Enumeration<?>) browser.getEnumeration()).size());
         System.out.println("browse app.sel " + browsed);

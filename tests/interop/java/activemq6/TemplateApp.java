@@ -6,10 +6,11 @@ import org.apache.activemq.command.ActiveMQTopic;
 import org.springframework.jms.core.JmsTemplate;
 
 /**
- * Exercises Spring's {@code JmsTemplate} with a default destination, a receive timeout and a converter.
+ * Exercises Spring's {@code JmsTemplate} with a default destination, a receive timeout and a
+ * converter.
  *
- * <p>Usage: {@code java TemplateApp URL send|receive|both QUEUE}. The first two modes transfer one object,
- * and the third runs several round trips.
+ * <p>Usage: {@code java TemplateApp URL send|receive|both QUEUE}. The first two modes transfer one
+ * object, and the third runs several round trips.
  */
 public final class TemplateApp {
     public static void main(String[] arguments) {

@@ -27,7 +27,9 @@ import org.apache.activemq.ActiveMQSession;
 final class AckModeMatrix {
     private static final String[] TEXTS = {"m1", "m2", "m3", "m4", "m5", "m6", "m7"};
     private static final int SETTLED = 5;
-    /** A prefetch below the unacknowledged count, which forces the client to send DELIVERED acks. */
+    /**
+     * A prefetch below the unacknowledged count, which forces the client to send DELIVERED acks.
+     */
     private static final String SMALL_PREFETCH = "jms.prefetchPolicy.all=4";
 
     enum Mode {
@@ -51,7 +53,9 @@ final class AckModeMatrix {
             return this == AUTO || this == DUPS_OK;
         }
 
-        /** Acknowledges or commits as this mode requires in order to settle the first five messages. */
+        /**
+         * Acknowledges or commits as this mode requires in order to settle the first five messages.
+         */
         void settle(Session session, Message message, int count) throws JMSException {
             if (this == INDIVIDUAL && count <= SETTLED || this == CLIENT && count == SETTLED) {
                 message.acknowledge();

@@ -188,8 +188,8 @@ final class Acknowledgements {
     }
 
     /**
-     * The client neither acks nor counts a message whose listener failed. On ActiveMQ, each such message
-     * permanently uses up a prefetch slot.
+     * The client neither acks nor counts a message whose listener failed. On ActiveMQ, each such
+     * message permanently uses up a prefetch slot.
      */
     private static void dupsOkTopic(TestContext context) throws Exception {
         int count = context.broker.isActiveMq ? 50 : 200;

@@ -41,7 +41,9 @@ final class Connections {
         suite.add("minimal_wire_format_options", Connections::plain);
     }
 
-    /** All 64 connections send to and receive from one queue. Each message must arrive exactly once. */
+    /**
+     * All 64 connections send to and receive from one queue. Each message must arrive exactly once.
+     */
     private static void concurrent(TestContext context) throws Exception {
         int connections = 64;
         int perConnection = 50;

@@ -124,7 +124,9 @@ final class Consumers {
         }
     }
 
-    /** Exceeds the browser prefetch of 500, except on ActiveMQ, which browses at most 400 messages. */
+    /**
+     * Exceeds the browser prefetch of 500, except on ActiveMQ, which browses at most 400 messages.
+     */
     private static void browsesMany(TestContext context) throws Exception {
         int count = context.broker.isActiveMq ? 400 : 1_200;
         Session senderSession = context.connect().createSession(true, Session.SESSION_TRANSACTED);

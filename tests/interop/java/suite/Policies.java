@@ -10,7 +10,10 @@ import jakarta.jms.Session;
 import java.util.ArrayList;
 import java.util.List;
 
-/** Tests of destination policies. {@code Broker.java} and {@code policies.toml} configure the queues of these cases. */
+/**
+ * Tests of destination policies. {@code Broker.java} and {@code policies.toml} configure the queues
+ * of these cases.
+ */
 final class Policies {
     private static final long DEAD_LETTER_EXPIRATION_MS = 3_600_000;
 

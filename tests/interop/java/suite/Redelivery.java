@@ -377,7 +377,10 @@ final class Redelivery {
                 : session.createConsumer(source(context, false));
     }
 
-    /** Creates the queue or durable subscription, sends messages whose text is the case's name, and returns the last. */
+    /**
+     * Creates the queue or durable subscription, sends messages whose text is the case's name, and
+     * returns the last.
+     */
     private static Message fill(TestContext context, boolean durable, int count, long timeToLive) throws JMSException {
         Connection connection = context.connectAs(context.name(), "");
         Session session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
@@ -392,7 +395,10 @@ final class Redelivery {
         return message;
     }
 
-    /** Receives the dead letter of a message from {@link #fill} and checks its current and original destination. */
+    /**
+     * Receives the dead letter of a message from {@link #fill} and checks its current and original
+     * destination.
+     */
     private static Message checkOrigin(TestContext context, boolean durable) throws JMSException {
         String dlq = context.broker.deadLetterQueue((durable ? "topic." : "") + context.name());
         ActiveMQMessage deadLetter = (ActiveMQMessage) context.deadLetter(dlq, context.name());
@@ -403,7 +409,8 @@ final class Redelivery {
     }
 
     private static void rollbackAndClose(TestContext context, boolean durable) throws Exception {
-        // The ActiveMQ test broker repeats a delivery count for a durable subscription that is reopened.
+        // The ActiveMQ test broker repeats a delivery count for a durable subscription that is
+        // reopened.
         if (durable && context.broker.isActiveMq) {
             return;
         }
@@ -478,7 +485,8 @@ final class Redelivery {
     }
 
     private static void parked(TestContext context) throws Exception {
-        // ActiveMQ does not park messages, and a shared queue also holds the dead letters of other cases.
+        // ActiveMQ does not park messages, and a shared queue also holds the dead letters of other
+        // cases.
         if (context.broker.sharesDeadLetters) {
             return;
         }

@@ -68,7 +68,10 @@ final class Routing {
         expectTexts(session.createDurableSubscriber(pattern, "s"), "offline");
     }
 
-    /** ActiveMQ accepts a send to a wildcard. Corriere rejects it, so that no destination has such a name. */
+    /**
+     * ActiveMQ accepts a send to a wildcard. Corriere rejects it, so that no destination has such a
+     * name.
+     */
     private static void wildcardSend(TestContext context) throws Exception {
         if (context.broker.isActiveMq) {
             context.send(context.name("*"), "m");

@@ -42,7 +42,8 @@ final class Scheduling {
         for (int number = 0; number < 3; number++) {
             Message message = receiveNext(consumer);
             assertTrue(ids.add(message.getJMSMessageID()), "each delivery has its own id");
-            // ActiveMQ generates its own job ids, so a sender cannot cancel a job without listing it first.
+            // ActiveMQ generates its own job ids, so a sender cannot cancel a job without listing
+            // it first.
             String job = message.getStringProperty(AMQ_SCHEDULED_ID);
             assertTrue(context.broker.isActiveMq ? job != null : sent.getJMSMessageID().equals(job), "job id " + job);
         }
@@ -62,7 +63,8 @@ final class Scheduling {
 
     private static void invalid(TestContext context) throws Exception {
         Session session = context.session();
-        // The client validates the values of known properties itself. ActiveMQ ignores an unknown property.
+        // The client validates the values of known properties itself. ActiveMQ ignores an unknown
+        // property.
         TestContext.Call send = () -> send(context, session, "m", Map.of("AMQ_SCHEDULED_DEALY", HOUR_MS));
         if (context.broker.isActiveMq) {
             send.run();

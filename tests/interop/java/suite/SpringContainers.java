@@ -20,7 +20,10 @@ import org.springframework.jms.core.JmsTemplate;
 import org.springframework.jms.listener.DefaultMessageListenerContainer;
 import org.springframework.transaction.PlatformTransactionManager;
 
-/** Runs one transacted listener in Spring's containers, with each cache level and transaction manager. */
+/**
+ * Runs one transacted listener in Spring's containers, with each cache level and transaction
+ * manager.
+ */
 final class SpringContainers {
     static final String NO_DELAY =
             "jms.redeliveryPolicy.initialRedeliveryDelay=0&jms.redeliveryPolicy.redeliveryDelay=0";

@@ -10,11 +10,13 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 
 /**
- * A broker compatibility suite for the ActiveMQ client. Prints {@code ok NAME} or {@code FAILED NAME:
+ * A broker compatibility suite for the ActiveMQ client. Prints {@code ok NAME} or {@code FAILED
+ * NAME:
  * reason} for each case, and exits with a non-zero status if any case fails.
  *
- * <p>Usage: {@code java suite.CurrentSuite URL [--peer corriere|activemq] [--dead-letters individual|shared]
- * [--priorities on|off] [CASE...]}. The options select the expected behaviour where brokers differ.
+ * <p>Usage: {@code java suite.CurrentSuite URL [--peer corriere|activemq]
+ * [--dead-letters individual|shared] [--priorities on|off] [CASE...]}. The options select the
+ * expected behaviour where brokers differ.
  */
 final class Suite {
     private static final long CASE_TIMEOUT_SECONDS = 120;

@@ -109,7 +109,9 @@ final class TemporaryDestinations {
         eventuallyFails(context, () -> producer.send(other.createTextMessage("b")));
     }
 
-    /** Retries a send, because a client rejects it until the queue's creation advisory has arrived. */
+    /**
+     * Retries a send, because a client rejects it until the queue's creation advisory has arrived.
+     */
     private static void eventuallySucceeds(TestContext.Call send) throws Exception {
         long deadline = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(TestContext.TIMEOUT_MS);
         while (true) {
@@ -126,8 +128,8 @@ final class TemporaryDestinations {
     }
 
     /**
-     * Sends until a send fails. The client rejects sends once the deletion advisory has arrived. Before that
-     * the broker rejects them, and ActiveMQ uses its own exception class to do so.
+     * Sends until a send fails. The client rejects sends once the deletion advisory has arrived.
+     * Before that the broker rejects them, and ActiveMQ uses its own exception class to do so.
      */
     private static void eventuallyFails(TestContext context, TestContext.Call send) throws Exception {
         long deadline = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(TestContext.TIMEOUT_MS);

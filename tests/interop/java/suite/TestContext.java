@@ -68,7 +68,9 @@ final class TestContext implements AutoCloseable {
         return connection;
     }
 
-    /** Receives the dead letter with the given text, skipping those of other cases on a shared DLQ. */
+    /**
+     * Receives the dead letter with the given text, skipping those of other cases on a shared DLQ.
+     */
     Message deadLetter(String queue, String text) throws JMSException {
         Session session = session();
         MessageConsumer consumer = session.createConsumer(session.createQueue(queue));
@@ -119,8 +121,8 @@ final class TestContext implements AutoCloseable {
     }
 
     /**
-     * Pulls messages until the queue is empty. ActiveMQ gets a short timeout, because it can report an empty
-     * queue while it is still paging messages in.
+     * Pulls messages until the queue is empty. ActiveMQ gets a short timeout, because it can report
+     * an empty queue while it is still paging messages in.
      */
     List<Message> drain(String queue) throws JMSException {
         Connection connection = factory("").createConnection();

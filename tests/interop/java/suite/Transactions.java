@@ -126,7 +126,8 @@ final class Transactions {
     }
 
     private static void large(TestContext context) throws Exception {
-        // ActiveMQ dispatches a transaction's first 200 messages immediately and the rest after 30 s.
+        // ActiveMQ dispatches a transaction's first 200 messages immediately and the rest after
+        // 30 s.
         String[] texts = Acknowledgements.numbered(context.broker.isActiveMq ? 200 : 2_000);
         Session session = context.connect().createSession(true, Session.SESSION_TRANSACTED);
         MessageProducer producer = session.createProducer(session.createQueue(context.name()));

@@ -1,4 +1,5 @@
-//! Tests that an invalid STOMP request produces an `ERROR` frame, and when that ends the connection.
+//! Tests that an invalid STOMP request produces an `ERROR` frame, and when that ends the
+//! connection.
 
 use std::time::Duration;
 

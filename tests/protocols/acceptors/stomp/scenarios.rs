@@ -1,4 +1,5 @@
-//! Tests that run against both Corriere and ActiveMQ, to check that their STOMP behaviour is identical.
+//! Tests that run against both Corriere and ActiveMQ, to check that their STOMP behaviour is
+//! identical.
 
 use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::java::ActiveMq;

@@ -1,4 +1,5 @@
-//! Tests of quotas through the acceptor. The state machine's tests cover the accounting of each resource.
+//! Tests of quotas through the acceptor. The state machine's tests cover the accounting of each
+//! resource.
 
 use std::time::Duration;
 
@@ -124,7 +125,8 @@ async fn each_connection_has_its_own_quotas_if_the_broker_has_no_users() {
     let mut peers = [peer(&app).await, peer(&app).await];
     for peer in &mut peers {
         peer.open_connection().await;
-        // The acceptor would confirm a repeated request if it had kept the rejected session or transaction.
+        // The acceptor would confirm a repeated request if it had kept the rejected session or
+        // transaction.
         for _ in 0..2 {
             let session = SessionInfo {
                 session_id: peer.session_id(1),
@@ -186,7 +188,8 @@ async fn durable_subscriptions_and_schedules_still_count_after_a_restart() {
     assert_exceeds(schedule(&eve, &orders).await, "schedules");
 }
 
-/// Waits until `user` uses `expected` of `resource`. The time limit restarts whenever the usage changes.
+/// Waits until `user` uses `expected` of `resource`. The time limit restarts whenever the usage
+/// changes.
 async fn wait_for_usage(app: &Application, user: &str, resource: &str, expected: u64) {
     let admin = AdminClient::new(app).as_user(user, PASSWORD);
     let used = || {

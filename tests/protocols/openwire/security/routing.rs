@@ -1,4 +1,5 @@
-//! Tests that wildcards, composites, virtual topics and shared subscriptions do not bypass permissions.
+//! Tests that wildcards, composites, virtual topics and shared subscriptions do not bypass
+//! permissions.
 
 use corriere::broker::BrokerAccess;
 use corriere_core::{AcknowledgeMode, Destination, Message, SendOptions, Session};

@@ -54,8 +54,8 @@ impl Harness {
         }
     }
 
-    /// Rolls back the session's transaction and then, like the real client, requests redelivery of the
-    /// messages that the session received.
+    /// Rolls back the session's transaction and then, like the real client, requests redelivery of
+    /// the messages that the session received.
     pub(crate) fn roll_back(&mut self, session: usize) -> CheckResult {
         let Some((connection, transaction, name)) = self.end_transaction(session) else {
             return Ok(());
@@ -187,8 +187,9 @@ impl Harness {
             .map(drop)
     }
 
-    /// Ends one subscriber, transaction or session that can hold messages which are not in the store. Returns
-    /// `false` if there is none. Uses `connection` to roll back a prepared XA branch.
+    /// Ends one subscriber, transaction or session that can hold messages which are not in the
+    /// store. Returns `false` if there is none. Uses `connection` to roll back a prepared XA
+    /// branch.
     pub(crate) fn end_holder_of_unstored_messages(
         &mut self,
         connection: ConnectionKey,
@@ -250,8 +251,8 @@ impl Harness {
         }
     }
 
-    /// Removes the consumers that match `predicate`. Each message that they received but did not settle is
-    /// reported to the oracle as a failed delivery attempt.
+    /// Removes the consumers that match `predicate`. Each message that they received but did not
+    /// settle is reported to the oracle as a failed delivery attempt.
     fn remove_consumers(&mut self, predicate: impl Fn(&Consumer) -> bool) {
         let (removed, remaining) = std::mem::take(&mut self.clients.consumers)
             .into_iter()

@@ -42,9 +42,9 @@ impl Clients {
 }
 
 impl Harness {
-    /// Opens a consumer on the client's durable subscription `d{number}`. If `definition` is `None`, the
-    /// subscription keeps its current definition. Does nothing if an earlier request for that subscription is
-    /// still pending.
+    /// Opens a consumer on the client's durable subscription `d{number}`. If `definition` is
+    /// `None`, the subscription keeps its current definition. Does nothing if an earlier request
+    /// for that subscription is still pending.
     pub(crate) fn subscribe_durable(
         &mut self,
         session: usize,
@@ -60,8 +60,8 @@ impl Harness {
         }
     }
 
-    /// Opens a consumer on the durable subscription `name`, which must belong to the session's client. If
-    /// `definition` is `None`, the subscription keeps its current definition.
+    /// Opens a consumer on the durable subscription `name`, which must belong to the session's
+    /// client. If `definition` is `None`, the subscription keeps its current definition.
     pub(crate) fn consume_from(
         &mut self,
         session: usize,

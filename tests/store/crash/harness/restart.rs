@@ -71,8 +71,8 @@ impl Harness {
         }
     }
 
-    /// Saves the log of disk operations before a restart. Also updates the coverage counters with the number
-    /// of journal segments that were recycled and large-message files that were created.
+    /// Saves the log of disk operations before a restart. Also updates the coverage counters with
+    /// the number of journal segments that were recycled and large-message files that were created.
     fn save_disk_log(&mut self) {
         self.previous_disk_log = self.disk.log();
         let count = |operation: &str, fragment: &str| {
@@ -107,8 +107,8 @@ impl Harness {
         self.failures.iter().cloned().chain(failed).collect()
     }
 
-    /// Closes the store gracefully and reopens it. Data that was not fsynced is discarded in between, to
-    /// verify that closing syncs everything.
+    /// Closes the store gracefully and reopens it. Data that was not fsynced is discarded in
+    /// between, to verify that closing syncs everything.
     pub(crate) fn reopen(&mut self) -> CheckResult {
         self.log.push("the store is closed".to_owned());
         self.shared
@@ -169,8 +169,8 @@ impl Harness {
         }
     }
 
-    /// Returns how many of the submitted batches must survive a crash. These are all batches up to and
-    /// including the last one that succeeded with a durability of at least `min`.
+    /// Returns how many of the submitted batches must survive a crash. These are all batches up to
+    /// and including the last one that succeeded with a durability of at least `min`.
     fn confirmed_len(&self, min: Durability) -> usize {
         let is_confirmed = |batch: &SubmittedBatch| {
             batch.outcome == Some(Ok(())) && StoreOperation::durability(&batch.operations) >= min
@@ -181,9 +181,9 @@ impl Harness {
             .map_or(0, |last| last + 1)
     }
 
-    /// Checks that the recovered state equals the result of applying some prefix of the submitted batches.
-    /// The prefix must include every batch that the store reported as durable. If only the process crashed
-    /// (`is_process_crash`), it must also include every batch reported as written.
+    /// Checks that the recovered state equals the result of applying some prefix of the submitted
+    /// batches. The prefix must include every batch that the store reported as durable. If only the
+    /// process crashed (`is_process_crash`), it must also include every batch reported as written.
     fn check_store(&mut self, recovered: &Recovered, is_process_crash: bool) -> CheckResult {
         let batches: Vec<&SubmittedBatch> = self.submitted.iter().collect();
         let confirmed_len = self.confirmed_len(if is_process_crash {
@@ -228,9 +228,10 @@ impl Harness {
         )))
     }
 
-    /// Returns whether `found` is a valid failed-delivery count for message `stored` after recovery. The
-    /// count must be at least `failed`, the count that the broker wrote to the store before the restart. It
-    /// may be higher only if a recorded delivery attempt accounts for the difference.
+    /// Returns whether `found` is a valid failed-delivery count for message `stored` after
+    /// recovery. The count must be at least `failed`, the count that the broker wrote to the store
+    /// before the restart. It may be higher only if a recorded delivery attempt accounts for the
+    /// difference.
     fn is_valid_count(
         &self,
         stored: StoredId,
@@ -365,8 +366,8 @@ impl Harness {
         Ok(snapshot)
     }
 
-    /// Replaces each `PageSummary` in `recovered` with the messages that it covers. Scans the store for those
-    /// messages and checks them against the summary.
+    /// Replaces each `PageSummary` in `recovered` with the messages that it covers. Scans the store
+    /// for those messages and checks them against the summary.
     fn expand_pages(&self, mut recovered: Recovered) -> Result<Recovered, Violation> {
         let queues = recovered.queues.iter_mut().map(|it| {
             (

@@ -1,4 +1,5 @@
-//! What the clients may expect of each message, given the responses and deliveries that they have seen.
+//! What the clients may expect of each message, given the responses and deliveries that they have
+//! seen.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +37,8 @@ pub(super) struct Change {
 #[derive(Default)]
 pub(super) struct Ledger {
     records: Vec<Record>,
-    /// The latest message of each producer and delivery mode that the worker (`true`) or the bystander has received.
+    /// The latest message of each producer and delivery mode that the worker (`true`) or the
+    /// bystander has received.
     latest: BTreeMap<(bool, u64, bool), u64>,
     /// The messages whose confirmed acknowledgement a power failure may undo.
     unsynced: Vec<u64>,
@@ -186,8 +188,8 @@ impl Ledger {
         }
     }
 
-    /// Checks that `received`, which is everything that the broker holds, lacks no message and contains no part of a
-    /// transaction without the rest.
+    /// Checks that `received`, which is everything that the broker holds, lacks no message and
+    /// contains no part of a transaction without the rest.
     pub(super) fn audit(&mut self, received: &[u64]) {
         let mut is_received = vec![false; self.records.len()];
         for &number in received {

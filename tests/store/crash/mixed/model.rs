@@ -124,7 +124,8 @@ pub(super) enum State {
 pub(super) struct Model {
     sent: Vec<Sent>,
     copies: BTreeMap<(usize, Reader), State>,
-    /// The newest message of each stream, destination and delivery mode that a reader's connection has received.
+    /// The newest message of each stream, destination and delivery mode that a reader's connection
+    /// has received.
     newest: BTreeMap<(Reader, u64, &'static str, bool), usize>,
 }
 

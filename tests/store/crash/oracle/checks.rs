@@ -39,8 +39,8 @@ pub(crate) struct SnapshotMessage {
 pub(crate) struct Branch {
     pub(crate) xid: Xid,
     pub(crate) sends: Vec<Arc<Message>>,
-    /// The messages that this XA branch published to durable subscriptions, with one element per receiving
-    /// subscription.
+    /// The messages that this XA branch published to durable subscriptions, with one element per
+    /// receiving subscription.
     pub(crate) copies: Vec<(SubscriptionName, Arc<Message>)>,
     pub(crate) settled: Vec<MessageId>,
 }
@@ -63,8 +63,8 @@ impl SnapshotMessage {
 }
 
 impl Oracle {
-    /// Checks that the recovered `snapshot` has no missing or unexpected messages. The snapshot then becomes
-    /// the starting state for checking the next crash.
+    /// Checks that the recovered `snapshot` has no missing or unexpected messages. The snapshot
+    /// then becomes the starting state for checking the next crash.
     pub(crate) fn check_recovery(
         &mut self,
         snapshot: &Snapshot,
@@ -125,7 +125,8 @@ impl Oracle {
         )
     }
 
-    /// Maps each recovered message to its location. Fails if a message was recovered twice or was never sent.
+    /// Maps each recovered message to its location. Fails if a message was recovered twice or was
+    /// never sent.
     fn locate_messages(
         &mut self,
         snapshot: &Snapshot,
@@ -272,8 +273,9 @@ impl Oracle {
         Ok(outcomes)
     }
 
-    /// Checks the failed-delivery count of each recovered message. The count must include every failure that
-    /// was durably recorded, and must not exceed the number of times the message was actually delivered.
+    /// Checks the failed-delivery count of each recovered message. The count must include every
+    /// failure that was durably recorded, and must not exceed the number of times the message was
+    /// actually delivered.
     fn check_delivery_counts(
         &mut self,
         snapshot: &Snapshot,
@@ -337,8 +339,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Makes each message's recovered location the starting point for checking the next crash. Also updates
-    /// the lifetime statistics that each queue is expected to report.
+    /// Makes each message's recovered location the starting point for checking the next crash. Also
+    /// updates the lifetime statistics that each queue is expected to report.
     fn adopt_locations(
         &mut self,
         found: &BTreeMap<MessageId, Location>,
@@ -388,8 +390,8 @@ impl Oracle {
         }
     }
 
-    /// Checks that each queue's recovered totals of enqueued, acknowledged and dead-lettered messages match
-    /// the oracle's own tally.
+    /// Checks that each queue's recovered totals of enqueued, acknowledged and dead-lettered
+    /// messages match the oracle's own tally.
     fn check_totals(&self, snapshot: &Snapshot) -> CheckResult {
         let zero = (0, 0, 0);
         for (destination, totals) in &snapshot.totals {
@@ -406,8 +408,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Discards the events recorded before the restart, so that tracking continues from the recovered
-    /// `snapshot`.
+    /// Discards the events recorded before the restart, so that tracking continues from the
+    /// recovered `snapshot`.
     fn rebase(&mut self, snapshot: &Snapshot, copies: &BTreeMap<CopyKey, Location>) {
         for record in self.records.values_mut() {
             record.events.clear();
@@ -436,7 +438,8 @@ impl Oracle {
         for (name, transaction) in &self.transactions {
             for id in &transaction.sends {
                 if let Some(record) = self.records.get_mut(id) {
-                    // The base location is `Prepared`. This event links the message to its transaction.
+                    // The base location is `Prepared`. This event links the message to its
+                    // transaction.
                     record.events.push(Event::SentIn(name.clone()));
                 }
             }
@@ -453,9 +456,9 @@ impl Oracle {
     }
 }
 
-/// Returns whether a message's `location` after recovery is one of the allowed `locations`. A `location` of
-/// `None` means that the message was not recovered, which is allowed if `locations` contains `NotEnqueued` or
-/// `Consumed`.
+/// Returns whether a message's `location` after recovery is one of the allowed `locations`. A
+/// `location` of `None` means that the message was not recovered, which is allowed if `locations`
+/// contains `NotEnqueued` or `Consumed`.
 fn is_allowed(location: Option<Location>, locations: super::location_set::LocationSet) -> bool {
     match location {
         Some(location) => locations.contains(location),
@@ -463,8 +466,8 @@ fn is_allowed(location: Option<Location>, locations: super::location_set::Locati
     }
 }
 
-/// Checks the order of the recovered messages. Within a queue, messages with the same producer and priority
-/// must be in the order in which they were sent.
+/// Checks the order of the recovered messages. Within a queue, messages with the same producer and
+/// priority must be in the order in which they were sent.
 fn check_order(snapshot: &Snapshot) -> CheckResult {
     let queues = snapshot
         .queues

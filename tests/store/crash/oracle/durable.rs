@@ -1,4 +1,5 @@
-//! Tracks durable subscriptions, and the copy of each topic message that every subscription should hold.
+//! Tracks durable subscriptions, and the copy of each topic message that every subscription should
+//! hold.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,13 +20,13 @@ use crate::crash::selection;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) destination: Destination,
-    /// The name and generation of the durable subscription, if any. The generation changes each time the
-    /// subscription is recreated.
+    /// The name and generation of the durable subscription, if any. The generation changes each
+    /// time the subscription is recreated.
     pub(crate) durable: Option<(SubscriptionName, u64)>,
 }
 
-/// The settings that define a durable subscription. Subscribing with different settings recreates the
-/// subscription.
+/// The settings that define a durable subscription. Subscribing with different settings recreates
+/// the subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Definition {
     pub(crate) topic: Destination,
@@ -41,8 +42,8 @@ pub(super) type CopyKey = (MessageId, SubscriptionName, u64);
 enum LastRequest {
     Idle,
     Subscribe(RequestId),
-    /// A subscribe request that recreates the subscription. Holds the request id, the new generation and the
-    /// new definition.
+    /// A subscribe request that recreates the subscription. Holds the request id, the new
+    /// generation and the new definition.
     Recreate(RequestId, u64, Definition),
     Unsubscribe(RequestId),
 }
@@ -61,8 +62,9 @@ struct SubscriptionState {
 pub(super) struct DurableState {
     states: BTreeMap<SubscriptionName, SubscriptionState>,
     copies: BTreeMap<CopyKey, TrackedCopy>,
-    /// Topic sends that the broker may not have accepted yet, each with its sender's client id. They are
-    /// tracked because a subscription that is created while a send is blocked may still receive the message.
+    /// Topic sends that the broker may not have accepted yet, each with its sender's client id.
+    /// They are tracked because a subscription that is created while a send is blocked may still
+    /// receive the message.
     pending: Vec<(
         RequestId,
         MessageId,
@@ -79,8 +81,8 @@ pub(super) struct DurableState {
 #[derive(Debug)]
 struct TrackedCopy {
     record: MessageRecord,
-    /// Whether the subscription must receive this copy. True only if the subscription is known to have
-    /// existed when the message was sent.
+    /// Whether the subscription must receive this copy. True only if the subscription is known to
+    /// have existed when the message was sent.
     is_required: bool,
 }
 
@@ -98,8 +100,8 @@ impl Origin {
             .map(|(name, _)| Arc::clone(&name.name))
     }
 
-    /// Returns `true` for a queue or durable subscription, both of which keep messages while no consumer is
-    /// attached.
+    /// Returns `true` for a queue or durable subscription, both of which keep messages while no
+    /// consumer is attached.
     pub(crate) fn retains_messages(&self) -> bool {
         self.durable.is_some() || !self.destination.is_topic()
     }
@@ -128,8 +130,8 @@ impl SubscriptionState {
     }
 
     /// Returns the versions of this subscription that the broker may hold, as
-    /// `(generation, definition, known_to_exist)`. While the outcome of a recreate request is unknown, both
-    /// the old and the new version are possible.
+    /// `(generation, definition, known_to_exist)`. While the outcome of a recreate request is
+    /// unknown, both the old and the new version are possible.
     fn possible_generations(&self, responses: &Responses) -> Vec<(u64, &Definition, bool)> {
         let LastRequest::Recreate(request_id, generation, definition) = &self.request else {
             let exists = self.exists(responses);
@@ -182,14 +184,14 @@ impl Oracle {
             })
     }
 
-    /// Returns two coverage counters: the number of subscriptions that were recreated, and the number of
-    /// message copies that `no_local` excluded.
+    /// Returns two coverage counters: the number of subscriptions that were recreated, and the
+    /// number of message copies that `no_local` excluded.
     pub(crate) fn durable_coverage(&self) -> (u64, u64) {
         (self.durable.recreated, self.durable.no_local_excluded)
     }
 
-    /// Records a subscribe request and returns the subscription's generation number. Records nothing and
-    /// returns `None` if an earlier request for the same subscription is still pending.
+    /// Records a subscribe request and returns the subscription's generation number. Records
+    /// nothing and returns `None` if an earlier request for the same subscription is still pending.
     pub(crate) fn record_durable_subscribe(
         &mut self,
         name: &SubscriptionName,
@@ -230,8 +232,8 @@ impl Oracle {
         Some(generation)
     }
 
-    /// Records that the new subscription `name` may or may not get a copy of each topic message whose send is
-    /// still awaiting a response.
+    /// Records that the new subscription `name` may or may not get a copy of each topic message
+    /// whose send is still awaiting a response.
     fn add_pending_publishes(
         &mut self,
         name: &SubscriptionName,
@@ -265,8 +267,8 @@ impl Oracle {
         }
     }
 
-    /// Records an unsubscribe request. Records nothing and returns `false` if an earlier request for the same
-    /// subscription is still pending.
+    /// Records an unsubscribe request. Records nothing and returns `false` if an earlier request
+    /// for the same subscription is still pending.
     pub(crate) fn record_unsubscribe(
         &mut self,
         name: &SubscriptionName,
@@ -279,8 +281,8 @@ impl Oracle {
         is_known
     }
 
-    /// Updates the subscription's state from the response to its latest request. Returns whether the
-    /// subscription exists, or `None` if the outcome is unknown.
+    /// Updates the subscription's state from the response to its latest request. Returns whether
+    /// the subscription exists, or `None` if the outcome is unknown.
     fn resolve_request(&mut self, name: &SubscriptionName) -> Option<bool> {
         let Some(state) = self.durable.states.get_mut(name) else {
             return Some(false);
@@ -301,8 +303,8 @@ impl Oracle {
         Some(state.exists)
     }
 
-    /// Records a send to a topic, and starts tracking a copy of the message for each durable subscription
-    /// that may receive it.
+    /// Records a send to a topic, and starts tracking a copy of the message for each durable
+    /// subscription that may receive it.
     pub(super) fn record_publish(
         &mut self,
         id: &MessageId,
@@ -342,8 +344,8 @@ impl Oracle {
         }
     }
 
-    /// Returns the oracle's record and the `Location` of the message `id`, which was consumed from the queue
-    /// or subscription `from`.
+    /// Returns the oracle's record and the `Location` of the message `id`, which was consumed from
+    /// the queue or subscription `from`.
     pub(super) fn find_record(
         &mut self,
         from: &Origin,
@@ -440,10 +442,12 @@ impl Oracle {
         }
     }
 
-    /// Checks that exactly the expected durable subscriptions were recovered, each with a valid definition.
+    /// Checks that exactly the expected durable subscriptions were recovered, each with a valid
+    /// definition.
     ///
-    /// Then stops tracking the messages of subscriptions that no longer exist. Because a transaction may have
-    /// included those messages, each transaction's `is_persistent` flag is recomputed.
+    /// Then stops tracking the messages of subscriptions that no longer exist. Because a
+    /// transaction may have included those messages, each transaction's `is_persistent` flag is
+    /// recomputed.
     pub(super) fn check_subscriptions(&mut self, snapshot: &Snapshot) -> CheckResult {
         for (name, state) in &mut self.durable.states {
             let found = snapshot.definitions.get(name);
@@ -495,8 +499,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns the location of each message recovered for a durable subscription. Fails on duplicate or
-    /// unknown messages.
+    /// Returns the location of each message recovered for a durable subscription. Fails on
+    /// duplicate or unknown messages.
     pub(super) fn locate_copies(
         &mut self,
         snapshot: &Snapshot,
@@ -531,8 +535,8 @@ impl Oracle {
         Ok(located)
     }
 
-    /// Returns whether a subscription's copy of a topic message may be at `location`, given the known
-    /// transaction outcomes. A `location` of `None` means that the copy was not found.
+    /// Returns whether a subscription's copy of a topic message may be at `location`, given the
+    /// known transaction outcomes. A `location` of `None` means that the copy was not found.
     pub(super) fn is_valid_location(
         &self,
         copy: &CopyKey,
@@ -554,8 +558,8 @@ impl Oracle {
         }
     }
 
-    /// Checks the location and delivery count of each message in a durable subscription. Also checks that
-    /// each topic message reached either all subscriptions or none.
+    /// Checks the location and delivery count of each message in a durable subscription. Also
+    /// checks that each topic message reached either all subscriptions or none.
     pub(super) fn check_copies(
         &mut self,
         snapshot: &Snapshot,
@@ -623,8 +627,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Makes the recovered messages of each durable subscription the starting point for checking the next
-    /// crash.
+    /// Makes the recovered messages of each durable subscription the starting point for checking
+    /// the next crash.
     pub(super) fn rebase_copies(
         &mut self,
         snapshot: &Snapshot,

@@ -22,9 +22,9 @@ impl LocationSet {
         self.0 & (1 << location as u8) != 0
     }
 
-    /// Returns the locations where a message may be after an attempt to move it from `from` to `to`.
-    /// `happened` is the outcome of the move. If the outcome is unknown (`None`), both locations remain
-    /// possible.
+    /// Returns the locations where a message may be after an attempt to move it from `from` to
+    /// `to`. `happened` is the outcome of the move. If the outcome is unknown (`None`), both
+    /// locations remain possible.
     pub(super) fn after_move(self, from: Location, to: Location, happened: Option<bool>) -> Self {
         if !self.contains(from) || happened == Some(false) {
             return self;

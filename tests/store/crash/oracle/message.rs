@@ -63,17 +63,18 @@ pub(crate) struct MessageRecord {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Deliveries {
     pub(super) delivered: u32,
-    /// The failed deliveries that were reported to the broker, as `(step, count)`. `step` is the state
-    /// machine step that handled the report, and `count` is the message's failure count after that step.
+    /// The failed deliveries that were reported to the broker, as `(step, count)`. `step` is the
+    /// state machine step that handled the report, and `count` is the message's failure count after
+    /// that step.
     pub(super) recorded: Vec<(u64, u32)>,
-    /// The number of failed deliveries that are known to be persisted. After recovery, the message's failure
-    /// count must be at least this value.
+    /// The number of failed deliveries that are known to be persisted. After recovery, the
+    /// message's failure count must be at least this value.
     pub(super) floor: u32,
-    /// Whether a client or the last recovery set the message's redelivered flag without incrementing its
-    /// failure count.
+    /// Whether a client or the last recovery set the message's redelivered flag without
+    /// incrementing its failure count.
     pub(super) is_flagged: bool,
-    /// Whether recovery must flag the message as redelivered, because an application held it when the broker
-    /// process was killed.
+    /// Whether recovery must flag the message as redelivered, because an application held it when
+    /// the broker process was killed.
     pub(super) must_be_flagged: bool,
 }
 
@@ -83,14 +84,14 @@ impl Deliveries {
         self.delivered.max(self.is_flagged.into()) + 1
     }
 
-    /// Returns the minimum failure count of the message after a delivery with delivery count `count` has
-    /// failed.
+    /// Returns the minimum failure count of the message after a delivery with delivery count
+    /// `count` has failed.
     pub(super) fn failures_after(&self, count: u32) -> u32 {
         count - u32::from(self.is_flagged && count == 2)
     }
 
-    /// Checks that recovery flagged the message as redelivered if an application had received it before the
-    /// crash.
+    /// Checks that recovery flagged the message as redelivered if an application had received it
+    /// before the crash.
     pub(super) fn check_flag(&self, found: &SnapshotMessage) -> CheckResult {
         if self.must_be_flagged && found.failed == 0 && !found.is_flagged {
             return Err(Violation(format!(
@@ -100,15 +101,15 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Updates the expected state to match the recovered message `found`, so that later checks start from the
-    /// recovered state.
+    /// Updates the expected state to match the recovered message `found`, so that later checks
+    /// start from the recovered state.
     pub(super) fn adopt(&mut self, found: &SnapshotMessage) {
         (self.floor, self.is_flagged, self.must_be_flagged) =
             (found.failed, found.is_flagged, false);
     }
 
-    /// Returns the lowest failure count that the broker may recover for the message. `survives` tells whether
-    /// the writes of a given state machine step are guaranteed to survive the crash.
+    /// Returns the lowest failure count that the broker may recover for the message. `survives`
+    /// tells whether the writes of a given state machine step are guaranteed to survive the crash.
     pub(super) fn min_failures(&self, survives: impl Fn(u64) -> bool) -> u32 {
         let recorded = self
             .recorded
@@ -145,7 +146,8 @@ impl MessageRecord {
         }
     }
 
-    /// Returns the locations where the message may be after a crash, given each transaction's `outcome`.
+    /// Returns the locations where the message may be after a crash, given each transaction's
+    /// `outcome`.
     pub(super) fn possible_locations(
         &self,
         now: Timestamp,

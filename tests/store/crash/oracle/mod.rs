@@ -1,7 +1,8 @@
 //! A black-box test oracle that sees only the clients' requests and the broker's responses.
 //!
-//! The oracle uses this traffic to work out where each message may be after a crash, and checks that the
-//! recovered store agrees. The recovered state then becomes the baseline for the next crash.
+//! The oracle uses this traffic to work out where each message may be after a crash, and checks
+//! that the recovered store agrees. The recovered state then becomes the baseline for the next
+//! crash.
 
 mod checks;
 mod durable;
@@ -26,8 +27,8 @@ use corriere_core::internal::MessageInternals;
 use message::Event;
 use transaction::Transaction;
 
-/// Returns the id under which the oracle tracks a message. The members of a composite destination get the same
-/// message id, so the last digit of the sequence number tells their copies apart.
+/// Returns the id under which the oracle tracks a message. The members of a composite destination
+/// get the same message id, so the last digit of the sequence number tells their copies apart.
 pub(crate) fn copy_id(message: &Message) -> MessageId {
     let id = message
         .headers()
@@ -52,13 +53,14 @@ pub(crate) type CheckResult = Result<(), Violation>;
 /// Describes which of the state machine's writes must survive a crash.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Guarantees {
-    /// Whether this was a process crash rather than a power failure. After a process crash, written data
-    /// survives even if it was not fsynced.
+    /// Whether this was a process crash rather than a power failure. After a process crash, written
+    /// data survives even if it was not fsynced.
     pub(crate) is_process_crash: bool,
-    /// The latest state machine step whose store batches have all been written, though not necessarily
-    /// fsynced.
+    /// The latest state machine step whose store batches have all been written, though not
+    /// necessarily fsynced.
     pub(crate) written: u64,
-    /// The number of the latest state machine step whose batches have all been fsynced by the store.
+    /// The number of the latest state machine step whose batches have all been fsynced by the
+    /// store.
     pub(crate) durable: u64,
 }
 
@@ -67,8 +69,8 @@ impl Guarantees {
         self.is_process_crash
     }
 
-    /// Returns whether the store writes issued in state machine step `step` are guaranteed to survive the
-    /// crash.
+    /// Returns whether the store writes issued in state machine step `step` are guaranteed to
+    /// survive the crash.
     fn survives(&self, step: u64) -> bool {
         step <= self.durable || (self.is_process_crash && step <= self.written)
     }
@@ -83,8 +85,8 @@ impl Responses {
         matches!(self.0.get(&request_id), Some(Ok(_)))
     }
 
-    /// Returns whether a request took effect. Returns `None` if the client cannot tell, because the request
-    /// got no response or failed with a store or connection error.
+    /// Returns whether a request took effect. Returns `None` if the client cannot tell, because the
+    /// request got no response or failed with a store or connection error.
     fn took_effect(&self, request_id: RequestId) -> Option<bool> {
         match self.0.get(&request_id)? {
             Ok(Confirmation::Prepared { must_commit: false }) => Some(false),
@@ -108,18 +110,20 @@ pub(crate) struct Oracle {
     responses: Responses,
     /// Message totals for each queue: `(enqueued, acknowledged, dead_lettered_after_failure)`.
     totals: BTreeMap<Destination, (u64, u64, u64)>,
-    /// Tracks the dead-lettered copies of each topic message, as `(known_count, poison_acks)`. `known_count`
-    /// copies are certainly in the DLQ. Each request in `poison_acks` may have added another copy.
+    /// Tracks the dead-lettered copies of each topic message, as `(known_count, poison_acks)`.
+    /// `known_count` copies are certainly in the DLQ. Each request in `poison_acks` may have added
+    /// another copy.
     topic_dead_letters: BTreeMap<MessageId, (u64, Vec<RequestId>)>,
-    /// The lowest redelivery limit among each queue's consumers. A message that exceeds this limit may have
-    /// been dead-lettered.
+    /// The lowest redelivery limit among each queue's consumers. A message that exceeds this limit
+    /// may have been dead-lettered.
     max_redeliveries: BTreeMap<Destination, u32>,
-    /// The total number of topic subscriptions ever opened. Each subscription can dead-letter its own copy of
-    /// a topic message, so this number bounds how often one message can appear in the DLQ.
+    /// The total number of topic subscriptions ever opened. Each subscription can dead-letter its
+    /// own copy of a topic message, so this number bounds how often one message can appear in the
+    /// DLQ.
     topic_subscriptions: u64,
     durable: durable::DurableState,
-    /// The messages dispatched in the current state machine step. `check_step` uses this set to verify that
-    /// the broker has confirmed each of these messages to its producer.
+    /// The messages dispatched in the current state machine step. `check_step` uses this set to
+    /// verify that the broker has confirmed each of these messages to its producer.
     seen: BTreeSet<MessageId>,
 }
 
@@ -128,7 +132,8 @@ impl Oracle {
         self.records.get(id)
     }
 
-    /// Records that a client sent a message to one queue or topic. `sender` is the client id of the sending connection.
+    /// Records that a client sent a message to one queue or topic. `sender` is the client id of the
+    /// sending connection.
     pub(crate) fn record_send(
         &mut self,
         request_id: RequestId,
@@ -217,8 +222,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks that every message dispatched in this state machine step had its send confirmed, which means
-    /// that the message was durable. Call this at the end of each step.
+    /// Checks that every message dispatched in this state machine step had its send confirmed,
+    /// which means that the message was durable. Call this at the end of each step.
     pub(crate) fn check_step(&mut self) -> CheckResult {
         for id in std::mem::take(&mut self.seen) {
             let record = &self.records[&id];
@@ -241,8 +246,8 @@ impl Oracle {
         record.deliveries(location).delivered += 1;
     }
 
-    /// Records that a client reported a failed delivery of message `id` in state machine step `step`. `count`
-    /// is the message's delivery count when it failed.
+    /// Records that a client reported a failed delivery of message `id` in state machine step
+    /// `step`. `count` is the message's delivery count when it failed.
     pub(crate) fn record_failure(&mut self, from: &Origin, id: &MessageId, step: u64, count: u32) {
         let Some((record, location)) = self.find_record(from, id) else {
             return;
@@ -253,8 +258,8 @@ impl Oracle {
             .push((step, deliveries.failures_after(count)));
     }
 
-    /// Records an in-flight delivery of message `id`, with delivery count `count`, that recovery must treat
-    /// as a failed attempt.
+    /// Records an in-flight delivery of message `id`, with delivery count `count`, that recovery
+    /// must treat as a failed attempt.
     pub(crate) fn record_attempt(&mut self, from: &Origin, id: &MessageId, count: u32) {
         let Some((record, location)) = self.find_record(from, id) else {
             return;
@@ -263,8 +268,8 @@ impl Oracle {
         deliveries.floor = deliveries.floor.max(deliveries.failures_after(count));
     }
 
-    /// Records that a client reported the message as possibly delivered, which makes the broker flag it as
-    /// redelivered.
+    /// Records that a client reported the message as possibly delivered, which makes the broker
+    /// flag it as redelivered.
     pub(crate) fn record_flag(&mut self, from: &Origin, id: &MessageId) {
         let Some((record, location)) = self.find_record(from, id) else {
             return;
@@ -387,8 +392,8 @@ impl Oracle {
         )
     }
 
-    /// Returns the locations where a message is allowed to be after the crash. For a transaction that is
-    /// missing from `outcomes`, every possible outcome is considered.
+    /// Returns the locations where a message is allowed to be after the crash. For a transaction
+    /// that is missing from `outcomes`, every possible outcome is considered.
     fn possible_locations(
         &self,
         record: &MessageRecord,
@@ -421,8 +426,8 @@ impl Oracle {
 }
 
 impl MessageRecord {
-    /// Maps `destination` to a [`Location`]. Returns `None` unless `destination` is the message's queue or
-    /// that queue's DLQ.
+    /// Maps `destination` to a [`Location`]. Returns `None` unless `destination` is the message's
+    /// queue or that queue's DLQ.
     fn location(&self, destination: &Destination) -> Option<Location> {
         if *destination == self.queue {
             Some(Location::Queue)

@@ -21,8 +21,8 @@ pub(crate) enum Outcome {
     Committed,
 }
 
-/// A transaction's sends and acks, plus any prepare, commit or rollback request issued since the last
-/// restart.
+/// A transaction's sends and acks, plus any prepare, commit or rollback request issued since the
+/// last restart.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transaction {
     pub(super) sends: Vec<MessageId>,
@@ -32,23 +32,23 @@ pub(super) struct Transaction {
     pub(super) prepare: Option<RequestId>,
     pub(super) commit: Option<RequestId>,
     pub(super) rollback: Option<RequestId>,
-    /// Whether the transaction contains a persistent operation. A transaction without persistent operations
-    /// does not survive a restart, even if it was prepared.
+    /// Whether the transaction contains a persistent operation. A transaction without persistent
+    /// operations does not survive a restart, even if it was prepared.
     pub(super) is_persistent: bool,
     /// The message copies that the transaction sent to durable subscriptions.
     pub(super) copies: Vec<super::durable::CopyKey>,
     pub(super) settled_copies: Vec<super::durable::CopyKey>,
-    /// Whether the transaction sent any persistent message. Unlike `is_persistent`, this includes topic
-    /// messages, which are stored only if they reach a durable subscription.
+    /// Whether the transaction sent any persistent message. Unlike `is_persistent`, this includes
+    /// topic messages, which are stored only if they reach a durable subscription.
     pub(super) may_be_persistent: bool,
-    /// Whether a message sent in this transaction was dispatched to a consumer, which proves that the
-    /// transaction committed.
+    /// Whether a message sent in this transaction was dispatched to a consumer, which proves that
+    /// the transaction committed.
     pub(super) was_dispatched: bool,
 }
 
 impl Transaction {
-    /// Returns the states that the transaction is allowed to be in after a crash, given the responses that
-    /// its client received.
+    /// Returns the states that the transaction is allowed to be in after a crash, given the
+    /// responses that its client received.
     pub(super) fn outcomes(&self, responses: &Responses, guarantees: &Guarantees) -> Vec<Outcome> {
         let took_effect = |request_id: Option<RequestId>| {
             request_id.map(|request_id| responses.took_effect(request_id))
@@ -73,8 +73,8 @@ impl Transaction {
         match (took_effect(self.commit), took_effect(self.rollback)) {
             (Some(Some(true)), _) => vec![Outcome::Committed],
             (Some(None), _) => [vec![Outcome::Committed], before].concat(),
-            // A rollback is written but not fsynced, so the branch may be prepared again after a power
-            // failure.
+            // A rollback is written but not fsynced, so the branch may be prepared again after a
+            // power failure.
             (_, Some(confirmed)) if confirmed.is_none() || !guarantees.writes_survive() => {
                 let mut outcomes = before;
                 if !outcomes.contains(&Outcome::RolledBack) {

@@ -13,8 +13,8 @@ use super::{ModelMessage, ModelQueue, Staged, StoreModel};
 impl StoreModel {
     /// Describes how `recovered` differs from the model. Returns `None` if they match.
     ///
-    /// The callback `allowed(stored_id, model_state, recovered_state)` decides whether a recovered failure
-    /// count is acceptable.
+    /// The callback `allowed(stored_id, model_state, recovered_state)` decides whether a recovered
+    /// failure count is acceptable.
     pub(crate) fn difference(
         &self,
         recovered: &Recovered,

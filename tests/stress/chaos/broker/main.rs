@@ -1,8 +1,8 @@
-//! The broker process of the chaos tests. Its arguments are a data directory and an optional database URL.
-//! With a URL, it runs as a master or standby on that database.
+//! The broker process of the chaos tests. Its arguments are a data directory and an optional
+//! database URL. With a URL, it runs as a master or standby on that database.
 //!
-//! It prints its broker URL and then reads commands from stdin: `stats` prints the statistics and `stop`
-//! shuts down gracefully. It exits when stdin closes, so it cannot outlive a test.
+//! It prints its broker URL and then reads commands from stdin: `stats` prints the statistics and
+//! `stop` shuts down gracefully. It exits when stdin closes, so it cannot outlive a test.
 
 #[path = "../broker_stats.rs"]
 mod broker_stats;

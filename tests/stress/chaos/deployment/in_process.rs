@@ -1,5 +1,6 @@
-//! Runs the broker in the test process on a simulated file system. Clients connect over `vm:` and `tcp:`. To
-//! simulate a crash, the file system discards all further writes from the running broker.
+//! Runs the broker in the test process on a simulated file system. Clients connect over `vm:` and
+//! `tcp:`. To simulate a crash, the file system discards all further writes from the running
+//! broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,8 +103,8 @@ impl Instance {
         }
     }
 
-    /// Stops the broker gracefully. Returns the file system to use for the restart, which contains only the
-    /// synced data.
+    /// Stops the broker gracefully. Returns the file system to use for the restart, which contains
+    /// only the synced data.
     async fn stop(&self, oracle: &Oracle) -> SimFileSystem {
         check_conserved(&broker_stats::collect(&self.broker), oracle);
         oracle.record_graceful_stop();
@@ -112,12 +113,13 @@ impl Instance {
         self.files.crash(CrashMode::OnlySynced)
     }
 
-    /// Simulates a crash and returns the surviving files. The file system crashes before the broker is
-    /// stopped, so that writes made during shutdown are discarded.
+    /// Simulates a crash and returns the surviving files. The file system crashes before the broker
+    /// is stopped, so that writes made during shutdown are discarded.
     async fn crash(&self, mode: CrashMode, oracle: &Oracle) -> SimFileSystem {
         oracle.toggle_broker();
         let files = self.files.crash(mode);
-        // Stop the broker before the acceptor, so that connected clients see their pending requests fail.
+        // Stop the broker before the acceptor, so that connected clients see their pending requests
+        // fail.
         self.stop_broker().await;
         self.acceptor.stop().await;
         files

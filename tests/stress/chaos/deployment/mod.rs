@@ -42,8 +42,8 @@ impl Deployment {
         }
     }
 
-    /// Returns the ways in which this deployment's broker can be shut down. `seed` is the random seed for a
-    /// simulated power cut.
+    /// Returns the ways in which this deployment's broker can be shut down. `seed` is the random
+    /// seed for a simulated power cut.
     pub(crate) fn shutdowns(&self, seed: u64) -> Vec<Shutdown> {
         match self {
             Self::ChildProcess(_) => vec![Shutdown::Graceful, Shutdown::Kill],

@@ -8,7 +8,8 @@ use super::{AckState, MessageKey, Oracle, TransactionStatus};
 /// Summary statistics for one chaos test run.
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
-    /// The number of messages that were sent successfully, either directly or in a committed transaction.
+    /// The number of messages that were sent successfully, either directly or in a committed
+    /// transaction.
     pub(crate) sent: u64,
     pub(crate) in_doubt: u64,
     pub(crate) not_sent: u64,
@@ -22,10 +23,11 @@ pub(crate) struct Summary {
     /// The number of deliveries that were acknowledged successfully.
     pub(crate) settled: u64,
     pub(crate) acks_flushed: u64,
-    /// The number of redeliveries that occurred because an automatic ack was lost when the client or broker
-    /// failed.
+    /// The number of redeliveries that occurred because an automatic ack was lost when the client
+    /// or broker failed.
     pub(crate) acks_lost: u64,
-    /// The number of redeliveries on a lost connection whose handler was called after the next delivery.
+    /// The number of redeliveries on a lost connection whose handler was called after the next
+    /// delivery.
     pub(crate) overtaken: u64,
     pub(crate) subscriptions_removed: u64,
 }
@@ -47,8 +49,8 @@ impl Oracle {
         std::mem::take(&mut state.violations)
     }
 
-    /// Returns the event histories of up to `max` messages that were sent but never processed. Used for
-    /// diagnostics when the queues fail to drain.
+    /// Returns the event histories of up to `max` messages that were sent but never processed. Used
+    /// for diagnostics when the queues fail to drain.
     pub(crate) fn unhandled(&self, max: usize) -> Vec<String> {
         let state = self.state();
         let open = state.names().filter(|name| {
@@ -174,8 +176,8 @@ impl Oracle {
         is_lost.then_some("is lost: it was neither processed nor dead-lettered")
     }
 
-    /// Checks that transaction `number` was applied completely or not at all, if its commit received no
-    /// response.
+    /// Checks that transaction `number` was applied completely or not at all, if its commit
+    /// received no response.
     fn check_in_doubt(&self, state: &mut State, number: usize) {
         let transaction = &state.transactions[number];
         if transaction.status != TransactionStatus::InDoubt {
@@ -200,8 +202,8 @@ impl Oracle {
     }
 }
 
-/// The messages of an in-doubt transaction, split into those that prove the transaction committed and those
-/// that prove it did not.
+/// The messages of an in-doubt transaction, split into those that prove the transaction committed
+/// and those that prove it did not.
 #[derive(Debug, Default)]
 struct Evidence {
     applied: Vec<MessageKey>,
@@ -225,7 +227,8 @@ impl State {
             let Some(enqueued) = entry.copies.get(delivery.enqueued) else {
                 continue;
             };
-            // Non-persistent messages and those of removed subscriptions can disappear without a commit.
+            // Non-persistent messages and those of removed subscriptions can disappear without a
+            // commit.
             if delivery.is_stale || !entry.is_persistent || !self.is_required(entry, enqueued.queue)
             {
                 continue;
@@ -240,9 +243,9 @@ impl State {
         evidence
     }
 
-    /// Returns `true` if the transaction that sent this message definitely did not commit. Once committed, a
-    /// persistent message that has a recipient is always delivered. If such a message was never delivered,
-    /// the commit must have failed.
+    /// Returns `true` if the transaction that sent this message definitely did not commit. Once
+    /// committed, a persistent message that has a recipient is always delivered. If such a message
+    /// was never delivered, the commit must have failed.
     fn is_provably_absent(&self, entry: &Entry) -> bool {
         let is_required = |enqueued: &QueueCopy| self.is_required(entry, enqueued.queue);
         entry.is_persistent

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 pub(crate) struct Link {
     /// The name that identifies the client in violation reports.
     pub(crate) label: String,
-    /// Identifies the broker instance that accepted the connection. The generation increases with every
-    /// broker restart.
+    /// Identifies the broker instance that accepted the connection. The generation increases with
+    /// every broker restart.
     pub(crate) generation: u64,
     status: AtomicU8,
 }

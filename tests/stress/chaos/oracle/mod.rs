@@ -1,6 +1,6 @@
-//! The test oracle, which records every send, delivery and broker response and checks them against the
-//! delivery guarantees. Some violations are detected immediately. The [`checks`] and [`order`] modules detect
-//! the remaining violations at the end of a run.
+//! The test oracle, which records every send, delivery and broker response and checks them against
+//! the delivery guarantees. Some violations are detected immediately. The [`checks`] and [`order`]
+//! modules detect the remaining violations at the end of a run.
 
 mod checks;
 mod describe;
@@ -20,8 +20,8 @@ pub(crate) use link::Link;
 use crate::chaos::plan::{Queue, Target};
 use state::{DeliveryRecord, Entry, QueueCopy, SendStatus, State, SubscriptionState, Transaction};
 
-/// Identifies a test message by its producer and sequence number. Both values are encoded at the start of the
-/// message body.
+/// Identifies a test message by its producer and sequence number. Both values are encoded at the
+/// start of the message body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct MessageKey {
     pub(crate) producer: usize,
@@ -48,12 +48,12 @@ pub(crate) struct TransactionNumber(usize);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeliveryHandle {
     pub(crate) name: MessageKey,
-    /// The index in `Entry::copies` of the copy that was delivered. A message has one copy for each queue or
-    /// durable subscription that it was routed to.
+    /// The index in `Entry::copies` of the copy that was delivered. A message has one copy for each
+    /// queue or durable subscription that it was routed to.
     enqueued: usize,
     index: usize,
-    /// Whether the client had already lost its connection when it recorded this delivery. The oracle's checks
-    /// ignore such deliveries.
+    /// Whether the client had already lost its connection when it recorded this delivery. The
+    /// oracle's checks ignore such deliveries.
     pub(crate) is_stale: bool,
     /// Whether this is the last delivery attempt before the message is dead-lettered.
     pub(crate) is_last_attempt: bool,
@@ -107,15 +107,16 @@ pub(crate) struct SendSpec {
     pub(crate) is_ordered: bool,
 }
 
-/// Records the history of every message in a chaos run, so that the delivery guarantees can be checked.
+/// Records the history of every message in a chaos run, so that the delivery guarantees can be
+/// checked.
 #[derive(Debug)]
 pub(crate) struct Oracle {
     queues: Vec<Queue>,
-    /// Incremented whenever the broker stops or starts, so the value is odd during a restart. Divide by two
-    /// to get the broker generation.
+    /// Incremented whenever the broker stops or starts, so the value is odd during a restart.
+    /// Divide by two to get the broker generation.
     generation: AtomicU64,
-    /// Whether the oracle tolerates the redelivered flag on a message that no client has received before. See
-    /// `allow_flags`.
+    /// Whether the oracle tolerates the redelivered flag on a message that no client has received
+    /// before. See `allow_flags`.
     may_flag: AtomicBool,
     state: Mutex<State>,
 }
@@ -131,28 +132,28 @@ impl Oracle {
         }
     }
 
-    /// Makes the oracle accept a delivery count of 2 on the first delivery of a message. Call this before
-    /// cutting connections. When a connection is lost, the broker increments the delivery count of any
-    /// message that the client might have received.
+    /// Makes the oracle accept a delivery count of 2 on the first delivery of a message. Call this
+    /// before cutting connections. When a connection is lost, the broker increments the delivery
+    /// count of any message that the client might have received.
     pub(crate) fn allow_flags(&self) {
         self.may_flag.store(true, Ordering::SeqCst);
     }
 
-    /// Returns the broker generation, which is the number of completed restarts. Returns `None` while the
-    /// broker is restarting.
+    /// Returns the broker generation, which is the number of completed restarts. Returns `None`
+    /// while the broker is restarting.
     pub(crate) fn generation(&self) -> Option<u64> {
         let generation = self.generation.load(Ordering::SeqCst);
         generation.is_multiple_of(2).then_some(generation / 2)
     }
 
-    /// Toggles the broker's recorded state between running and down. Call this before crashing the broker and
-    /// again after it has restarted.
+    /// Toggles the broker's recorded state between running and down. Call this before crashing the
+    /// broker and again after it has restarted.
     pub(crate) fn toggle_broker(&self) {
         self.generation.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Records that the broker is stopping gracefully and must therefore persist every ack it has received.
-    /// For a graceful stop, call this method instead of `toggle_broker`.
+    /// Records that the broker is stopping gracefully and must therefore persist every ack it has
+    /// received. For a graceful stop, call this method instead of `toggle_broker`.
     pub(crate) fn record_graceful_stop(&self) {
         self.state().graceful_generations.extend(self.generation());
         self.toggle_broker();
@@ -167,8 +168,8 @@ impl Oracle {
         self.state().violations.push(text);
     }
 
-    /// Records a violation for the message `name`. The report includes the event history of that message and
-    /// of the related messages in `others`.
+    /// Records a violation for the message `name`. The report includes the event history of that
+    /// message and of the related messages in `others`.
     pub(crate) fn violation_for(&self, name: MessageKey, problem: &str, others: &[MessageKey]) {
         let mut state = self.state();
         let others = others
@@ -182,8 +183,8 @@ impl Oracle {
         state.violations.push(text);
     }
 
-    /// Records that a durable subscription was created. The subscription must receive every message sent from
-    /// now on.
+    /// Records that a durable subscription was created. The subscription must receive every message
+    /// sent from now on.
     pub(crate) fn subscribed(&self, queue: usize) {
         let mut state = self.state();
         let now = state.next_event();
@@ -340,8 +341,8 @@ impl Oracle {
         }
     }
 
-    /// Records that a rollback or recover has returned the given deliveries to the broker. Messages with no
-    /// delivery attempts left are recorded as dead-lettered.
+    /// Records that a rollback or recover has returned the given deliveries to the broker. Messages
+    /// with no delivery attempts left are recorded as dead-lettered.
     pub(crate) fn record_released(&self, handles: &[DeliveryHandle]) {
         let mut state = self.state();
         for handle in handles.iter().filter(|handle| handle.is_last_attempt) {
@@ -421,8 +422,8 @@ impl Oracle {
         self.state().entry_mut(MessageKey::of(message)).dead_letters += 1;
     }
 
-    /// Returns whether the message has a known arrival order relative to other messages from the same
-    /// producer.
+    /// Returns whether the message has a known arrival order relative to other messages from the
+    /// same producer.
     pub(crate) fn has_known_order(&self, name: MessageKey) -> bool {
         self.state().has_known_order(name)
     }
@@ -437,8 +438,8 @@ impl Oracle {
     }
 }
 
-/// Returns whether `error` means that the broker rejected a send because a resource limit was reached. In
-/// that case, the message was definitely not enqueued.
+/// Returns whether `error` means that the broker rejected a send because a resource limit was
+/// reached. In that case, the message was definitely not enqueued.
 pub(crate) fn is_resource_exhausted(error: &JmsError) -> bool {
     matches!(error, JmsError::Provider(error) if error.is_resource_exhausted())
 }

@@ -6,19 +6,19 @@ use super::state::State;
 use super::{MessageKey, Oracle};
 
 impl Oracle {
-    /// Checks that the initial deliveries of each producer's messages happened in send order. Applies to
-    /// queues and durable subscriptions that have a single consumer.
+    /// Checks that the initial deliveries of each producer's messages happened in send order.
+    /// Applies to queues and durable subscriptions that have a single consumer.
     ///
-    /// Redeliveries are not checked here. If a message is redelivered to the same consumer, that consumer
-    /// verifies the order on receipt. If a message is redelivered to a different consumer, no order is
-    /// guaranteed, because new messages may overtake it.
+    /// Redeliveries are not checked here. If a message is redelivered to the same consumer, that
+    /// consumer verifies the order on receipt. If a message is redelivered to a different consumer,
+    /// no order is guaranteed, because new messages may overtake it.
     pub(super) fn check_order(&self, state: &mut State) {
         let mut last = BTreeMap::<(usize, usize), (u64, MessageKey)>::new();
         let mut inversions = Vec::new();
         for name in state.names().filter(|name| state.has_known_order(*name)) {
             for enqueued in &state.entry(name).copies {
-                // Unconfirmed sends, and deliveries to clients that were already disconnected, have no
-                // reliable order.
+                // Unconfirmed sends, and deliveries to clients that were already disconnected, have
+                // no reliable order.
                 let Some(first) = enqueued.deliveries.first().filter(|first| !first.is_stale)
                 else {
                     continue;

@@ -64,13 +64,14 @@ pub(super) struct Entry {
     pub(super) at: u64,
     pub(super) responded_at: u64,
     pub(super) copies: Vec<QueueCopy>,
-    /// The number of copies of this message that were found in a DLQ. The number is tracked per message
-    /// instead of per copy, because a dead letter does not identify the subscription that it came from.
+    /// The number of copies of this message that were found in a DLQ. The number is tracked per
+    /// message instead of per copy, because a dead letter does not identify the subscription that
+    /// it came from.
     pub(super) dead_letters: usize,
 }
 
-/// Tracks when a durable subscription existed, and therefore which messages it must receive. An ordinary
-/// queue is treated as always existing.
+/// Tracks when a durable subscription existed, and therefore which messages it must receive. An
+/// ordinary queue is treated as always existing.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SubscriptionState {
     /// The logical time after which every sent message must reach the subscription. `None` if the
@@ -148,9 +149,9 @@ impl State {
         }
     }
 
-    /// Returns whether the message is known to have reached the broker in send order. The order can be
-    /// unknown for a non-persistent message: over `tcp:`, the send is asynchronous, so the message may arrive
-    /// after the client has reconnected and sent newer messages.
+    /// Returns whether the message is known to have reached the broker in send order. The order can
+    /// be unknown for a non-persistent message: over `tcp:`, the send is asynchronous, so the
+    /// message may arrive after the client has reconnected and sent newer messages.
     pub(super) fn has_known_order(&self, name: MessageKey) -> bool {
         let entry = self.entry(name);
         let is_certain = match entry.sent {
@@ -162,16 +163,16 @@ impl State {
         entry.is_ordered && is_certain
     }
 
-    /// Returns whether `queue` must receive the message. This is the case if the queue has existed since
-    /// before the send.
+    /// Returns whether `queue` must receive the message. This is the case if the queue has existed
+    /// since before the send.
     pub(super) fn is_required(&self, entry: &Entry, queue: usize) -> bool {
         self.subscribed[queue]
             .active_since
             .is_some_and(|from| entry.at > from)
     }
 
-    /// Returns whether the message is known to have reached the broker before the durable subscription with
-    /// index `queue` was last removed.
+    /// Returns whether the message is known to have reached the broker before the durable
+    /// subscription with index `queue` was last removed.
     pub(super) fn is_removed(&self, name: MessageKey, queue: usize) -> bool {
         let entry = self.entry(name);
         let responded_at = match entry.sent {
@@ -179,7 +180,8 @@ impl State {
             _ => entry.responded_at,
         };
         let is_sent = self.send_outcome(entry) == SendOutcome::Sent;
-        // A non-persistent send returns once it is written to the socket, and may reach the broker later.
+        // A non-persistent send returns once it is written to the socket, and may reach the broker
+        // later.
         is_sent && entry.is_persistent && responded_at < self.subscribed[queue].removed_at
     }
 }
@@ -196,12 +198,13 @@ impl QueueCopy {
         self.deliveries.iter().any(|delivery| !delivery.is_stale)
     }
 
-    /// Returns whether a delivery count includes an attempt that never reached an application. If `may_flag`
-    /// is set, the first delivery may have a count of 2.
+    /// Returns whether a delivery count includes an attempt that never reached an application. If
+    /// `may_flag` is set, the first delivery may have a count of 2.
     ///
-    /// This can only be decided at the end of a run. A listener reports a redelivery to the broker, and waits
-    /// for the response before it calls the handler. If the connection is lost during that wait, the broker
-    /// counts the attempt and can deliver the message to another client before the handler is called.
+    /// This can only be decided at the end of a run. A listener reports a redelivery to the broker,
+    /// and waits for the response before it calls the handler. If the connection is lost during
+    /// that wait, the broker counts the attempt and can deliver the message to another client
+    /// before the handler is called.
     pub(super) fn has_inflated_count(&self, may_flag: bool) -> bool {
         self.deliveries.iter().enumerate().any(|(index, delivery)| {
             if delivery.is_stale || (may_flag && index == 0 && delivery.count == 2) {
@@ -211,7 +214,8 @@ impl QueueCopy {
         })
     }
 
-    /// Returns how many earlier redeliveries on lost connections reached their handlers after delivery `index`.
+    /// Returns how many earlier redeliveries on lost connections reached their handlers after
+    /// delivery `index`.
     pub(super) fn overtaken_by(&self, index: usize) -> usize {
         let earlier_counts = 2..self.deliveries[index].count;
         let later = self.deliveries[index + 1..].iter();

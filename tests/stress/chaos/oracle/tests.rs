@@ -1,5 +1,5 @@
-//! Feeds scripted event sequences to the test oracle, to check that it reports violations and accepts valid
-//! behaviour.
+//! Feeds scripted event sequences to the test oracle, to check that it reports violations and
+//! accepts valid behaviour.
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use super::{
 };
 use crate::chaos::plan::{Queue, Target};
 
-/// The indices of the test queues: a shared queue, a single-consumer queue that allows one redelivery, and
-/// two durable subscriptions to one topic.
+/// The indices of the test queues: a shared queue, a single-consumer queue that allows one
+/// redelivery, and two durable subscriptions to one topic.
 const ORDERS: usize = 0;
 const LIMITED: usize = 1;
 const FIRST: usize = 2;

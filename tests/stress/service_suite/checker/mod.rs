@@ -1,7 +1,8 @@
 //! Finds the rules that a history breaks. The rules are the same for every broker and every event.
 //!
-//! A broker's limit excuses a violation only if one of its events has [touched](touch) the job. Each event excuses
-//! one violation of a rule for each [`Subject`], so that one crash explains one repetition of a job and not ten.
+//! A broker's limit excuses a violation only if one of its events has [touched](touch) the job.
+//! Each event excuses one violation of a rule for each [`Subject`], so that one crash explains one
+//! repetition of a job and not ten.
 
 mod health;
 mod pauses;
@@ -28,7 +29,8 @@ pub(super) enum Rule {
     Attempts,
     /// A job whose failures have exhausted its policy does not run again.
     MaxAttempts,
-    /// A job starts only after the earlier ones of its group. Their effects and outputs have the same order.
+    /// A job starts only after the earlier ones of its group. Their effects and outputs have the
+    /// same order.
     Order,
     /// Neither a group nor a job runs beside itself.
     NoOverlap,
@@ -48,7 +50,8 @@ pub(super) enum Rule {
     NoStaleRepeat,
     /// A listener that is paused or stopped begins no call.
     Pause,
-    /// Each retry waits for the delay that the policy gives to its attempt, and a listener waits for a rate limit.
+    /// Each retry waits for the delay that the policy gives to its attempt, and a listener waits
+    /// for a rate limit.
     Schedule,
     /// Batches fill while jobs are waiting, and keep to their size.
     BatchSize,
@@ -130,13 +133,15 @@ struct Checker<'a> {
     /// The limits of this broker and this listener.
     limits: Vec<Exception>,
     hidden_waits: Vec<HiddenWait>,
-    /// The line of the event is `None` for a limit that applies once, however many events there are.
+    /// The line of the event is `None` for a limit that applies once, however many events there
+    /// are.
     used_excuses: BTreeSet<(Rule, Subject, Option<usize>)>,
     violations: Vec<Violation>,
 }
 
 impl Checker<'_> {
-    /// Returns the events that may explain what `calls` did to `job`, or what else has happened to it.
+    /// Returns the events that may explain what `calls` did to `job`, or what else has happened to
+    /// it.
     fn touches(&self, job: u64, at: Moment, calls: &[&Call]) -> Vec<Touch> {
         let done_millis = match calls.first() {
             Some(call) if call.has_succeeded() => call.ended_millis_or(at.millis),
@@ -398,7 +403,8 @@ impl Checker<'_> {
         );
     }
 
-    /// Measures from the sends, because a busy machine can delay the record of one call and not that of the next.
+    /// Measures from the sends, because a busy machine can delay the record of one call and not
+    /// that of the next.
     fn check_rate(&mut self) {
         /// A slot may be used somewhat late.
         const TOLERANCE_MILLIS: u64 = 250;

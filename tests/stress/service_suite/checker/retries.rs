@@ -18,7 +18,8 @@ struct Attempts {
 }
 
 impl<'a> Checker<'a> {
-    /// Returns the job's waits: the one for its first call, and one after each call that did not succeed.
+    /// Returns the job's waits: the one for its first call, and one after each call that did not
+    /// succeed.
     pub(super) fn check_retries(&mut self, job: u64) -> Vec<Wait<'a>> {
         let history = self.history;
         let calls = Vec::from_iter(history.calls_of(job));
@@ -75,11 +76,13 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Adds what `call` and the events after it have cost. An interruption costs nothing unless a limit says so.
+    /// Adds what `call` and the events after it have cost. An interruption costs nothing unless a
+    /// limit says so.
     fn count(&mut self, job: u64, attempts: &mut Attempts, call: Option<&Call>, touches: &[Touch]) {
         if call.is_some_and(Call::has_failed_alone) {
             attempts.most += 1;
-            // The trials of a circuit breaker are free, and an event that can lose a success can lose a failure.
+            // The trials of a circuit breaker are free, and an event that can lose a success can
+            // lose a failure.
             if !self.scenario.has_circuit_breaker() && !self.allows(Rule::NoRepeat, touches) {
                 attempts.least += 1;
             }
@@ -156,7 +159,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A broker needs some crashes to find the job that causes them, RabbitMQ 20. It must count those that follow.
+    /// A broker needs some crashes to find the job that causes them, RabbitMQ 20. It must count
+    /// those that follow.
     fn check_crashes(&mut self, job: u64, calls: &[&Call]) {
         let has_crashed = |call: &&&Call| {
             call.outcome() == Some(Outcome::Interrupted) && self.history.was_killed(call.instance)
@@ -171,7 +175,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// After a rate limit, the instance waits. Its other workers may be past the point where they would learn of that.
+    /// After a rate limit, the instance waits. Its other workers may be past the point where they
+    /// would learn of that.
     pub(super) fn check_rate_limits(&mut self) {
         let calls = &self.history.calls;
         let racing_calls = 3 * (self.scenario.workers() - 1);

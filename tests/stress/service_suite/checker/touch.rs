@@ -1,12 +1,15 @@
-//! Decides whether an event has touched a job. Only then can it excuse anything that happens to that job.
+//! Decides whether an event has touched a job. Only then can it excuse anything that happens to
+//! that job.
 
 use serde::Deserialize;
 
 use crate::service_suite::history::{Call, Event, History, Incident, Moment};
 
-/// The time that an outcome may need to reach the broker, and an instance to notice that it has lost a message.
+/// The time that an outcome may need to reach the broker, and an instance to notice that it has
+/// lost a message.
 pub(super) const SETTLING_MILLIS: u64 = 10_000;
-/// The time after an event in which leases lapse, connections return, and its last consequences show.
+/// The time after an event in which leases lapse, connections return, and its last consequences
+/// show.
 pub(super) const RECOVERY_MILLIS: u64 = 60_000;
 
 /// How close a job was to an event, from the closest to the most distant.

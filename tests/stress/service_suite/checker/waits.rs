@@ -1,7 +1,7 @@
 //! Checks how long jobs wait once they are due, and whether waiting jobs fill the batches.
 //!
-//! A slow machine must not break these rules. So a job's wait counts only while the service has room for it, and the
-//! limits are generous.
+//! A slow machine must not break these rules. So a job's wait counts only while the service has
+//! room for it, and the limits are generous.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,7 +16,8 @@ use crate::service_suite::scenario::Handler;
 
 /// How long a job may wait while the service has room for it.
 const MAX_WAIT_MILLIS: u64 = 30_000;
-/// The time that it may wait longer for each job that is ahead of it, which must be received and settled.
+/// The time that it may wait longer for each job that is ahead of it, which must be received and
+/// settled.
 const TURN_MILLIS: u64 = 200;
 const SAMPLE_MILLIS: u64 = 100;
 /// No scenario's circuit breaker stays open for longer.
@@ -132,7 +133,8 @@ impl Checker<'_> {
         turns as u64 * (TURN_MILLIS + self.scenario.shared_rate.map_or(0, |rate| 1_000 / rate))
     }
 
-    /// Returns the calls that may come before `job`: one for each job that had been sent when its wait began.
+    /// Returns the calls that may come before `job`: one for each job that had been sent when its
+    /// wait began.
     fn turns_of_others(&self, job: u64, wait: &Range<u64>) -> Vec<Occupation> {
         let mut served = BTreeSet::from([job]);
         let mut turns = Vec::new();
@@ -152,7 +154,8 @@ impl Checker<'_> {
         turns
     }
 
-    /// Returns the times in which a call holds back a whole listener, as its handler or its settings demand.
+    /// Returns the times in which a call holds back a whole listener, as its handler or its
+    /// settings demand.
     fn holds_of_others(&self, job: u64, wait: &Range<u64>, waits: &[Wait<'_>]) -> Vec<Occupation> {
         let mut holds = Vec::new();
         for call in &self.history.calls {
@@ -225,7 +228,8 @@ impl Checker<'_> {
         ends.any(|end| end.began.millis <= millis)
     }
 
-    /// Returns whether an instance can work, and has half of its workers free. The others may be busy settling.
+    /// Returns whether an instance can work, and has half of its workers free. The others may be
+    /// busy settling.
     fn has_room_at(&self, millis: u64, occupations: &[Occupation]) -> bool {
         let incidents = &self.history.incidents;
         if incidents
@@ -258,7 +262,8 @@ impl Checker<'_> {
             })
     }
 
-    /// After a failure or a start, each worker may begin with one job and double that. Then batches must fill again.
+    /// After a failure or a start, each worker may begin with one job and double that. Then batches
+    /// must fill again.
     pub(super) fn check_batches(&mut self, waits: &[Wait<'_>]) {
         if self.scenario.handler != Handler::Batch {
             return;

@@ -8,7 +8,8 @@ use corriere_tests::nats::Nats;
 use super::{Deployment, Fault};
 use crate::service_suite::scenario::{Broker, Scenario};
 
-/// Each instance gets a partition. Leadership returns to a restarted node, so that each node leads some.
+/// Each instance gets a partition. Leadership returns to a restarted node, so that each node leads
+/// some.
 const KAFKA_CONFIG: &str = "num.partitions=3\nleader.imbalance.check.interval.seconds=5";
 
 pub(crate) fn kafka() -> impl Deployment {
@@ -30,7 +31,8 @@ pub(crate) fn three_nats_nodes() -> impl Deployment {
 struct Cluster {
     servers: Servers,
     size: usize,
-    /// The node that the next fault hits. With a queue for each scenario, every node leads something.
+    /// The node that the next fault hits. With a queue for each scenario, every node leads
+    /// something.
     victim: usize,
 }
 

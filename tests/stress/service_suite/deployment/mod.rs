@@ -1,4 +1,5 @@
-//! The servers on which the service runs. To add a deployment, implement [`Deployment`] and name it among the tests.
+//! The servers on which the service runs. To add a deployment, implement [`Deployment`] and name it
+//! among the tests.
 
 mod clusters;
 mod openwire;
@@ -29,7 +30,8 @@ pub(crate) enum Fault {
     Failover,
 }
 
-/// Servers that the scenarios of a test share. The methods block the test's own thread, and not the runtime's.
+/// Servers that the scenarios of a test share. The methods block the test's own thread, and not the
+/// runtime's.
 pub(crate) trait Deployment {
     fn broker(&self) -> Broker;
 

@@ -1,4 +1,5 @@
-//! Queues in PostgreSQL: reached directly, through a pooler, or at an address that moves to a replica.
+//! Queues in PostgreSQL: reached directly, through a pooler, or at an address that moves to a
+//! replica.
 
 use corriere_tests::databases::Database;
 use corriere_tests::pgbouncer::PgBouncer;
@@ -85,7 +86,8 @@ impl Deployment for Server {
     }
 }
 
-/// A primary that goes silent, and never closes its connections. Its address then leads to a promoted replica.
+/// A primary that goes silent, and never closes its connections. Its address then leads to a
+/// promoted replica.
 struct Replicated {
     address: Network,
     port: u16,

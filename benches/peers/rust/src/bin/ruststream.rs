@@ -1,4 +1,5 @@
-//! Benchmarks a ruststream publisher and `#[subscriber]` on ruststream's in-memory broker, with JSON payloads.
+//! Benchmarks a ruststream publisher and `#[subscriber]` on ruststream's in-memory broker, with
+//! JSON payloads.
 
 #[path = "../../../../src/driver/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "this driver sends only JSON")]

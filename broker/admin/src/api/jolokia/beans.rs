@@ -1,5 +1,5 @@
-//! ActiveMQ's beans for the broker, its health, its destinations and their subscriptions. An attribute that Corriere
-//! does not measure is absent.
+//! ActiveMQ's beans for the broker, its health, its destinations and their subscriptions. An
+//! attribute that Corriere does not measure is absent.
 
 use std::collections::HashMap;
 
@@ -21,8 +21,8 @@ pub(super) enum Bean<'a> {
     Broker,
     Health,
     Destination(&'a DestinationStatus),
-    /// A destination that does not exist now. The broker removes unused ones, whereas ActiveMQ keeps them, and
-    /// autoscalers treat a missing bean as an error.
+    /// A destination that does not exist now. The broker removes unused ones, whereas ActiveMQ
+    /// keeps them, and autoscalers treat a missing bean as an error.
     Unused(Destination),
     Subscription(&'a Subscription),
 }
@@ -98,7 +98,8 @@ impl<'a> Beans<'a> {
             .collect()
     }
 
-    /// Returns the queue or topic that `pattern` names, given that [`Self::find`] has found nothing.
+    /// Returns the queue or topic that `pattern` names, given that [`Self::find`] has found
+    /// nothing.
     pub(super) fn find_unused(&self, pattern: &Pattern<'_>) -> Option<Bean<'_>> {
         let name = pattern.value("destinationName")?;
         let destination = match pattern.value("destinationType")? {
@@ -151,7 +152,8 @@ impl<'a> Beans<'a> {
         )
     }
 
-    /// Returns the broker's lists of other beans. Only the wanted ones are built, because they can be long.
+    /// Returns the broker's lists of other beans. Only the wanted ones are built, because they can
+    /// be long.
     fn broker_lists(&self, is_wanted: impl Fn(&str) -> bool) -> Attributes {
         let mut lists = Vec::new();
         for (list, kind) in [

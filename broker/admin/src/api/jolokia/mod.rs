@@ -1,6 +1,7 @@
 //! The read-only part of the Jolokia protocol, for monitoring that was written for ActiveMQ.
 //!
-//! Nothing here may change the broker, because the guard treats a `POST` to these routes as a `GET`.
+//! Nothing here may change the broker, because the guard treats a `POST` to these routes as a
+//! `GET`.
 
 mod beans;
 mod name;
@@ -27,7 +28,8 @@ use crate::guard::JOLOKIA_PATH;
 
 const MAX_BODY_BYTES: usize = 64 * 1024;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most names and attribute values in one HTTP response. Each pattern of a bulk request can match every bean.
+/// The most names and attribute values in one HTTP response. Each pattern of a bulk request can
+/// match every bean.
 const MAX_VALUES: usize = 200_000;
 /// The most requests with a wildcard in one HTTP request, and the most attributes in one request.
 const MAX_PATTERNS: usize = 64;
@@ -43,7 +45,8 @@ pub(super) fn router() -> Router<Arc<Context>> {
         )
 }
 
-/// The query parameters. Clients also send others as a matter of course, which only shorten or format an answer.
+/// The query parameters. Clients also send others as a matter of course, which only shorten or
+/// format an answer.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Parameters {

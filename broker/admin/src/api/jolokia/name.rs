@@ -7,7 +7,8 @@ const DOMAIN: &str = "org.apache.activemq";
 /// The longest pattern, which bounds the cost of matching it.
 pub(super) const MAX_PATTERN_BYTES: usize = 1024;
 
-/// The name of a bean in ActiveMQ's domain. It is displayed in the canonical form, with sorted keys.
+/// The name of a bean in ActiveMQ's domain. It is displayed in the canonical form, with sorted
+/// keys.
 #[derive(Clone, Default)]
 pub(super) struct Name(BTreeMap<&'static str, String>);
 

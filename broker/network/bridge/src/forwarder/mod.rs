@@ -26,11 +26,11 @@ use crate::provenance;
 
 /// The delay before a rejected send or a rejected dynamic subscription is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The maximum number of temporary reply destinations that can be reached through one bridge. At the limit,
-/// the least recently used route is closed.
+/// The maximum number of temporary reply destinations that can be reached through one bridge. At
+/// the limit, the least recently used route is closed.
 const MAX_REPLY_ROUTES: usize = 1_024;
-/// How often the target may reject a message with an unknown error, while it accepts other messages of the same
-/// route, before the message is dead-lettered.
+/// How often the target may reject a message with an unknown error, while it accepts other messages
+/// of the same route, before the message is dead-lettered.
 const MAX_UNEXPLAINED_REJECTIONS: u8 = 10;
 /// How long a route may wait for a confirmation before it reports a problem.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,9 +51,9 @@ pub(crate) struct Forwarder<'a> {
     created_queues: HashSet<Destination>,
     /// Why the bridge's filters cause duplicates, if they do.
     conflict: Option<String>,
-    /// The proxy queues for replies, least recently used first. The key is a temporary reply destination on
-    /// the source broker. The value is its proxy queue on the target broker and the subscription that
-    /// consumes from that queue.
+    /// The proxy queues for replies, least recently used first. The key is a temporary reply
+    /// destination on the source broker. The value is its proxy queue on the target broker and the
+    /// subscription that consumes from that queue.
     reply_queues: LinkedHashMap<Destination, (Destination, SubscriptionId)>,
     overlaps: Overlaps<Transfer<'a>>,
     operations: FuturesUnordered<BoxFuture<'a, Completion<'a>>>,
@@ -63,8 +63,8 @@ struct OpenRoute<'a> {
     route: Route,
     from: &'a Endpoint,
     to: &'a Endpoint,
-    /// The route's own producer. Routes do not share a producer, so that a full destination blocks only one
-    /// route.
+    /// The route's own producer. Routes do not share a producer, so that a full destination blocks
+    /// only one route.
     producer: Producer,
     /// Whether the route's subscription is known to exist.
     exists: bool,
@@ -75,7 +75,8 @@ struct OpenRoute<'a> {
     settled: u64,
     /// The value of `settled` when the pending probe for a backlog began.
     settled_at_probe: Option<u64>,
-    /// When a check last found that the route was idle or had settled something, and `settled` at that time.
+    /// When a check last found that the route was idle or had settled something, and `settled` at
+    /// that time.
     progress: (Instant, u64),
     /// The number of sends that the receiving broker has confirmed.
     confirmed: u64,
@@ -84,8 +85,8 @@ struct OpenRoute<'a> {
 }
 
 impl OpenRoute<'_> {
-    /// Decides what happens to a message that the receiving broker has rejected. Returns the ack to send to
-    /// the source broker, or `None` if the send must be retried.
+    /// Decides what happens to a message that the receiving broker has rejected. Returns the ack to
+    /// send to the source broker, or `None` if the send must be retried.
     fn on_rejected(
         &mut self,
         transfer: &mut Transfer<'_>,
@@ -150,10 +151,12 @@ impl OpenRoute<'_> {
 struct Transfer<'a> {
     from: &'a Endpoint,
     dispatch: Dispatch,
-    /// An upper bound on the message's share of the prefetch window, whose size is [`MAX_PREFETCH_BYTES`] in
-    /// this unit. The window limits both the number of messages and their size.
+    /// An upper bound on the message's share of the prefetch window, whose size is
+    /// [`MAX_PREFETCH_BYTES`] in this unit. The window limits both the number of messages and their
+    /// size.
     weight: u64,
-    /// The route's number of confirmed sends when this message was last rejected with an unknown error.
+    /// The route's number of confirmed sends when this message was last rejected with an unknown
+    /// error.
     confirmed_at_rejection: Option<u64>,
     unexplained_rejections: u8,
 }
@@ -168,8 +171,8 @@ enum Completion<'a> {
 }
 
 impl<'a> Forwarder<'a> {
-    /// Creates a forwarder and reopens the routes that are `stored` on the source. The ids of new routes are
-    /// greater than `last_route`.
+    /// Creates a forwarder and reopens the routes that are `stored` on the source. The ids of new
+    /// routes are greater than `last_route`.
     pub(crate) fn new(
         settings: &'a Settings,
         counters: &'a Counters,
@@ -266,8 +269,8 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    /// Closes a route and returns it. A message that the route is still forwarding is settled later, when its
-    /// send succeeds or fails.
+    /// Closes a route and returns it. A message that the route is still forwarding is settled
+    /// later, when its send succeeds or fails.
     fn close(&mut self, subscription: SubscriptionId) -> Option<Route> {
         let OpenRoute {
             route,
@@ -355,7 +358,8 @@ impl<'a> Forwarder<'a> {
         })
     }
 
-    /// Sends a delivered message to the other broker, unless it is a topic message that must be skipped.
+    /// Sends a delivered message to the other broker, unless it is a topic message that must be
+    /// skipped.
     fn forward(&mut self, mut transfer: Transfer<'a>) -> Result<(), JmsError> {
         let (id, original) = (
             transfer.dispatch.subscription,
@@ -425,15 +429,18 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
-    /// Reports a problem if ActiveMQ will copy a message of `topic` to a consumer queue that is forwarded too.
+    /// Reports a problem if ActiveMQ will copy a message of `topic` to a consumer queue that is
+    /// forwarded too.
     ///
-    /// Neither copy can be left out. The topic's subscribers need theirs with its `JMSType`. The queue's copy may be
-    /// the only one, because it can be older than the topic's route or have been sent to the queue directly.
+    /// Neither copy can be left out. The topic's subscribers need theirs with its `JMSType`. The
+    /// queue's copy may be the only one, because it can be older than the topic's route or have
+    /// been sent to the queue directly.
     fn check_virtual_topic(&mut self, topic: &Destination) {
         if self.conflict.is_some() {
             return;
         }
-        // The bridge does not create a queue that an application on the source already has, or a static one.
+        // The bridge does not create a queue that an application on the source already has, or a
+        // static one.
         let routed = self
             .routes
             .values()
@@ -488,8 +495,8 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    /// Returns a proxy queue on the target broker, creating it if necessary. The bridge forwards replies from
-    /// this queue to `requester`, a temporary destination on the source broker.
+    /// Returns a proxy queue on the target broker, creating it if necessary. The bridge forwards
+    /// replies from this queue to `requester`, a temporary destination on the source broker.
     fn reply_queue(&mut self, requester: &Destination) -> Result<Destination, JmsError> {
         if let Some((queue, _)) = self.reply_queues.to_back(requester) {
             return Ok(queue.clone());
@@ -590,8 +597,8 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
-    /// Reopens a route whose subscription was rejected. The route keeps reporting the error until a retry
-    /// succeeds.
+    /// Reopens a route whose subscription was rejected. The route keeps reporting the error until a
+    /// retry succeeds.
     fn resubscribe(&mut self, id: SubscriptionId) {
         if self.routes.get(&id).is_some_and(|open| open.exists) {
             return self.subscribe(id);
@@ -646,7 +653,8 @@ impl<'a> Forwarder<'a> {
         }));
     }
 
-    /// Closes all routes, then waits until the messages that are still being forwarded have been settled.
+    /// Closes all routes, then waits until the messages that are still being forwarded have been
+    /// settled.
     pub(crate) async fn finish(mut self) -> Result<(), JmsError> {
         for id in self.routes.keys().copied().collect::<Vec<_>>() {
             self.close(id);

@@ -1,11 +1,13 @@
-//! Decides which route forwards a topic message that several routes receive. This module does no I/O.
+//! Decides which route forwards a topic message that several routes receive. This module does no
+//! I/O.
 //!
-//! A durable route has every message that a younger route has for the same topic. The oldest durable route
-//! therefore *owns* the topic, and the younger routes skip its messages. This keeps their order and sends them
-//! once, whatever the size of the backlog.
+//! A durable route has every message that a younger route has for the same topic. The oldest
+//! durable route therefore *owns* the topic, and the younger routes skip its messages. This keeps
+//! their order and sends them once, whatever the size of the backlog.
 //!
-//! Where no route owns a message, the first route to receive it forwards it. The others may acknowledge their
-//! copies only when the target has confirmed it, because the first route may not be durable.
+//! Where no route owns a message, the first route to receive it forwards it. The others may
+//! acknowledge their copies only when the target has confirmed it, because the first route may not
+//! be durable.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -18,8 +20,8 @@ const RECENT_MESSAGES: usize = 16_384;
 /// A topic, and the id of the send that brought a message to it.
 pub(super) type Publication = (Destination, Option<MessageId>);
 
-/// The topic owners, and the topic messages that are or were recently in transit. `T` is a route's copy of a
-/// message.
+/// The topic owners, and the topic messages that are or were recently in transit. `T` is a route's
+/// copy of a message.
 pub(super) struct Overlaps<T> {
     topic_owners: HashMap<Destination, SubscriptionId>,
     wildcard_owners: BTreeMap<SubscriptionId, Destination>,
@@ -70,7 +72,8 @@ impl<T> Overlaps<T> {
                 .is_some_and(|first| *first != route)
     }
 
-    /// Returns `copy` if `route` must forward it. Keeps it if another route is forwarding the same message.
+    /// Returns `copy` if `route` must forward it. Keeps it if another route is forwarding the same
+    /// message.
     pub(super) fn begin(
         &mut self,
         route: SubscriptionId,

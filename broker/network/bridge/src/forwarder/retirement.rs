@@ -1,8 +1,8 @@
 //! Creates durable routes, and deletes those whose demand has ended.
 //!
-//! An obsolete route is normally deleted at once, with its backlog. But if a younger route overlaps it, the
-//! backlog includes messages that the younger route has skipped and still wants delivered. The obsolete route
-//! then passes through the stages of a [`Retirement`].
+//! An obsolete route is normally deleted at once, with its backlog. But if a younger route overlaps
+//! it, the backlog includes messages that the younger route has skipped and still wants delivered.
+//! The obsolete route then passes through the stages of a [`Retirement`].
 
 use std::collections::HashSet;
 
@@ -14,12 +14,14 @@ use super::{Completion, Forwarder, OpenRoute, RETRY_DELAY};
 use crate::demand::{Route, RouteKind};
 use crate::durable::needs_queue;
 
-/// The stage of an obsolete durable route. Each of the first two ends when the route has no backlog.
+/// The stage of an obsolete durable route. Each of the first two ends when the route has no
+/// backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retirement {
     /// The route still owns its topics, so that younger routes do not overtake its backlog.
     Owning,
-    /// The younger routes forward their own copies. This route forwards those that they skipped before.
+    /// The younger routes forward their own copies. This route forwards those that they skipped
+    /// before.
     Sharing,
     /// The route ignores new deliveries, and waits for the target to confirm its sends.
     Settling,
@@ -72,7 +74,8 @@ impl Forwarder<'_> {
         }
     }
 
-    /// Creates a consumer queue on the source, where it collects messages until the target has a consumer.
+    /// Creates a consumer queue on the source, where it collects messages until the target has a
+    /// consumer.
     fn create_queue(&mut self, queue: Destination, distance: u8) {
         let route = Route {
             destination: queue,
@@ -160,8 +163,8 @@ impl Forwarder<'_> {
         }));
     }
 
-    /// Handles the end of a probe. If the route's prefetch window cannot have been full during the probe, the
-    /// source has dispatched every message that it had.
+    /// Handles the end of a probe. If the route's prefetch window cannot have been full during the
+    /// probe, the source has dispatched every message that it had.
     pub(crate) fn on_drained(&mut self, id: SubscriptionId, is_confirmed: bool) {
         let Some(open) = self.routes.get_mut(&id) else {
             return;

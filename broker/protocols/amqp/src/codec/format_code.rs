@@ -55,7 +55,8 @@ pub(super) enum Layout {
     Unknown,
 }
 
-/// The layout of every format code. The reader consults it for each value, and a lookup is faster than a `match`.
+/// The layout of every format code. The reader consults it for each value, and a lookup is faster
+/// than a `match`.
 pub(super) static LAYOUTS: [Layout; 256] = {
     let (mut layouts, mut index) = ([Layout::Unknown; 256], 0);
     while index < layouts.len() {

@@ -152,11 +152,12 @@ pub(crate) fn deserialize<T: DeserializeOwned>(value: Encoded<'_>) -> Result<T> 
     serde_amqp::from_slice(&bytes).map_err(|error| Condition::DECODE_ERROR.error(error))
 }
 
-/// Copies `value` to `writer`, replacing every array that does not contain symbols with null. The acceptor
-/// uses only arrays of symbols.
+/// Copies `value` to `writer`, replacing every array that does not contain symbols with null. The
+/// acceptor uses only arrays of symbols.
 ///
-/// This works around `serde_amqp`, which loses its position in the input after an empty array or an array of
-/// compound values. It then interprets arbitrary bytes as lengths, which were never validated.
+/// This works around `serde_amqp`, which loses its position in the input after an empty array or an
+/// array of compound values. It then interprets arbitrary bytes as lengths, which were never
+/// validated.
 fn remove_unused_arrays(value: Encoded<'_>, writer: &mut Writer<'_>) {
     match value.value() {
         Value::Array { has_symbols: false } => writer.null(),

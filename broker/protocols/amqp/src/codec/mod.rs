@@ -1,8 +1,8 @@
 //! Encodes and decodes frames without doing any I/O.
 //!
-//! Performatives use the types from `fe2o3-amqp-types`. That crate's decoder trusts length fields and has no
-//! depth limit, so all input is first validated as an [`Encoded`] value. Messages, transfers and dispositions
-//! are read directly from the `Encoded` value, which avoids allocations.
+//! Performatives use the types from `fe2o3-amqp-types`. That crate's decoder trusts length fields
+//! and has no depth limit, so all input is first validated as an [`Encoded`] value. Messages,
+//! transfers and dispositions are read directly from the `Encoded` value, which avoids allocations.
 
 mod format_code;
 mod frame;

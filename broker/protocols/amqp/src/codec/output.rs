@@ -13,8 +13,8 @@ const TRANSFER_OVERHEAD_BYTES: usize = 48;
 pub(crate) struct Output {
     buffer: Vec<u8>,
     max_frame_bytes: usize,
-    /// A run of consecutive deliveries that the broker has accepted. A single `disposition` frame confirms
-    /// them all.
+    /// A run of consecutive deliveries that the broker has accepted. A single `disposition` frame
+    /// confirms them all.
     accepted: Option<AcceptedRange>,
 }
 
@@ -87,7 +87,8 @@ impl Output {
         }
     }
 
-    /// Appends one transfer frame, and returns the number of bytes of `payload` that fit in the frame.
+    /// Appends one transfer frame, and returns the number of bytes of `payload` that fit in the
+    /// frame.
     pub(crate) fn transfer(
         &mut self,
         channel: u16,

@@ -1,7 +1,7 @@
 //! Validates and reads AMQP values in place, without allocating.
 //!
-//! Several values are read for each field of each message, so the small functions are always inlined. This
-//! halves the cost of decoding.
+//! Several values are read for each field of each message, so the small functions are always
+//! inlined. This halves the cost of decoding.
 
 use super::format_code::*;
 use crate::error::{Condition, Error, Result};
@@ -38,7 +38,8 @@ pub(crate) enum Value<'a> {
     Symbol(&'a str),
     List(Items<'a>),
     Map(Items<'a>),
-    /// An array. `has_symbols` is set if it contains at least one element and the elements are symbols.
+    /// An array. `has_symbols` is set if it contains at least one element and the elements are
+    /// symbols.
     Array {
         has_symbols: bool,
     },
@@ -66,16 +67,16 @@ impl<'a> Encoded<'a> {
         self.0
     }
 
-    /// Returns the raw bytes of a binary or string value, or `None` for any other type. Does not repeat the
-    /// UTF-8 validation of a string.
+    /// Returns the raw bytes of a binary or string value, or `None` for any other type. Does not
+    /// repeat the UTF-8 validation of a string.
     pub(crate) fn content(self) -> Option<&'a [u8]> {
         let (&code, mut rest) = self.0.split_first()?;
         take_content(code, &mut rest)
             .filter(|_| matches!(code, BINARY8 | BINARY32 | STRING8 | STRING32))
     }
 
-    /// If this value is an AMQP described type with the descriptor `expected`, returns the value that it
-    /// wraps.
+    /// If this value is an AMQP described type with the descriptor `expected`, returns the value
+    /// that it wraps.
     #[inline]
     pub(crate) fn described_as(self, expected: Descriptor) -> Option<Self> {
         match self.0 {
@@ -87,7 +88,8 @@ impl<'a> Encoded<'a> {
         }
     }
 
-    /// Handles the descriptor encodings that clients rarely use: a symbol, or a code of more than one byte.
+    /// Handles the descriptor encodings that clients rarely use: a symbol, or a code of more than
+    /// one byte.
     #[cold]
     fn described_in_long_form_as(self, expected: Descriptor) -> Option<Self> {
         let Value::Described(descriptor, value) = self.value() else {
@@ -173,7 +175,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Converts an integer of any type or a timestamp. Returns `None` if the value does not fit in `T`.
+    /// Converts an integer of any type or a timestamp. Returns `None` if the value does not fit in
+    /// `T`.
     pub(crate) fn integer<T: TryFrom<i64>>(self) -> Option<T> {
         let value = match self {
             Self::Unsigned(value) => i64::try_from(value).ok()?,
@@ -188,8 +191,8 @@ impl<'a> Value<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Reads the next field of a composite type. Returns `None` if the field is null or omitted, and an error
-    /// if `convert` rejects its value.
+    /// Reads the next field of a composite type. Returns `None` if the field is null or omitted,
+    /// and an error if `convert` rejects its value.
     #[inline(always)]
     pub(crate) fn field<T>(
         &mut self,
@@ -228,7 +231,8 @@ impl<'a> Iterator for Items<'a> {
 
 impl ExactSizeIterator for Items<'_> {}
 
-/// Removes the first encoded value from `input` and returns it. `input` must already have been validated.
+/// Removes the first encoded value from `input` and returns it. `input` must already have been
+/// validated.
 #[inline(always)]
 fn skip<'a>(input: &mut &'a [u8]) -> Option<Encoded<'a>> {
     let (start, mut remaining) = (*input, 1);
@@ -250,8 +254,8 @@ fn validate(input: &mut &[u8], mut depth: usize) -> Result<()> {
     validate_content(code, input, depth)
 }
 
-/// Validates the descriptors that precede a format code, and returns the code. Increments the nesting `depth`
-/// once per descriptor.
+/// Validates the descriptors that precede a format code, and returns the code. Increments the
+/// nesting `depth` once per descriptor.
 #[inline(always)]
 fn validate_constructor(input: &mut &[u8], depth: &mut usize) -> Result<u8> {
     while *depth <= MAX_DEPTH {
@@ -270,8 +274,8 @@ fn validate_constructor(input: &mut &[u8], depth: &mut usize) -> Result<u8> {
     )))
 }
 
-/// Validates a descriptor that is not a one-byte code. This function breaks the recursion, so that the others
-/// can be inlined.
+/// Validates a descriptor that is not a one-byte code. This function breaks the recursion, so that
+/// the others can be inlined.
 #[cold]
 fn validate_descriptor(input: &mut &[u8], depth: usize) -> Result<()> {
     validate(input, depth)
@@ -343,8 +347,8 @@ fn take_content<'a>(code: u8, input: &mut &'a [u8]) -> Option<&'a [u8]> {
     input.split_off(..length)
 }
 
-/// Reads a size or count field from the front of `input`. The type code `code` determines whether the field
-/// is 1 or 4 bytes wide.
+/// Reads a size or count field from the front of `input`. The type code `code` determines whether
+/// the field is 1 or 4 bytes wide.
 #[inline(always)]
 fn take_size(code: u8, input: &mut &[u8]) -> Option<usize> {
     if code & WIDE == 0 {

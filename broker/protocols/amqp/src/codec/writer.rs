@@ -3,7 +3,8 @@
 use super::format_code::*;
 use super::reader::{Descriptor, Encoded};
 
-/// An encoder that counts the values it writes, so that it can fill in the element count of a list or map.
+/// An encoder that counts the values it writes, so that it can fill in the element count of a list
+/// or map.
 pub(crate) struct Writer<'a> {
     buffer: &'a mut Vec<u8>,
     count: u32,

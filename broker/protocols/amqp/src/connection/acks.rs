@@ -1,5 +1,5 @@
-//! Merges consecutive acknowledgements into one provider command. Most clients acknowledge each message in a
-//! separate frame.
+//! Merges consecutive acknowledgements into one provider command. Most clients acknowledge each
+//! message in a separate frame.
 
 use corriere_broker_net::Upstream;
 use corriere_core::provider::{Ack, AckKind, Command};

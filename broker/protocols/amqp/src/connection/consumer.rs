@@ -1,7 +1,7 @@
 //! Flow control for links on which the client receives messages (AMQP 1.0, section 2.6.7).
 //!
-//! A client may grant billions of credits and then stop reading. To bound memory use, the acceptor passes
-//! credit to the provider in batches, and grants more only as messages are written.
+//! A client may grant billions of credits and then stop reading. To bound memory use, the acceptor
+//! passes credit to the provider in batches, and grants more only as messages are written.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,8 @@ use fe2o3_amqp_types::performatives::{Attach, Flow};
 use super::session::{LinkKey, Session};
 use crate::codec::MAX_FRAME_BYTES;
 
-/// The number of messages that a new consumer requests from the provider, before their size is known.
+/// The number of messages that a new consumer requests from the provider, before their size is
+/// known.
 const INITIAL_BATCH: u32 = 16;
 const MAX_BATCH: u64 = 1_024;
 
@@ -33,12 +34,12 @@ pub(super) struct Consumer {
     queue: VecDeque<Dispatch>,
     /// The credit granted to the provider that it has not used yet, in messages.
     granted: u32,
-    /// The maximum number of messages to prefetch from the provider, counting both `granted` and `queue`.
-    /// Adapts to the size of the latest message.
+    /// The maximum number of messages to prefetch from the provider, counting both `granted` and
+    /// `queue`. Adapts to the size of the latest message.
     batch: u32,
     drain: Drain,
-    /// Whether a `Drain` command is in flight. When it completes, the provider revokes the unused credit in
-    /// `granted`.
+    /// Whether a `Drain` command is in flight. When it completes, the provider revokes the unused
+    /// credit in `granted`.
     is_revoking: bool,
 }
 
@@ -117,7 +118,8 @@ impl Consumer {
         self.credit > 0 && !self.queue.is_empty()
     }
 
-    /// Returns whether the consumer has credit for its next message, and that message needs several frames.
+    /// Returns whether the consumer has credit for its next message, and that message needs several
+    /// frames.
     pub(super) fn is_next_large(&self) -> bool {
         self.credit > 0 && self.next_size() > MAX_FRAME_BYTES
     }
@@ -126,8 +128,8 @@ impl Consumer {
         self.queue.front().map_or(0, |next| next.message.size())
     }
 
-    /// Removes the next queued message and deducts one link credit. Returns `None` if the queue is empty or
-    /// the link has no credit.
+    /// Removes the next queued message and deducts one link credit. Returns `None` if the queue is
+    /// empty or the link has no credit.
     pub(super) fn pop(&mut self) -> Option<Dispatch> {
         let dispatch = self.queue.pop_front_if(|_| self.credit > 0)?;
         self.credit -= 1;
@@ -135,16 +137,17 @@ impl Consumer {
         Some(dispatch)
     }
 
-    /// Removes a queued message that cannot be sent because the client has withdrawn its link credit. The
-    /// caller requeues the message for other consumers.
+    /// Removes a queued message that cannot be sent because the client has withdrawn its link
+    /// credit. The caller requeues the message for other consumers.
     pub(super) fn pop_excess(&mut self) -> Option<Dispatch> {
         // While the provider has credit, it would dispatch the message to this consumer again.
         let is_excess = self.credit == 0 && self.granted == 0 && !self.is_browser;
         self.queue.pop_front_if(|_| is_excess)
     }
 
-    /// Decides how to adjust this consumer's credit at the provider, based on the link credit that the AMQP
-    /// client has granted. The returned request adds credit, drains it, does both or does nothing.
+    /// Decides how to adjust this consumer's credit at the provider, based on the link credit that
+    /// the AMQP client has granted. The returned request adds credit, drains it, does both or does
+    /// nothing.
     pub(super) fn request_credit(&mut self) -> CreditRequest {
         let queued = self.queue.len() as u32;
         let grant = self
@@ -172,8 +175,8 @@ impl Consumer {
         request
     }
 
-    /// Records that a `Drain` command has completed, which revokes the provider's unused credit. Call `push`
-    /// first for every message that the command dispatched.
+    /// Records that a `Drain` command has completed, which revokes the provider's unused credit.
+    /// Call `push` first for every message that the command dispatched.
     pub(super) fn on_revoked(&mut self) {
         if self.drain == Drain::Running {
             self.drain = if self.granted > 0 {
@@ -185,8 +188,8 @@ impl Consumer {
         (self.granted, self.is_revoking) = (0, false);
     }
 
-    /// Completes the client's drain request by discarding the unused link credit. Returns the `flow` frame to
-    /// send in response, or `None` if no drain request is ready to complete.
+    /// Completes the client's drain request by discarding the unused link credit. Returns the
+    /// `flow` frame to send in response, or `None` if no drain request is ready to complete.
     pub(super) fn finish_drain(&mut self, session: &Session) -> Option<Flow> {
         let is_complete =
             self.credit == 0 || (self.drain == Drain::Exhausted && self.queue.is_empty());

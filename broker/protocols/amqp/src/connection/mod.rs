@@ -1,8 +1,8 @@
 //! The state and event loop of an open connection. Each connection runs on its own task.
 //!
-//! The modules in this directory hold the state of sessions, links and transactions. `handlers` contains the
-//! operations that combine them, and `task` contains the event loop. A link on which the client sends is a
-//! *producer*, and a link on which the client receives is a *consumer*.
+//! The modules in this directory hold the state of sessions, links and transactions. `handlers`
+//! contains the operations that combine them, and `task` contains the event loop. A link on which
+//! the client sends is a *producer*, and a link on which the client receives is a *consumer*.
 
 mod acks;
 mod consumer;

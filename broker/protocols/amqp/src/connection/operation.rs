@@ -12,8 +12,8 @@ pub(super) enum Operation {
     Send(IncomingDelivery),
     Declare(IncomingDelivery, TransactionNumber),
     Commit(IncomingDelivery, Transaction),
-    /// The client's outcome for a delivery, such as `accepted`. The client is waiting for the broker to
-    /// confirm it.
+    /// The client's outcome for a delivery, such as `accepted`. The client is waiting for the
+    /// broker to confirm it.
     Settle(Delivery, Outcome),
     Drain(SubscriptionId),
 }

@@ -1,7 +1,7 @@
 //! Flow control and message reassembly for links on which the client sends messages.
 //!
-//! Credit is renewed only when the provider confirms sends. A full destination therefore blocks only the
-//! links that send to it.
+//! Credit is renewed only when the provider confirms sends. A full destination therefore blocks
+//! only the links that send to it.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,19 +17,21 @@ use crate::error::{Condition, Result};
 /// The credit that a new producer link receives, before the size of its messages is known.
 const INITIAL_WINDOW: u32 = 8;
 const MAX_WINDOW: usize = 2_000;
-/// The approximate total size of the messages that a client may send on one link before the provider confirms
-/// them.
+/// The approximate total size of the messages that a client may send on one link before the
+/// provider confirms them.
 const WINDOW_BYTES: usize = 2 * 1024 * 1024;
 
 pub(super) enum Target {
     Destination(Destination),
     /// Each message names its own destination.
     AnonymousRelay,
-    /// The link targets the transaction coordinator. Its messages begin, commit and roll back transactions.
+    /// The link targets the transaction coordinator. Its messages begin, commit and roll back
+    /// transactions.
     Coordinator,
 }
 
-/// A message from the client for which the broker has not yet sent an outcome (accepted or rejected).
+/// A message from the client for which the broker has not yet sent an outcome (accepted or
+/// rejected).
 #[derive(Clone, Copy)]
 pub(super) struct IncomingDelivery {
     pub(super) producer: ProducerId,
@@ -46,7 +48,8 @@ pub(super) struct Producer {
     last_message_id: MessageId,
     delivery_count: u32,
     credit: u32,
-    /// The number of deliveries that the client has started to transfer and that have no outcome yet.
+    /// The number of deliveries that the client has started to transfer and that have no outcome
+    /// yet.
     unconfirmed: u32,
     /// The upper limit on the sum of `credit` and `unconfirmed`.
     window: u32,
@@ -86,7 +89,8 @@ impl Producer {
         self.payload.len()
     }
 
-    /// Adds a frame to the current delivery. After the last frame, returns the delivery and its message.
+    /// Adds a frame to the current delivery. After the last frame, returns the delivery and its
+    /// message.
     pub(super) fn receive<'a>(
         &mut self,
         transfer: &Transfer,
@@ -147,13 +151,15 @@ impl Producer {
         })
     }
 
-    /// Records that one of the client's deliveries has finished, which frees space in the credit window.
+    /// Records that one of the client's deliveries has finished, which frees space in the credit
+    /// window.
     pub(super) fn confirm(&mut self) {
         self.unconfirmed -= 1;
     }
 
-    /// Tops up the link credit if the remaining credit and the unconfirmed sends together fill at most half
-    /// of the window. Returns `true` if it did, in which case the client must be notified.
+    /// Tops up the link credit if the remaining credit and the unconfirmed sends together fill at
+    /// most half of the window. Returns `true` if it did, in which case the client must be
+    /// notified.
     pub(super) fn renew_credit(&mut self) -> bool {
         let is_due = self.credit + self.unconfirmed <= self.window / 2;
         if is_due {

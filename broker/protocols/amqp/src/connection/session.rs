@@ -1,6 +1,7 @@
 //! Sessions: their links, transfer windows and unsettled deliveries (AMQP 1.0, section 2.5).
 //!
-//! The broker never begins a session or attaches a link, so it reuses the client's channel and handle numbers.
+//! The broker never begins a session or attaches a link, so it reuses the client's channel and
+//! handle numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,12 +17,12 @@ use crate::error::{Condition, Error, Result};
 pub(crate) const MAX_CHANNEL: u16 = 4_095;
 /// Maximum number of links on one connection.
 const MAX_LINKS: usize = 16_384;
-/// The number of links that a connection can have before each further one counts as a session. The provider does
-/// not know of a refused link, which the client can keep attached.
+/// The number of links that a connection can have before each further one counts as a session. The
+/// provider does not know of a refused link, which the client can keep attached.
 const FREE_LINKS: usize = 32;
-/// The session window that the broker advertises, in frames. It is effectively unlimited, because an
-/// exhausted window would block every link in the session. The broker throttles producers with link credit
-/// instead.
+/// The session window that the broker advertises, in frames. It is effectively unlimited, because
+/// an exhausted window would block every link in the session. The broker throttles producers with
+/// link credit instead.
 const WINDOW: u32 = i32::MAX as u32;
 
 /// Identifies a link on the wire by its session's channel number and its link handle.
@@ -33,7 +34,8 @@ pub(super) struct LinkKey {
 
 pub(super) struct Link {
     pub(super) role: LinkRole,
-    /// The command that deletes the link's dynamic node or durable subscription when the client closes the link.
+    /// The command that deletes the link's dynamic node or durable subscription when the client
+    /// closes the link.
     pub(super) on_close: Option<Command>,
     _charge: Option<Charge>,
 }
@@ -54,7 +56,8 @@ impl Link {
 pub(super) enum LinkRole {
     Producer(ProducerId),
     Consumer(SubscriptionId),
-    /// A link without a source, which the client attaches in order to delete a durable subscription.
+    /// A link without a source, which the client attaches in order to delete a durable
+    /// subscription.
     Unsubscriber,
     /// The broker has detached the link and ignores its frames until the client detaches too.
     Detached,
@@ -213,7 +216,8 @@ pub(super) struct Session {
     next_delivery_id: u32,
     /// The deliveries that have no final outcome, by id.
     pub(super) unsettled: BTreeMap<u32, Delivery>,
-    /// The delivery that is being written, and the number of bytes of `payload` that have been written.
+    /// The delivery that is being written, and the number of bytes of `payload` that have been
+    /// written.
     current: Option<(Delivery, usize)>,
     payload: Vec<u8>,
     /// The consumers that cannot send until the client's incoming session window has space again.
@@ -262,13 +266,14 @@ impl Session {
         }
     }
 
-    /// Returns whether a delivery is partly written. Deliveries are not interleaved, because some clients
-    /// cannot reassemble them.
+    /// Returns whether a delivery is partly written. Deliveries are not interleaved, because some
+    /// clients cannot reassemble them.
     pub(super) fn is_writing(&self) -> bool {
         self.current.is_some()
     }
 
-    /// Clears and returns the payload buffer. Encode the message into it before calling `start_delivery`.
+    /// Clears and returns the payload buffer. Encode the message into it before calling
+    /// `start_delivery`.
     pub(super) fn payload_buffer(&mut self) -> &mut Vec<u8> {
         self.payload.clear();
         &mut self.payload
@@ -297,7 +302,8 @@ impl Session {
         self.current = Some((delivery, 0));
     }
 
-    /// Writes the next frame of the current delivery. Returns the delivery if that frame was its last.
+    /// Writes the next frame of the current delivery. Returns the delivery if that frame was its
+    /// last.
     pub(super) fn write_frame(&mut self, output: &mut Output) -> Option<Delivery> {
         let (
             Delivery {
@@ -324,8 +330,8 @@ impl Session {
         self.current.take().map(|(delivery, _)| delivery)
     }
 
-    /// Returns the first unsettled delivery whose id is in the range `first..=last`. The range may wrap
-    /// around at `u32::MAX`.
+    /// Returns the first unsettled delivery whose id is in the range `first..=last`. The range may
+    /// wrap around at `u32::MAX`.
     pub(super) fn first_unsettled(&self, first: u32, last: u32) -> Option<Delivery> {
         let entry = if first == last {
             self.unsettled.get_key_value(&first)
@@ -340,8 +346,8 @@ impl Session {
         entry.map(|(_, delivery)| *delivery)
     }
 
-    /// Removes a consumer from the session. Returns the lowest and highest delivery numbers among its
-    /// unsettled deliveries, or `None` if it has none.
+    /// Removes a consumer from the session. Returns the lowest and highest delivery numbers among
+    /// its unsettled deliveries, or `None` if it has none.
     pub(super) fn remove_consumer(&mut self, id: SubscriptionId) -> Option<(u64, u64)> {
         self.current
             .take_if(|(delivery, _)| delivery.subscription == id);

@@ -28,8 +28,8 @@ pub(crate) struct Connection {
     pub(super) consumers: BTreeMap<SubscriptionId, Consumer>,
     /// The consumers that may have messages to write or credit to request, in round-robin order.
     pub(super) scheduled: VecDeque<SubscriptionId>,
-    /// The consumers whose next message is large and must wait until other large messages have been written.
-    /// They still count as scheduled.
+    /// The consumers whose next message is large and must wait until other large messages have been
+    /// written. They still count as scheduled.
     pub(super) waiting_for_memory: VecDeque<SubscriptionId>,
     pub(super) transactions: Transactions,
     pub(super) driver: Driver<Operation>,
@@ -74,8 +74,8 @@ impl Connection {
         }
     }
 
-    /// Queues a consumer for the next `write_deliveries` call and returns the consumer. Returns `None` if its
-    /// link has been detached.
+    /// Queues a consumer for the next `write_deliveries` call and returns the consumer. Returns
+    /// `None` if its link has been detached.
     pub(super) fn schedule(&mut self, id: SubscriptionId) -> Option<&mut Consumer> {
         let consumer = self.consumers.get_mut(&id)?;
         if !std::mem::replace(&mut consumer.is_scheduled, true) {

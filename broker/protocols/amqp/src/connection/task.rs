@@ -18,8 +18,8 @@ use crate::codec::{FrameKind, Output};
 use crate::error::{Condition, Error};
 use crate::socket::{Disconnect, Socket};
 
-/// How long a closing connection waits for sends that flow control has blocked before it discards them.
-/// Applies only if no memory could be reserved for these sends.
+/// How long a closing connection waits for sends that flow control has blocked before it discards
+/// them. Applies only if no memory could be reserved for these sends.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of socket writes in a row before the connection checks for input again.
 const MAX_EAGER_WRITES: usize = 4;
@@ -79,7 +79,8 @@ impl Connection {
             }
             let Socket { reader, writer } = socket;
             self.write_deliveries(writer)?;
-            // Write before submitting the acks, so that the client can work while the broker processes them.
+            // Write before submitting the acks, so that the client can work while the broker
+            // processes them.
             for _ in 0..MAX_EAGER_WRITES {
                 if self.output.backlog() == 0 || !writer.try_write(self.output.buffer())? {
                     break;
@@ -89,7 +90,8 @@ impl Connection {
             self.acks.flush(&self.upstream);
             writer.set_held_bytes(|| self.sessions.partly_written_bytes());
 
-            // A client may stream a message at its own pace for as long as it needs no reserved memory.
+            // A client may stream a message at its own pace for as long as it needs no reserved
+            // memory.
             let assembled = if self.incomplete_bytes < SMALL_FRAME_BYTES {
                 0
             } else {
@@ -109,8 +111,8 @@ impl Connection {
         }
     }
 
-    /// Handles the frames that have been read. Returns `ControlFlow::Break` if the client closes the
-    /// connection.
+    /// Handles the frames that have been read. Returns `ControlFlow::Break` if the client closes
+    /// the connection.
     async fn handle_frames(&mut self, socket: &mut Socket) -> Result<ControlFlow<Ending>, Error> {
         while let Some(frame) = socket.buffered_frame(FrameKind::Amqp)? {
             let channel = frame.channel;
@@ -142,8 +144,9 @@ impl Connection {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Waits for pending sends and commits, and then closes the provider connection. Closing earlier would
-    /// cancel blocked sends that the client considers sent. Returns an error if a send or a commit failed.
+    /// Waits for pending sends and commits, and then closes the provider connection. Closing
+    /// earlier would cancel blocked sends that the client considers sent. Returns an error if a
+    /// send or a commit failed.
     async fn disconnect(&mut self, client: &Client) -> Result<(), Error> {
         let reservation = self.driver.reserve_orphaned_sends();
         let finish = async {
@@ -191,8 +194,8 @@ async fn close(socket: Socket, mut output: Output, error: Option<Error>, linger:
     socket.close(&mut output, linger).await;
 }
 
-/// Waits until the broker shuts down, or until the client's user is removed or its groups change. Returns the
-/// error with which to close the connection.
+/// Waits until the broker shuts down, or until the client's user is removed or its groups change.
+/// Returns the error with which to close the connection.
 async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     Condition::CONNECTION_FORCED.error(tokio::select! {

@@ -17,7 +17,8 @@ pub(crate) const SHARED_SUBSCRIPTIONS: &str = "SHARED-SUBS";
 const NO_LOCAL_FILTER: (u64, &str) = (0x0000_468c_0000_0003, "apache.org:no-local-filter:list");
 const SELECTOR_FILTER: (u64, &str) = (0x0000_468c_0000_0004, "apache.org:selector-filter:string");
 
-/// Returns the destination kind that is named in the capabilities of a link's source or target, if any.
+/// Returns the destination kind that is named in the capabilities of a link's source or target, if
+/// any.
 pub(super) fn requested_kind(capabilities: Option<&Array<Symbol>>) -> Option<DestinationKind> {
     KINDS
         .iter()
@@ -25,8 +26,8 @@ pub(super) fn requested_kind(capabilities: Option<&Array<Symbol>>) -> Option<Des
         .map(|(kind, _)| *kind)
 }
 
-/// Rejects a `modified` outcome that carries message annotations, because the broker cannot change a stored
-/// message.
+/// Rejects a `modified` outcome that carries message annotations, because the broker cannot change
+/// a stored message.
 pub(super) fn check_outcome(outcome: Option<&Outcome>) -> Result<()> {
     match outcome {
         Some(Outcome::Modified(Modified {
@@ -45,8 +46,8 @@ pub(super) struct Filters {
 }
 
 impl Filters {
-    /// Reads the filters of `source`. An unknown filter is an error, because the client would otherwise
-    /// consume messages that it did not ask for.
+    /// Reads the filters of `source`. An unknown filter is an error, because the client would
+    /// otherwise consume messages that it did not ask for.
     pub(super) fn parse(source: &Source) -> Result<Self> {
         let mut filters = Self::default();
         for (name, filter) in source.filter.iter().flatten() {
@@ -79,8 +80,8 @@ fn filter_value<'a>(filter: &'a Value, (code, name): (u64, &str)) -> Option<&'a 
     is_match.then_some(&filter.value)
 }
 
-/// Returns the kind of subscription (unnamed, durable or shared) that a client requests with a link's
-/// `source`.
+/// Returns the kind of subscription (unnamed, durable or shared) that a client requests with a
+/// link's `source`.
 pub(super) fn subscription_kind(
     source: &Source,
     destination: &Destination,
@@ -102,9 +103,9 @@ pub(super) fn subscription_kind(
     }
 }
 
-/// Derives the broker-wide name of a shared subscription from a link name. Clients make their link names
-/// unique by appending `|` and a suffix, which this function strips. Unless the subscription is `global`, the
-/// result is prefixed with the container id.
+/// Derives the broker-wide name of a shared subscription from a link name. Clients make their link
+/// names unique by appending `|` and a suffix, which this function strips. Unless the subscription
+/// is `global`, the result is prefixed with the container id.
 pub(super) fn shared_name(
     link_name: &str,
     container_id: &str,

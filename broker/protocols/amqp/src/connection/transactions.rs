@@ -11,7 +11,8 @@ use crate::error::{Condition, Error, Result};
 
 const MAX_OPEN_TRANSACTIONS: usize = 4_096;
 
-/// A sequence number that identifies a transaction within its connection. The first transaction is number 1.
+/// A sequence number that identifies a transaction within its connection. The first transaction is
+/// number 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TransactionNumber(u64);
 
@@ -35,7 +36,8 @@ pub(super) struct Transaction {
     coordinator: ProducerId,
     /// The outcomes that take effect when the transaction commits.
     pub(super) outcomes: Vec<(Delivery, Outcome)>,
-    /// The error of a send that never reached the provider, which makes the transaction rollback-only.
+    /// The error of a send that never reached the provider, which makes the transaction
+    /// rollback-only.
     pub(super) failure: Option<Error>,
 }
 

@@ -20,8 +20,8 @@ const BYTES: i8 = 3;
 const STREAM: i8 = 4;
 const TEXT: i8 = 5;
 
-/// Converts the body sections of an AMQP message to a JMS body. Returns `None` if no JMS body type can
-/// represent them.
+/// Converts the body sections of an AMQP message to a JMS body. Returns `None` if no JMS body type
+/// can represent them.
 pub(super) fn decode(sections: &Sections<'_>, content_type: Option<&str>) -> Option<Body> {
     let declared = sections
         .annotation(TYPE_ANNOTATION)

@@ -1,5 +1,5 @@
-//! Converts message ids and correlation ids between AMQP and JMS, as Qpid JMS does. A JMS id is always a string,
-//! so other AMQP types are marked with a prefix such as `ID:AMQP_UUID:`.
+//! Converts message ids and correlation ids between AMQP and JMS, as Qpid JMS does. A JMS id is
+//! always a string, so other AMQP types are marked with a prefix such as `ID:AMQP_UUID:`.
 
 use std::fmt::Write;
 use std::sync::Arc;

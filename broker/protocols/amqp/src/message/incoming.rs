@@ -21,7 +21,8 @@ use crate::error::{Condition, Result};
 /// The content type of a bytes message that holds AMQP body sections which JMS cannot represent.
 pub(super) const AMQP_CONTENT_TYPE: &str = "application/x-amqp-body";
 
-/// The maximum length of a `message-id` in its JMS form. OpenWire and HTTP cannot carry much longer headers.
+/// The maximum length of a `message-id` in its JMS form. OpenWire and HTTP cannot carry much longer
+/// headers.
 const MAX_ID_BYTES: usize = 16 * 1024;
 
 /// The annotations that schedule a message, and the equivalent message properties.
@@ -33,7 +34,8 @@ pub(super) const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
     ("x-opt-delivery-cron", schedule::CRON),
 ];
 
-/// Decodes a message that arrived on a link to `target`, or on an anonymous link if `target` is `None`.
+/// Decodes a message that arrived on a link to `target`, or on an anonymous link if `target` is
+/// `None`.
 pub(crate) fn decode(
     bytes: &[u8],
     target: Option<&Destination>,
@@ -72,8 +74,8 @@ pub(crate) fn decode(
     Ok(message)
 }
 
-/// Converts the sections of an AMQP message (its annotations and bare message) to a `Message`. Also returns
-/// the `to` address.
+/// Converts the sections of an AMQP message (its annotations and bare message) to a `Message`. Also
+/// returns the `to` address.
 pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'a str>)> {
     let mut fields = sections.properties.clone();
     let message_id = fields
@@ -104,7 +106,8 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
     }));
     let headers = message.headers_mut();
     headers.message_type = subject.map(Arc::from);
-    // An address that is not a valid destination, such as a URL, is meaningful only to other AMQP clients.
+    // An address that is not a valid destination, such as a URL, is meaningful only to other AMQP
+    // clients.
     headers.reply_to = reply_to.and_then(|reply_to| {
         address::parse(reply_to, sections.destination_kind(REPLY_TO_ANNOTATION)).ok()
     });
@@ -119,7 +122,8 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
             return Err(Condition::DECODE_ERROR
                 .error("the name of an application property is not a string"));
         };
-        // A resent message keeps its id, so bridges would take it for one that they have already forwarded.
+        // A resent message keeps its id, so bridges would take it for one that they have already
+        // forwarded.
         if name != BRIDGE_MESSAGE_ID
             && let Some(item) = value::decode_property(item.value())
         {

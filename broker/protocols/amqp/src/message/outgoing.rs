@@ -17,7 +17,8 @@ use crate::codec::{Encoded, Value, Writer};
 const USER_ID: &str = "JMSXUserID";
 /// The name prefix for the message annotations that carry properties added by the broker.
 const ANNOTATION_PREFIX: &str = "x-opt-";
-/// The prefixes of the properties that brokers and bridges add, change or remove while they route a message.
+/// The prefixes of the properties that brokers and bridges add, change or remove while they route a
+/// message.
 const BROKER_PROPERTY_PREFIXES: &[&str] = &[
     "JMS",
     "ActiveMQ.",
@@ -30,8 +31,9 @@ const BROKER_PROPERTY_PREFIXES: &[&str] = &[
     "$corriere.",
 ];
 
-/// Appends the encoding of `message`. `delivery_count` is 1 for the first delivery. `has_users` is `true` if the
-/// broker authenticates clients, in which case the `user-id` field is either unset or names the verified sender.
+/// Appends the encoding of `message`. `delivery_count` is 1 for the first delivery. `has_users` is
+/// `true` if the broker authenticates clients, in which case the `user-id` field is either unset or
+/// names the verified sender.
 pub(crate) fn encode(
     buffer: &mut Vec<u8>,
     message: &Message,
@@ -55,15 +57,15 @@ pub(crate) fn encode(
     }
 }
 
-/// Appends the message's original AMQP sections, as its producer sent them, to `buffer`. Returns `None` and
-/// appends nothing if the message has no original sections, if they name an unverified sender, or if they
-/// contradict the message that selectors and other protocols see.
+/// Appends the message's original AMQP sections, as its producer sent them, to `buffer`. Returns
+/// `None` and appends nothing if the message has no original sections, if they name an unverified
+/// sender, or if they contradict the message that selectors and other protocols see.
 fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) -> Option<()> {
     let sections = Sections::parse(amqp_sections(message)?).ok()?;
     let (original, _) = incoming::convert(&sections).ok()?;
     let (before, after) = (original.headers(), message.headers());
-    // Qpid JMS exposes `user-id` as `JMSXUserID`, but a forwarded or forged message names another user there. An
-    // anonymous sender has the empty name.
+    // Qpid JMS exposes `user-id` as `JMSXUserID`, but a forwarded or forged message names another
+    // user there. An anonymous sender has the empty name.
     let sender = message
         .properties()
         .get(USER_ID)
@@ -106,8 +108,9 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) ->
     Some(())
 }
 
-/// Writes the sender's properties and application properties, with the dead-letter queue and the failure. JMS clients
-/// cannot read annotations. A dead letter is a new message, so its bare message may differ from the sender's.
+/// Writes the sender's properties and application properties, with the dead-letter queue and the
+/// failure. JMS clients cannot read annotations. A dead letter is a new message, so its bare
+/// message may differ from the sender's.
 fn describe_dead_letter(
     writer: &mut Writer<'_>,
     sections: &Sections<'_>,
@@ -151,7 +154,8 @@ fn is_application_property(name: &str, item: &JmsValue) -> bool {
     ) && !matches!(item, JmsValue::Bytes(_) | JmsValue::Char(_))
 }
 
-/// Returns whether the sender's application properties are still true, and the broker has added only its own.
+/// Returns whether the sender's application properties are still true, and the broker has added
+/// only its own.
 fn has_same_application_properties(
     sections: &Sections<'_>,
     original: &Properties,
@@ -185,9 +189,9 @@ fn has_same_application_properties(
             .all(|(name, _)| is_managed_by_broker(name) || is_same(name))
 }
 
-/// Writes the sender's message annotations, plus an annotation for each property that the broker added or
-/// changed, such as the verified sender. The broker cannot send these as properties, because AMQP forbids
-/// changes to the bare message, which includes the properties.
+/// Writes the sender's message annotations, plus an annotation for each property that the broker
+/// added or changed, such as the verified sender. The broker cannot send these as properties,
+/// because AMQP forbids changes to the bare message, which includes the properties.
 fn annotate(
     writer: &mut Writer<'_>,
     sections: &Sections<'_>,
@@ -200,7 +204,8 @@ fn annotate(
     }
     writer.described(ANNOTATIONS).map(|map| {
         for (key, item) in sections.annotations.clone().entries() {
-            // Without this annotation, JMS clients take the kind of destination from their consumer.
+            // Without this annotation, JMS clients take the kind of destination from their
+            // consumer.
             if is_dead_letter && key.value().text() == Some(DESTINATION_ANNOTATION) {
                 continue;
             }

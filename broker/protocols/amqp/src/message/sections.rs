@@ -10,8 +10,8 @@ pub(super) const DESTINATION_ANNOTATION: &str = "x-opt-jms-dest";
 pub(super) const REPLY_TO_ANNOTATION: &str = "x-opt-jms-reply-to";
 pub(super) const TYPE_ANNOTATION: &str = "x-opt-jms-msg-type";
 
-/// Maximum number of elements in a list or map that is converted to JMS values. A converted element uses up to
-/// 40 times the memory of its encoding.
+/// Maximum number of elements in a list or map that is converted to JMS values. A converted element
+/// uses up to 40 times the memory of its encoding.
 pub(super) const MAX_ELEMENTS: usize = 131_072;
 
 pub(super) const HEADER: Descriptor = Descriptor(0x70, "amqp:header:list");
@@ -36,8 +36,8 @@ pub(crate) struct Sections<'a> {
     pub(super) encoded_annotations: &'a [u8],
     /// The raw bytes of the body sections.
     pub(super) encoded_body: &'a [u8],
-    /// The encoded bytes of the AMQP bare message (properties, application properties and body) and the
-    /// footer.
+    /// The encoded bytes of the AMQP bare message (properties, application properties and body) and
+    /// the footer.
     immutable: &'a [u8],
     footer_bytes: usize,
 }
@@ -48,8 +48,8 @@ pub(super) enum BodySections<'a> {
     Data(Encoded<'a>),
     Sequence(Encoded<'a>),
     Value(Encoded<'a>),
-    /// The body consists of several `data` sections or several `amqp-sequence` sections. The descriptor
-    /// identifies which kind.
+    /// The body consists of several `data` sections or several `amqp-sequence` sections. The
+    /// descriptor identifies which kind.
     Multiple(Descriptor),
 }
 
@@ -101,8 +101,8 @@ impl<'a> Sections<'a> {
             .is_ok_and(|sections| !bytes.is_empty() && sections.encoded_body == bytes)
     }
 
-    /// Returns whether the `user-id` field is unset or equal to `user`. Some clients send an empty value
-    /// instead of omitting the field.
+    /// Returns whether the `user-id` field is unset or equal to `user`. Some clients send an empty
+    /// value instead of omitting the field.
     pub(super) fn user_id_matches(&self, user: &str) -> bool {
         match self.properties.clone().nth(1).map(Encoded::value) {
             None | Some(Value::Null) => true,
@@ -118,16 +118,16 @@ impl<'a> Sections<'a> {
             .map(|(_, value)| value.value())
     }
 
-    /// Reads the message annotation `name` as a destination kind. Returns `None` if the annotation is missing
-    /// or invalid.
+    /// Reads the message annotation `name` as a destination kind. Returns `None` if the annotation
+    /// is missing or invalid.
     pub(super) fn destination_kind(&self, name: &str) -> Option<DestinationKind> {
         KINDS
             .get(self.annotation(name)?.integer::<usize>()?)
             .map(|(kind, _)| *kind)
     }
 
-    /// Returns the body if it is a single string or binary value. The content of such a value becomes the JMS
-    /// message body without conversion.
+    /// Returns the body if it is a single string or binary value. The content of such a value
+    /// becomes the JMS message body without conversion.
     pub(super) fn verbatim_body(&self) -> Option<Encoded<'a>> {
         let (BodySections::Data(body) | BodySections::Value(body)) = self.body else {
             return None;
@@ -135,8 +135,8 @@ impl<'a> Sections<'a> {
         body.content().is_some().then_some(body)
     }
 
-    /// Copies the annotations, the bare message and the footer. If the body is a single string or binary
-    /// value, the copy omits its content, which the JMS body already holds.
+    /// Copies the annotations, the bare message and the footer. If the body is a single string or
+    /// binary value, the copy omits its content, which the JMS body already holds.
     pub(super) fn copy_without_content(&self) -> Box<[u8]> {
         let omitted = self
             .verbatim_body()
@@ -156,8 +156,8 @@ impl<'a> Sections<'a> {
         self.write_from(self.immutable.len() - from_body, buffer, content);
     }
 
-    /// Appends the bare message and the footer to `buffer`. If the body is a single string or binary value,
-    /// writes `content` in place of its content.
+    /// Appends the bare message and the footer to `buffer`. If the body is a single string or
+    /// binary value, writes `content` in place of its content.
     pub(super) fn write_immutable(&self, buffer: &mut Vec<u8>, content: &[u8]) {
         self.write_from(0, buffer, content);
     }

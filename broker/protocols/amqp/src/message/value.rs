@@ -33,7 +33,8 @@ pub(super) fn decode(value: Value<'_>) -> Option<JmsValue> {
     })
 }
 
-/// Converts an application property. JMS allows `char` and `byte[]` only in bodies, so they become strings.
+/// Converts an application property. JMS allows `char` and `byte[]` only in bodies, so they become
+/// strings.
 pub(super) fn decode_property(value: Value<'_>) -> Option<JmsValue> {
     match value {
         Value::Char(code) => Some(char::from_u32(code)?.to_string().into()),

@@ -1,5 +1,5 @@
-//! Tests that corrupt input causes no panic, by running the fuzz target on every single-byte corruption and
-//! every truncation of typical input.
+//! Tests that corrupt input causes no panic, by running the fuzz target on every single-byte
+//! corruption and every truncation of typical input.
 
 use fe2o3_amqp_types::messaging::{AmqpValue, ApplicationProperties, Header, Properties};
 use serde_amqp::Value;

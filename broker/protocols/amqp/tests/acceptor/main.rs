@@ -1,5 +1,5 @@
-//! Tests the AMQP acceptor with the Qpid Proton client. Behaviour that a client library would hide is tested
-//! with raw frames.
+//! Tests the AMQP acceptor with the Qpid Proton client. Behaviour that a client library would hide
+//! is tested with raw frames.
 
 #![allow(
     clippy::unwrap_used,

@@ -214,7 +214,8 @@ class Scenarios(unittest.TestCase):
         self.send(self.queue, "order", durable=True)
         orders, emails = self.receiver(self.queue), self.receiver(self.queue + ".emails")
         sender = self.connection.create_sender(self.queue + ".emails")
-        # After a rollback, Proton releases a delivery that it has not settled, which is not a failed attempt.
+        # After a rollback, Proton releases a delivery that it has not settled, which is not a
+        # failed attempt.
         for fail, is_settled, failures in [(True, False, 0), (True, True, 0), (False, False, 1)]:
             transaction = Transaction(self.connection, is_settled)
             [(order, delivery)] = drain(orders)

@@ -25,8 +25,8 @@ async fn consume(server: &Server, count: u32) -> Peer {
     peer
 }
 
-/// Declares a transaction. Returns the delivery state that accepts a delivery within the transaction, and the
-/// encoded `Discharge` message that commits the transaction.
+/// Declares a transaction. Returns the delivery state that accepts a delivery within the
+/// transaction, and the encoded `Discharge` message that commits the transaction.
 async fn declare(peer: &mut Peer) -> (DeliveryState, Vec<u8>) {
     let target = Some(Box::new(TargetArchetype::Coordinator(Coordinator {
         capabilities: None,

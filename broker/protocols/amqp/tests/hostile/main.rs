@@ -1,5 +1,5 @@
-//! Tests that hostile clients receive an error, cannot make the broker use much memory, and do not affect
-//! other clients.
+//! Tests that hostile clients receive an error, cannot make the broker use much memory, and do not
+//! affect other clients.
 //!
 //! This binary has a single test, because memory use is measured for the whole process.
 
@@ -95,7 +95,8 @@ async fn send_invalid_frames(server: &Server) {
             frame(&encode(&sender(0, "orders"))).repeat(2),
             "HandleInUse",
         ),
-        // A decoder that does not skip the element type of the empty array reads a length of 1 GiB next.
+        // A decoder that does not skip the element type of the empty array reads a length of 1 GiB
+        // next.
         (
             open_with(10, b"\xa1\0\x40\x40\x40\x40\xe0\x02\0\xb3\x40\x40\x40\x40"),
             "already open",

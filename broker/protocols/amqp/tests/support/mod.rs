@@ -105,7 +105,8 @@ impl Server {
 pub(crate) struct Peer(pub(crate) TcpStream);
 
 impl Peer {
-    /// Connects and sends the protocol header `header`. Returns the peer and the broker's protocol header.
+    /// Connects and sends the protocol header `header`. Returns the peer and the broker's protocol
+    /// header.
     pub(crate) async fn connect(server: &Server, header: &[u8]) -> (Self, [u8; 8]) {
         let (mut socket, mut response) = (
             TcpStream::connect(server.listener.local_address())
@@ -183,7 +184,8 @@ impl Peer {
         panic!("the broker sends only heartbeats");
     }
 
-    /// Skips frames until `select` returns a value. Fails if the broker detaches a link or closes first.
+    /// Skips frames until `select` returns a value. Fails if the broker detaches a link or closes
+    /// first.
     pub(crate) async fn find<T>(
         &mut self,
         mut select: impl FnMut(Performative, Vec<u8>) -> Option<T>,
@@ -325,7 +327,8 @@ pub(crate) fn data(size: u32) -> Vec<u8> {
         .collect()
 }
 
-// The performatives have no `Default`, so these functions decode a value with only its mandatory fields.
+// The performatives have no `Default`, so these functions decode a value with only its mandatory
+// fields.
 
 pub(crate) fn open() -> Open {
     serde_amqp::from_slice(b"\0\x53\x10\xc0\x07\x01\xa1\x04peer").unwrap()
@@ -370,8 +373,8 @@ pub(crate) fn transfer(handle: u32, id: u32) -> Transfer {
     }
 }
 
-/// Builds a `flow` frame that opens the session window and grants credit to the link `handle`. `total` counts
-/// all messages since the link was attached.
+/// Builds a `flow` frame that opens the session window and grants credit to the link `handle`.
+/// `total` counts all messages since the link was attached.
 pub(crate) fn credit(handle: u32, total: u32) -> Flow {
     let minimal = serde_amqp::from_slice(b"\0\x53\x13\xc0\x05\x04\x40\x43\x43\x43").unwrap();
     Flow {

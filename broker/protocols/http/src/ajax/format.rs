@@ -8,7 +8,8 @@ use crate::error::{Error, Result};
 use crate::parameters::Parameters;
 
 const MAX_ID_BYTES: usize = 256;
-/// The size of the largest body that is checked for being XML. The check keeps a worker thread busy.
+/// The size of the largest body that is checked for being XML. The check keeps a worker thread
+/// busy.
 const MAX_XML_BYTES: usize = 1024 * 1024;
 /// The size of the largest body that is sent as text. Escaping can make it six times as large.
 const MAX_TEXT_BYTES: usize = 8 * 1024 * 1024;
@@ -30,7 +31,8 @@ pub(super) struct Command {
     pub(super) text: String,
 }
 
-/// Removes the commands from `parameters`. The rest are the headers and properties of the messages to send.
+/// Removes the commands from `parameters`. The rest are the headers and properties of the messages
+/// to send.
 pub(super) fn take_commands(parameters: &mut Parameters) -> Result<Vec<Command>> {
     if parameters.take_flag("poll")? {
         return Err(Error::bad_request(
@@ -104,8 +106,8 @@ pub(super) fn check_id(parameter: &str, id: &str) -> Result {
     Ok(())
 }
 
-/// Returns the `response` element for a message. Only a well-formed document is inserted unescaped, so that a body
-/// can neither break the response nor forge a message for another listener.
+/// Returns the `response` element for a message. Only a well-formed document is inserted unescaped,
+/// so that a body can neither break the response nor forge a message for another listener.
 pub(super) fn element(id: &str, destination: &Destination, body: &Body) -> String {
     let (body_type, bytes) = mapping::encode_body(body);
     let (encoding, content) = match str::from_utf8(&bytes) {

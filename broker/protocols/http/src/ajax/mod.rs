@@ -1,12 +1,15 @@
-//! The protocol of ActiveMQ's `amq.js` script. A `POST` carries commands, and a `GET` polls for messages.
+//! The protocol of ActiveMQ's `amq.js` script. A `POST` carries commands, and a `GET` polls for
+//! messages.
 //!
-//! The protocol has no acknowledgements, so each response with messages sets a cookie with a receipt.
-//! The next poll acknowledges those messages if it returns the receipt, and releases them otherwise. A client that
-//! cannot use cookies passes the parameters `session` and `receipt` instead.
+//! The protocol has no acknowledgements, so each response with messages sets a cookie with a
+//! receipt. The next poll acknowledges those messages if it returns the receipt, and releases them
+//! otherwise. A client that cannot use cookies passes the parameters `session` and `receipt`
+//! instead.
 //!
-//! A cookie proves only that the headers have arrived. A large response therefore also has the receipt as its `ETag`.
-//! A browser caches a response only if it is complete, and returns the tag in its next request for the same URL.
-//! `amq.js` makes the URL of each poll unique, so the broker redirects it to one that stays the same.
+//! A cookie proves only that the headers have arrived. A large response therefore also has the
+//! receipt as its `ETag`. A browser caches a response only if it is complete, and returns the tag
+//! in its next request for the same URL. `amq.js` makes the URL of each poll unique, so the broker
+//! redirects it to one that stays the same.
 
 mod format;
 mod session;
@@ -36,21 +39,23 @@ use crate::{body, browser, message};
 
 /// The default and the maximum time for which a poll waits, as in ActiveMQ.
 const MAX_WAIT: Duration = Duration::from_secs(25);
-/// The time for which a poll without a session waits. The page's next poll may have the cookie of its first command.
+/// The time for which a poll without a session waits. The page's next poll may have the cookie of
+/// its first command.
 const MAX_WAIT_WITHOUT_SESSION: Duration = Duration::from_secs(1);
-/// The size of the largest form that the broker reads before it checks a permission. `amq.js` sends all commands
-/// that have accumulated in one form, and sends nothing more after an error.
+/// The size of the largest form that the broker reads before it checks a permission. `amq.js` sends
+/// all commands that have accumulated in one form, and sends nothing more after an error.
 const MAX_FORM_BYTES: usize = 1024 * 1024;
 const MAX_FORM_FIELDS: usize = 30_000;
 /// The memory that a waiting command takes in addition to its text and the name of its destination.
 const COMMAND_BYTES: usize = 256;
 const SESSION_COOKIE: &str = "amq-session";
 const COOKIE_ATTRIBUTES: &str = "HttpOnly; SameSite=Strict";
-/// The size up to which a response travels in one packet with its headers, so that its cookie proves its arrival.
+/// The size up to which a response travels in one packet with its headers, so that its cookie
+/// proves its arrival.
 const SINGLE_PACKET_BYTES: usize = 1024;
-/// A browser also stores the cookie of a larger response that breaks off after its headers. `amq.js` then waits five
-/// seconds before it polls again, by which time the cookie must have expired. This cookie serves the clients
-/// that have no cache.
+/// A browser also stores the cookie of a larger response that breaks off after its headers.
+/// `amq.js` then waits five seconds before it polls again, by which time the cookie must have
+/// expired. This cookie serves the clients that have no cache.
 const SHORT_RECEIPT_LIFETIME: Duration = Duration::from_secs(4);
 
 pub(crate) fn routes(clock: Clock) -> MethodRouter<Arc<Context>> {
@@ -79,7 +84,8 @@ async fn poll(
     parameters.finish()?;
 
     let (registry, mut meter) = (&caller.context.registry, caller.output_meter());
-    // Only a command starts a session. A page's first poll and first command overlap, so their cookies would race.
+    // Only a command starts a session. A page's first poll and first command overlap, so their
+    // cookies would race.
     let Some(id) = id else {
         tokio::time::sleep(wait.min(MAX_WAIT_WITHOUT_SESSION)).await;
         return Ok(respond(None, " listeners='0'", "", meter));
@@ -127,7 +133,8 @@ async fn poll(
     );
     let response = respond(new_cookie, &attributes, &elements, meter);
     if is_large && is_redirected {
-        // With a strong tag, a browser would also keep an incomplete response, in order to resume it.
+        // With a strong tag, a browser would also keep an incomplete response, in order to resume
+        // it.
         let tag = [(header::ETAG, format!("W/\"{receipt}\""))];
         return Ok((
             tag,
@@ -139,7 +146,8 @@ async fn poll(
     Ok(response)
 }
 
-/// Removes the parameters that differ between a page's polls. The location has no path, which a proxy may have changed.
+/// Removes the parameters that differ between a page's polls. The location has no path, which a
+/// proxy may have changed.
 fn redirect_to_constant_url(query: &str) -> Response {
     let varies = |pair: &str| matches!(pair.split('=').next(), Some("d" | "r" | "timeout"));
     let mut pairs: Vec<&str> = query.split('&').filter(|pair| !varies(pair)).collect();

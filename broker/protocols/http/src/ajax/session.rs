@@ -1,4 +1,5 @@
-//! The state of an `amq.js` client between its requests: its listeners, and the messages of its latest poll.
+//! The state of an `amq.js` client between its requests: its listeners, and the messages of its
+//! latest poll.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -21,9 +22,11 @@ use crate::consumer::Consumer;
 use crate::error::{Error, Result};
 use crate::registry::{EXPIRY_INTERVAL, Permit, Registry, User, random_id};
 
-/// How long a session may have no requests before it is closed, which requeues its unacknowledged messages.
+/// How long a session may have no requests before it is closed, which requeues its unacknowledged
+/// messages.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most messages in one response, as in ActiveMQ. A session has no more listeners, so each gets a turn.
+/// The most messages in one response, as in ActiveMQ. A session has no more listeners, so each gets
+/// a turn.
 const MAX_MESSAGES: usize = 100;
 /// The size from which a response takes no further message.
 const FULL_RESPONSE_BYTES: usize = 256 * 1024;
@@ -131,7 +134,8 @@ impl Session {
         self.listeners.lock().len()
     }
 
-    /// Adds a listener. As in ActiveMQ, it replaces the session's listener for the same destination.
+    /// Adds a listener. As in ActiveMQ, it replaces the session's listener for the same
+    /// destination.
     pub(super) async fn listen(
         &self,
         caller: &Caller,
@@ -177,8 +181,9 @@ impl Session {
         self.latest_poll.send_modify(|_| {});
     }
 
-    /// Settles the previous poll's messages according to `receipts`, and waits up to `wait` for more. Returns their
-    /// `response` elements and their receipt. If this call fails or is cancelled, the next poll releases them.
+    /// Settles the previous poll's messages according to `receipts`, and waits up to `wait` for
+    /// more. Returns their `response` elements and their receipt. If this call fails or is
+    /// cancelled, the next poll releases them.
     pub(super) async fn poll(
         &self,
         receipts: &[&str],
@@ -217,7 +222,8 @@ impl Session {
                     &listener.destination,
                     dispatch.message.body(),
                 );
-                // A message that the client cannot handle must not use up the attempts of the others.
+                // A message that the client cannot handle must not use up the attempts of the
+                // others.
                 let is_redelivery = dispatch.delivery_count > 1;
                 if is_redelivery
                     || batch.deliveries.len() == MAX_MESSAGES
@@ -242,7 +248,8 @@ impl Session {
         Ok((elements, batch.receipt.clone()))
     }
 
-    /// Returns the current id of a listener, which may have been renamed while the poll was waiting.
+    /// Returns the current id of a listener, which may have been renamed while the poll was
+    /// waiting.
     fn id_of(&self, listener: &Listener) -> Arc<str> {
         let listeners = self.listeners.lock();
         let current = listeners
@@ -280,7 +287,8 @@ impl Session {
         }
     }
 
-    /// Receives a message for `listener`, and removes the listener if its consumer has ended. This method is cancel safe.
+    /// Receives a message for `listener`, and removes the listener if its consumer has ended. This
+    /// method is cancel safe.
     async fn receive(
         &self,
         listener: &Listener,
@@ -296,8 +304,8 @@ impl Session {
     }
 }
 
-/// Gives `id` to the listener with this destination and selector, so that a reloaded page keeps the messages that wait
-/// in its subscription. Returns whether there is such a listener.
+/// Gives `id` to the listener with this destination and selector, so that a reloaded page keeps the
+/// messages that wait in its subscription. Returns whether there is such a listener.
 fn rename(
     listeners: &mut VecDeque<Listener>,
     id: &str,

@@ -1,7 +1,8 @@
 //! WS-BaseNotification 1.3 at `/wsn`.
 //!
-//! A subscription is a non-durable topic consumer, so the broker holds its backlog and applies flow control and the
-//! redelivery policy. A pull point is a list of subscriptions, and holds no messages itself.
+//! A subscription is a non-durable topic consumer, so the broker holds its backlog and applies flow
+//! control and the redelivery policy. A pull point is a list of subscriptions, and holds no
+//! messages itself.
 
 mod push;
 mod request;
@@ -40,7 +41,8 @@ const FULL_RESPONSE_BYTES: usize = 1024 * 1024;
 const SUBSCRIPTIONS_PATH: &str = "/wsn/subscriptions/";
 const PULL_POINTS_PATH: &str = "/wsn/pull-points/";
 
-/// Errors of the broker keep the HTTP status that they have in the REST API. Those of the protocol are SOAP faults.
+/// Errors of the broker keep the HTTP status that they have in the REST API. Those of the protocol
+/// are SOAP faults.
 #[derive(Debug)]
 enum Failure {
     Http(Error),
@@ -263,7 +265,8 @@ impl Call {
         }))
     }
 
-    /// Creates a subscription for the consumer at `address`, and returns the subscription's own address.
+    /// Creates a subscription for the consumer at `address`, and returns the subscription's own
+    /// address.
     async fn subscribe(
         &self,
         address: &str,
@@ -326,7 +329,8 @@ impl Call {
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    // The broker has ended this subscription, which must not fail later requests too.
+                    // The broker has ended this subscription, which must not fail later requests
+                    // too.
                     self.resources.unsubscribe(&self.caller.user, &source.id);
                     return Err(error.into());
                 }

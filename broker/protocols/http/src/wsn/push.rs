@@ -1,7 +1,7 @@
 //! Posts notifications to consumers.
 //!
-//! The broker connects only to the origins that its configuration lists. It follows no redirects, uses no proxy, and
-//! shows the subscriber nothing of the response.
+//! The broker connects only to the origins that its configuration lists. It follows no redirects,
+//! uses no proxy, and shows the subscriber nothing of the response.
 
 use std::error::Error;
 use std::time::Duration;
@@ -29,7 +29,8 @@ use crate::push_origins::{Origin, PushOrigins};
 const PUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a failure, which keeps a backlog from flooding a consumer that is down.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
-/// How long an unused connection stays open. This is less than most servers allow, so they rarely close it first.
+/// How long an unused connection stays open. This is less than most servers allow, so they rarely
+/// close it first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(3_600);
 const MAX_ADDRESS_BYTES: usize = 2_048;
@@ -110,7 +111,8 @@ pub(super) async fn run(source: &Source, target: &Target, network: &Network, mut
                 return;
             }
         };
-        // Each subscription makes a copy of the message, so the copies count towards the user's memory budget.
+        // Each subscription makes a copy of the message, so the copies count towards the user's
+        // memory budget.
         meter.reserve(dispatch.message.size()).await;
         let request = target.request(source, &dispatch.message, &mut meter);
         let posted = match request {
@@ -118,7 +120,8 @@ pub(super) async fn run(source: &Source, target: &Target, network: &Network, mut
             Err(error) => Err(error),
         };
         meter.set_buffered(0);
-        // If the broker rejects an acknowledgement, it has ended the subscription, and the next receive fails.
+        // If the broker rejects an acknowledgement, it has ended the subscription, and the next
+        // receive fails.
         let Err(error) = posted else {
             drop(source.consumer.acknowledge(dispatch.number).await);
             is_failing = false;
@@ -170,7 +173,8 @@ impl Target {
         }
     }
 
-    /// Builds the request that delivers `message`, and replaces the reservation of `meter` with its size.
+    /// Builds the request that delivers `message`, and replaces the reservation of `meter` with its
+    /// size.
     fn request(
         &self,
         source: &Source,

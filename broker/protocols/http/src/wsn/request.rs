@@ -204,7 +204,8 @@ fn read_termination(
     }
 }
 
-/// Parses an `xsd:duration` from `now`, or an `xsd:dateTime`, which is in UTC unless it has an offset.
+/// Parses an `xsd:duration` from `now`, or an `xsd:dateTime`, which is in UTC unless it has an
+/// offset.
 fn parse_time(text: &str, now: Timestamp) -> Option<Timestamp> {
     if text.starts_with('P') {
         let duration = text

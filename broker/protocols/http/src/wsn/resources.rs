@@ -1,7 +1,7 @@
 //! The subscriptions and pull points of a listener. Only the user who has created one can use it.
 //!
-//! Each has a task that removes it when its time is up. Removing it drops the sender of its deadline, which ends
-//! the task.
+//! Each has a task that removes it when its time is up. Removing it drops the sender of its
+//! deadline, which ends the task.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -59,9 +59,11 @@ struct PullPoint {
 #[derive(Clone, Debug)]
 struct Lease {
     ends: Timestamp,
-    /// The steady time before which the lease does not end, so that a step of the clock cannot make it look idle.
+    /// The steady time before which the lease does not end, so that a step of the clock cannot make
+    /// it look idle.
     kept_until: Timestamp,
-    /// The login that a push subscription must not outlive. Any other resource needs a new login to be of use.
+    /// The login that a push subscription must not outlive. Any other resource needs a new login to
+    /// be of use.
     login: Option<User>,
 }
 
@@ -75,8 +77,8 @@ impl PullPoint {
 }
 
 impl Resources {
-    /// Starts a subscription, and returns its address, which begins with `prefix`. Returns `None` if `sink` is an
-    /// unknown pull point.
+    /// Starts a subscription, and returns its address, which begins with `prefix`. Returns `None`
+    /// if `sink` is an unknown pull point.
     pub(super) async fn subscribe(
         self: &Arc<Self>,
         caller: &Caller,
@@ -214,7 +216,8 @@ impl Resources {
         Ok(id)
     }
 
-    /// Returns the subscriptions of a pull point. Each call starts with another, so that none of them starves.
+    /// Returns the subscriptions of a pull point. Each call starts with another, so that none of
+    /// them starves.
     pub(super) fn sources(
         &self,
         user: &User,
@@ -243,7 +246,8 @@ impl Resources {
     }
 }
 
-/// Waits until the latest lease has expired, its login has lapsed, or its resource has been removed.
+/// Waits until the latest lease has expired, its login has lapsed, or its resource has been
+/// removed.
 async fn ended(mut renewals: watch::Receiver<Lease>, clock: Clock) {
     loop {
         let Lease {

@@ -13,8 +13,8 @@ pub(super) const SIMPLE_DIALECT: &str = "http://docs.oasis-open.org/wsn/t-1/Topi
 const ACTIONS: &str = "http://docs.oasis-open.org/wsn/bw-2";
 /// The namespace of the elements that wrap a body that is not XML.
 const WRAPPERS: &str = "urn:corriere:wsn";
-/// The size of the largest body that is sent as XML or text. Checking it keeps a worker thread busy, and escaping can
-/// make it six times as large.
+/// The size of the largest body that is sent as XML or text. Checking it keeps a worker thread
+/// busy, and escaping can make it six times as large.
 const MAX_XML_BYTES: usize = 2 * 1024 * 1024;
 
 /// A message from the broker.
@@ -120,8 +120,8 @@ pub(super) fn notification(address: &str, topic: &Destination, message: &Message
     )
 }
 
-/// Returns a body as one element. Only a well-formed body is inserted as it is, so that a publisher cannot forge
-/// the XML around it.
+/// Returns a body as one element. Only a well-formed body is inserted as it is, so that a publisher
+/// cannot forge the XML around it.
 fn payload(body: &[u8]) -> String {
     let (wrapper, content) = match str::from_utf8(body) {
         Ok(text) if text.len() <= MAX_XML_BYTES && xml::is_text(text) => {
@@ -135,7 +135,8 @@ fn payload(body: &[u8]) -> String {
     format!("<{wrapper} xmlns=\"{WRAPPERS}\">{content}</{wrapper}>")
 }
 
-/// Creates a fault whose detail is the WS-BaseFaults element `name`, which has the prefix `wsnt` or `wsrf-r`.
+/// Creates a fault whose detail is the WS-BaseFaults element `name`, which has the prefix `wsnt` or
+/// `wsrf-r`.
 pub(super) fn fault(name: &str, now: Timestamp, reason: &str) -> Fault {
     // The schema requires these elements.
     let extra = match name {

@@ -11,15 +11,18 @@ use super::pool::{Direction, Pool};
 use super::share::{Share, Totals};
 
 /// The memory budget that all connections of one user share. Its limit is the quota
-/// [`Resource::BufferedBytes`]. What users hold beyond 16 MiB also counts towards the limits of all other users.
+/// [`Resource::BufferedBytes`]. What users hold beyond 16 MiB also counts towards the limits of all
+/// other users.
 ///
-/// Input (partial frames, inflated bodies, pending commands and their responses) and output (encoded copies of
-/// large messages) share the limit with each other and with the user's objects. Each direction can always use
-/// a [reserve](corriere_core::quota::RESERVE_DIVISOR), so blocked sends cannot prevent the deliveries that would
-/// unblock them. [`Meter`](super::Meter) describes what happens at the limit.
+/// Input (partial frames, inflated bodies, pending commands and their responses) and output
+/// (encoded copies of large messages) share the limit with each other and with the user's objects.
+/// Each direction can always use a [reserve](corriere_core::quota::RESERVE_DIVISOR), so blocked
+/// sends cannot prevent the deliveries that would unblock them. [`Meter`](super::Meter) describes
+/// what happens at the limit.
 ///
-/// Anonymous clients share one budget. On a broker without users that is every client, so each connection is
-/// also guaranteed an equal share of the limit, and each direction has the whole limit.
+/// Anonymous clients share one budget. On a broker without users that is every client, so each
+/// connection is also guaranteed an equal share of the limit, and each direction has the whole
+/// limit.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<Pools>);
 
@@ -32,8 +35,8 @@ struct Pools {
 }
 
 impl Budget {
-    /// Creates a budget of `limit` bytes that nothing else shares and that allows no orphaned sends. Protocols get their
-    /// budget from [`Client::budget`](crate::Client::budget).
+    /// Creates a budget of `limit` bytes that nothing else shares and that allows no orphaned
+    /// sends. Protocols get their budget from [`Client::budget`](crate::Client::budget).
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Budgets::new(0).get(&ledger_with_limit(limit).account(""))
@@ -46,9 +49,9 @@ impl Budget {
         }
     }
 
-    /// A closed connection with blocked sends still counts towards the connection limit. Each reservation
-    /// therefore takes at least 1/128 of the budget, so that disconnected producers cannot lock out the consumer
-    /// that would unblock them.
+    /// A closed connection with blocked sends still counts towards the connection limit. Each
+    /// reservation therefore takes at least 1/128 of the budget, so that disconnected producers
+    /// cannot lock out the consumer that would unblock them.
     pub(super) fn reserve_orphaned_sends(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let permits = u32::try_from(bytes.max(self.0.max_orphaned_send_bytes / 128)).ok()?;
         Arc::clone(&self.0.orphaned_send_bytes)
@@ -77,7 +80,8 @@ impl Budgets {
         }
     }
 
-    /// Returns the budget of the user who owns `account`, after applying the account's current limit.
+    /// Returns the budget of the user who owns `account`, after applying the account's current
+    /// limit.
     pub(crate) fn get(&self, account: &Account) -> Budget {
         let user = account.user().cloned();
         let limit = usize::try_from(account.limit(Resource::BufferedBytes)).unwrap_or(usize::MAX);

@@ -26,36 +26,41 @@ use super::pending::{Cost, Outcome, Pending};
 /// The largest frame whose buffer an active connection keeps for the next frame.
 const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
 
-/// The input that counts as one operation in tokio's cooperative scheduling, which allows a task 128 operations per
-/// turn. If a read counted only once, a client could keep a worker busy with 8 MiB of small frames.
+/// The input that counts as one operation in tokio's cooperative scheduling, which allows a task
+/// 128 operations per turn. If a read counted only once, a client could keep a worker busy with
+/// 8 MiB of small frames.
 const BYTES_PER_OPERATION: usize = 2 * 1024;
 
 /// How long a connection may handle frames before the other tasks of its worker thread get a turn.
 const MAX_TURN: Duration = Duration::from_millis(20);
 
-/// The state of an accepted connection that does not depend on its protocol: pending commands, backpressure,
-/// memory accounting and stall detection. `T` tells the protocol what to do when a command completes.
+/// The state of an accepted connection that does not depend on its protocol: pending commands,
+/// backpressure, memory accounting and stall detection. `T` tells the protocol what to do when a
+/// command completes.
 ///
 /// # Calling protocol
 ///
-/// 1. **Handshake.** Create a [`Reader`] and a [`Writer`], and use [`Reader::read`] and [`Writer::flush`] under a
-///    timeout. Reject frames of more than [`SMALL_FRAME_BYTES`] until the client has authenticated.
+/// 1. **Handshake.** Create a [`Reader`] and a [`Writer`], and use [`Reader::read`] and
+///    [`Writer::flush`] under a timeout. Reject frames of more than [`SMALL_FRAME_BYTES`] until the
+///    client has authenticated.
 /// 2. **Login.** Pass [`Client::budget`](crate::Client::budget) to [`Driver::charge_to`] and
 ///    [`Writer::charge_to`]. Set the idle timeout and the heartbeat interval.
 /// 3. **Event loop.** Repeat these steps:
-///    - Take the complete frames from [`Reader::buffer`], and call [`Reader::end_frame`] for each. Submit their
-///      commands, and pass each receipt to [`Driver::track`] with the *decoded* size of its message. Await
-///      [`Driver::pace`] after each frame.
+///    - Take the complete frames from [`Reader::buffer`], and call [`Reader::end_frame`] for each.
+///      Submit their commands, and pass each receipt to [`Driver::track`] with the *decoded* size
+///      of its message. Await [`Driver::pace`] after each frame.
 ///    - Encode deliveries while the output is small, calling [`Writer::try_reserve`] before each.
-///    - Await [`Driver::next`] in a `select!` with the provider's deliveries, the listener's shutdown and the
-///      client's eviction. Nothing else may wait for long, because only `next` performs I/O and frees memory.
-/// 4. **Shutdown.** Call [`Driver::stop_reading`]. Closing the provider connection discards blocked sends, so first
-///    drain [`Driver::next_completed`], for as long as necessary if [`Driver::reserve_orphaned_sends`] succeeds.
-///    Poll [`Writer::drain`] meanwhile. Append the last frame to the output and call [`close`].
+///    - Await [`Driver::next`] in a `select!` with the provider's deliveries, the listener's
+///      shutdown and the client's eviction. Nothing else may wait for long, because only `next`
+///      performs I/O and frees memory.
+/// 4. **Shutdown.** Call [`Driver::stop_reading`]. Closing the provider connection discards blocked
+///    sends, so first drain [`Driver::next_completed`], for as long as necessary if
+///    [`Driver::reserve_orphaned_sends`] succeeds. Poll [`Writer::drain`] meanwhile. Append the
+///    last frame to the output and call [`close`].
 ///
-/// The driver stops reading while the connection exceeds its [`Limits`] or its user's [`Budget`] is full, so that
-/// TCP slows the client. If only the client's unread acks could end that state, `next` fails after
-/// [`Limits::stall_timeout`].
+/// The driver stops reading while the connection exceeds its [`Limits`] or its user's [`Budget`] is
+/// full, so that TCP slows the client. If only the client's unread acks could end that state,
+/// `next` fails after [`Limits::stall_timeout`].
 ///
 /// # Example
 ///
@@ -131,8 +136,9 @@ pub enum Demand {
         /// The bytes of incomplete messages that the protocol has moved out of the read buffer.
         assembled: usize,
     },
-    /// Permission to go on with input that it already has, and to use this many bytes in total for expanding it.
-    /// Raise the amount in steps while inflating a message. Use zero to continue with buffered frames.
+    /// Permission to go on with input that it already has, and to use this many bytes in total for
+    /// expanding it. Raise the amount in steps while inflating a message. Use zero to continue with
+    /// buffered frames.
     Memory(usize),
 }
 
@@ -149,11 +155,13 @@ pub enum Output<'a> {
 /// The reason why [`Driver::next`] has returned.
 #[derive(Debug)]
 pub enum Event<T> {
-    /// The [`Demand`] has been met. The protocol must handle at least one frame, if a frame is complete.
+    /// The [`Demand`] has been met. The protocol must handle at least one frame, if a frame is
+    /// complete.
     Input,
     /// The provider has completed a command.
     Completed(T, Outcome),
-    /// The protocol may be able to encode more deliveries. It should also try that after every other event.
+    /// The protocol may be able to encode more deliveries. It should also try that after every
+    /// other event.
     Writable,
     /// The protocol must append a heartbeat to its output.
     HeartbeatDue,
@@ -169,7 +177,8 @@ enum Pause {
     Budget,
 }
 
-/// The timer of a paused connection. It uses the broker's clock, like the timeouts of the blocked sends.
+/// The timer of a paused connection. It uses the broker's clock, like the timeouts of the blocked
+/// sends.
 struct Stall {
     timer: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,
     write_count: Option<u64>,
@@ -209,9 +218,9 @@ impl<T> Driver<T> {
         self.pending.push(operation, receipt, cost);
     }
 
-    /// Yields to other tasks if the connection has been handling frames for 20 ms. The broker runs a command on the
-    /// caller's thread, so a buffer of expensive commands would otherwise hold up other clients. This method is cancel
-    /// safe.
+    /// Yields to other tasks if the connection has been handling frames for 20 ms. The broker runs
+    /// a command on the caller's thread, so a buffer of expensive commands would otherwise hold up
+    /// other clients. This method is cancel safe.
     pub async fn pace(&mut self) {
         let now = Instant::now();
         if now.duration_since(*self.turn_started.get_or_insert(now)) >= MAX_TURN {
@@ -226,25 +235,27 @@ impl<T> Driver<T> {
         !self.pending.is_empty()
     }
 
-    /// Returns whether the protocol may handle another buffered frame before it calls [`Driver::next`]. Only a
-    /// protocol whose frames can be much smaller than their messages needs to ask.
+    /// Returns whether the protocol may handle another buffered frame before it calls
+    /// [`Driver::next`]. Only a protocol whose frames can be much smaller than their messages needs
+    /// to ask.
     #[must_use]
     pub fn may_continue(&self, queued_bytes: usize) -> bool {
         self.pending.bytes() <= self.admitted_bytes + UNMETERED_BYTES
             && self.exceeded_limit(queued_bytes).is_none()
     }
 
-    /// Returns whether an [`Output::Queued`] of this size affects the driver. If so, the protocol must call
-    /// [`Driver::next`] again when the queue shrinks.
+    /// Returns whether an [`Output::Queued`] of this size affects the driver. If so, the protocol
+    /// must call [`Driver::next`] again when the queue shrinks.
     #[must_use]
     pub fn depends_on_queue(&self, queued_bytes: usize) -> bool {
         queued_bytes > self.limits.max_output_bytes.min(UNMETERED_BYTES)
     }
 
-    /// Writes `output`, reads into `reader` unless backpressure applies, and returns the next event. This method
-    /// is cancel safe.
+    /// Writes `output`, reads into `reader` unless backpressure applies, and returns the next
+    /// event. This method is cancel safe.
     ///
-    /// `has_unacked` returns whether the client has messages to acknowledge. It is called only under backpressure.
+    /// `has_unacked` returns whether the client has messages to acknowledge. It is called only
+    /// under backpressure.
     ///
     /// # Errors
     /// Every error except [`Error::Write`] is fatal to the connection.
@@ -265,15 +276,15 @@ impl<T> Driver<T> {
         Some(completed)
     }
 
-    /// Waits for a command to complete, without any I/O. Returns `None` if no command is pending. This method is
-    /// cancel safe.
+    /// Waits for a command to complete, without any I/O. Returns `None` if no command is pending.
+    /// This method is cancel safe.
     pub async fn next_completed(&mut self) -> Option<(T, Outcome)> {
         self.charge(0);
         poll_fn(|cx| self.pending.poll_next(cx)).await
     }
 
-    /// Reads on however many commands are pending, so that a closing connection can find the acks behind its
-    /// blocked sends. The protocol must not submit further sends.
+    /// Reads on however many commands are pending, so that a closing connection can find the acks
+    /// behind its blocked sends. The protocol must not submit further sends.
     pub fn ignore_backlog(&mut self) {
         self.ignores_backlog = true;
     }
@@ -287,8 +298,9 @@ impl<T> Driver<T> {
         }
     }
 
-    /// Reserves memory so that the pending commands can keep waiting after the socket has closed. Returns `None` if
-    /// the user would exceed [`max_orphaned_send_bytes`](crate::NetworkOptions::max_orphaned_send_bytes).
+    /// Reserves memory so that the pending commands can keep waiting after the socket has closed.
+    /// Returns `None` if the user would exceed
+    /// [`max_orphaned_send_bytes`](crate::NetworkOptions::max_orphaned_send_bytes).
     #[must_use]
     pub fn reserve_orphaned_sends(&self) -> Option<OwnedSemaphorePermit> {
         self.meter
@@ -366,7 +378,8 @@ impl<T> Driver<T> {
     }
 
     fn exceeded_limit(&self, queued_bytes: usize) -> Option<Pause> {
-        // Other connections may be waiting for the memory of a large frame, so it should be completed.
+        // Other connections may be waiting for the memory of a large frame, so it should be
+        // completed.
         let factor = if self.holds_frame() { 2 } else { 1 };
         let Limits {
             max_async_send_bytes,
@@ -452,7 +465,8 @@ impl<T> Driver<T> {
         )
     }
 
-    /// Completes if the connection has been paused for the stall timeout and waiting longer would not help.
+    /// Completes if the connection has been paused for the stall timeout and waiting longer would
+    /// not help.
     fn poll_stall(
         &mut self,
         cx: &mut Context<'_>,
@@ -497,7 +511,8 @@ impl<T> Driver<T> {
     }
 }
 
-/// Charges `bytes` of input to the task's cooperative budget, so that other connections get their turn.
+/// Charges `bytes` of input to the task's cooperative budget, so that other connections get their
+/// turn.
 fn shorten_turn(cx: &mut Context<'_>, bytes: usize) {
     for _ in 0..bytes / BYTES_PER_OPERATION {
         if coop::has_budget_remaining()
@@ -527,8 +542,9 @@ impl fmt::Debug for Stall {
     }
 }
 
-/// Writes `output` and closes the socket as soon as the peer has closed its side, so that the peer can read the
-/// last frames. Takes at most `linger`, and ignores errors. Cancelling this call closes the socket immediately.
+/// Writes `output` and closes the socket as soon as the peer has closed its side, so that the peer
+/// can read the last frames. Takes at most `linger`, and ignores errors. Cancelling this call
+/// closes the socket immediately.
 pub async fn close(mut reader: Reader, mut writer: Writer, mut output: Vec<u8>, linger: Duration) {
     let discard = async {
         reader.discard().await;

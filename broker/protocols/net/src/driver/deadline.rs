@@ -9,8 +9,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The time at which a partly received frame has fallen 30 s behind a minimum transfer rate.
 ///
-/// A peer cannot get ahead of the rate. Otherwise, it could send most of a frame quickly and then hold its
-/// memory for hours.
+/// A peer cannot get ahead of the rate. Otherwise, it could send most of a frame quickly and then
+/// hold its memory for hours.
 #[derive(Debug, Default)]
 pub struct TransferDeadline(Option<Instant>);
 
@@ -28,7 +28,8 @@ impl TransferDeadline {
         }
     }
 
-    /// Forgets the deadline, because the frame is complete or because the broker has kept the peer waiting.
+    /// Forgets the deadline, because the frame is complete or because the broker has kept the peer
+    /// waiting.
     pub fn clear(&mut self) {
         self.0 = None;
     }

@@ -8,31 +8,35 @@ use corriere_socket::{OutputBudget, OutputMeter};
 use super::budget::Budget;
 use super::pool::{Decision, Direction, Pool, Request};
 
-/// The minimum rate at which a peer must send a frame, so that a slow peer cannot hold on to memory.
+/// The minimum rate at which a peer must send a frame, so that a slow peer cannot hold on to
+/// memory.
 pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
 
-/// The minimum rate for the frame in the overflow slot, while other large frames wait for it. At this rate, a
-/// 100 MiB frame arrives within about four minutes.
+/// The minimum rate for the frame in the overflow slot, while other large frames wait for it. At
+/// this rate, a 100 MiB frame arrives within about four minutes.
 const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
-/// While other users wait for a frame's turn, its minimum rate doubles at this interval. Otherwise a peer could keep
-/// the turn forever by interleaving other frames with a message that it never completes.
+/// While other users wait for a frame's turn, its minimum rate doubles at this interval. Otherwise
+/// a peer could keep the turn forever by interleaving other frames with a message that it never
+/// completes.
 const RATE_DOUBLING_SECS: u64 = 240;
 const MAX_RATE_DOUBLINGS: u64 = 12;
 
 /// The memory that one connection holds in a [`Budget`]. Dropping the meter frees it.
 ///
 /// Memory is held in two ways:
-/// - *Reserved* bytes belong to a message that is still growing. The holder asks before each step, and may have
-///   to wait. A peer therefore gains nothing by declaring a large frame.
-/// - *Buffered* bytes belong to complete messages. They already exist, so they are charged without asking.
+/// - *Reserved* bytes belong to a message that is still growing. The holder asks before each step,
+///   and may have to wait. A peer therefore gains nothing by declaring a large frame.
+/// - *Buffered* bytes belong to complete messages. They already exist, so they are charged without
+///   asking.
 ///
-/// Growing messages could use up the limit so that none of them completes. One of them at a time therefore gets
-/// the *overflow slot*, in order of arrival, and may grow without limit. Beyond 16 MiB, the incoming messages in the
-/// slots of different users take turns.
+/// Growing messages could use up the limit so that none of them completes. One of them at a time
+/// therefore gets the *overflow slot*, in order of arrival, and may grow without limit. Beyond
+/// 16 MiB, the incoming messages in the slots of different users take turns.
 ///
-/// While the buffered bytes exceed the limit, the budget is *full*, and nothing but the message in the overflow
-/// slot proceeds. For a connection with unacknowledged messages it is full only at twice the limit, because that
-/// connection may have to send a reply before it acknowledges and thereby unblocks the other sends.
+/// While the buffered bytes exceed the limit, the budget is *full*, and nothing but the message in
+/// the overflow slot proceeds. For a connection with unacknowledged messages it is full only at
+/// twice the limit, because that connection may have to send a reply before it acknowledges and
+/// thereby unblocks the other sends.
 #[derive(Debug)]
 pub struct Meter {
     budget: Budget,
@@ -70,9 +74,11 @@ impl Meter {
         }
     }
 
-    /// Waits until `bytes` are reserved in total and the budget is not full. Returns whether it had to wait.
+    /// Waits until `bytes` are reserved in total and the budget is not full. Returns whether it had
+    /// to wait.
     ///
-    /// This method is cancel safe. A cancelled call keeps its place in the queue until [`Meter::release`].
+    /// This method is cancel safe. A cancelled call keeps its place in the queue until
+    /// [`Meter::release`].
     pub async fn reserve(&mut self, bytes: usize) -> bool {
         let mut has_waited = false;
         poll_fn(|cx| {
@@ -84,8 +90,8 @@ impl Meter {
         has_waited
     }
 
-    /// Frees the reserved bytes and the overflow slot. Charge the complete message with [`Meter::set_buffered`]
-    /// first, so that the next message is not admitted in between.
+    /// Frees the reserved bytes and the overflow slot. Charge the complete message with
+    /// [`Meter::set_buffered`] first, so that the next message is not admitted in between.
     pub fn release(&mut self) {
         self.stop_waiting();
         self.shrink_to(0);
@@ -111,7 +117,8 @@ impl Meter {
         state.decide(request, 0) == Decision::Wait || state.share.is_turn_withheld()
     }
 
-    /// Returns the minimum rate at which the peer must send the growing message, in bytes per second.
+    /// Returns the minimum rate at which the peer must send the growing message, in bytes per
+    /// second.
     #[must_use]
     pub fn min_rate(&self) -> usize {
         if !self.has_overflow_slot {
@@ -213,8 +220,8 @@ impl Meter {
         }
     }
 
-    /// Leaves the queue of waiters. A meter that is no longer polled must do so, or the overflow slot would wait
-    /// for it.
+    /// Leaves the queue of waiters. A meter that is no longer polled must do so, or the overflow
+    /// slot would wait for it.
     pub(super) fn stop_waiting(&mut self) {
         if let Some(ticket) = self.ticket.take() {
             let mut state = self.pool().0.lock();

@@ -1,7 +1,7 @@
 //! Socket I/O, backpressure and memory accounting for every protocol that keeps a connection open.
 //!
-//! A protocol supplies a codec and an event loop, and [`Driver`] documents how to write that loop. The other
-//! types are its parts:
+//! A protocol supplies a codec and an event loop, and [`Driver`] documents how to write that loop.
+//! The other types are its parts:
 //!
 //! | Type | Responsibility |
 //! | --- | --- |

@@ -20,13 +20,15 @@ pub type Outcome = Result<Confirmation, ProviderError>;
 pub struct Cost {
     /// The decoded size of the command's message or other data, in bytes.
     pub bytes: usize,
-    /// Whether the command counts towards [`Limits::max_async_send_bytes`](super::Limits::max_async_send_bytes).
+    /// Whether the command counts towards
+    /// [`Limits::max_async_send_bytes`](super::Limits::max_async_send_bytes).
     pub is_async_send: bool,
     /// Whether flow control may block the command indefinitely.
     pub has_no_timeout: bool,
 }
 
-/// The submitted commands of a connection. `T` tells the protocol what to do when a command completes.
+/// The submitted commands of a connection. `T` tells the protocol what to do when a command
+/// completes.
 #[derive(Debug)]
 pub struct Pending<T> {
     commands: Commands<T>,
@@ -39,16 +41,16 @@ pub struct Pending<T> {
 enum Commands<T> {
     InOrder(VecDeque<((T, Cost), Receipt)>),
     AnyOrder {
-        /// The commands that were complete when they were added, which spares them an allocation and a waker. They
-        /// are all older than those in `waiting`.
+        /// The commands that were complete when they were added, which spares them an allocation
+        /// and a waker. They are all older than those in `waiting`.
         completed: VecDeque<((T, Cost), Outcome)>,
         waiting: FuturesUnordered<Join<Ready<(T, Cost)>, Receipt>>,
     },
 }
 
 impl<T> Pending<T> {
-    /// Creates a set that reports commands in submission order, for protocols in which a response also confirms
-    /// all earlier requests.
+    /// Creates a set that reports commands in submission order, for protocols in which a response
+    /// also confirms all earlier requests.
     #[must_use]
     pub fn in_order() -> Self {
         Self::new(Commands::InOrder(VecDeque::new()))
@@ -78,7 +80,8 @@ impl<T> Pending<T> {
         match &mut self.commands {
             Commands::InOrder(queue) => queue.push_back(((operation, cost), receipt)),
             Commands::AnyOrder { completed, waiting } => {
-                // A waiting command may have completed in the meantime, and must then be reported first.
+                // A waiting command may have completed in the meantime, and must then be reported
+                // first.
                 if waiting.is_empty()
                     && let Some(outcome) = (&mut receipt).now_or_never()
                 {

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use super::share::{GUARANTEED_BYTES, Share};
 
-/// A user's input may take the budget divided by this number. The rest is headroom: buffers double as they grow,
-/// and the message in the overflow slot exists twice while it is decoded.
+/// A user's input may take the budget divided by this number. The rest is headroom: buffers double
+/// as they grow, and the message in the overflow slot exists twice while it is decoded.
 const INPUT_DIVISOR: usize = 4;
 /// The size below which [`INPUT_DIVISOR`] does not reduce the limit of a user's input.
 const MIN_INPUT_BYTES: usize = 64 * 1024 * 1024;
@@ -66,24 +66,27 @@ impl Pool {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) limit: usize,
-    /// Whether each meter may hold an equal share of the limit, whatever the others hold. Earlier meters keep
-    /// their larger shares, so the total can exceed the limit, by a factor that is logarithmic in their number.
+    /// Whether each meter may hold an equal share of the limit, whatever the others hold. Earlier
+    /// meters keep their larger shares, so the total can exceed the limit, by a factor that is
+    /// logarithmic in their number.
     has_shares: bool,
-    /// Whether [`INPUT_DIVISOR`] applies, and a large message needs the turn. Output never does, because a consumer
-    /// that reads slowly could then stop the deliveries to other users.
+    /// Whether [`INPUT_DIVISOR`] applies, and a large message needs the turn. Output never does,
+    /// because a consumer that reads slowly could then stop the deliveries to other users.
     needs_headroom: bool,
     pub(super) buffered: usize,
     pub(super) reserved: usize,
     /// Mirrors the totals in the user's quota account.
     charge: Option<Charge>,
-    /// The bytes of the user's objects and of the pool for the other direction, when the account was last read.
-    /// Freeing them wakes no waiter. A waiter always waits for memory in this pool too, whose release wakes it.
+    /// The bytes of the user's objects and of the pool for the other direction, when the account
+    /// was last read. Freeing them wakes no waiter. A waiter always waits for memory in this pool
+    /// too, whose release wakes it.
     held_elsewhere: usize,
     pub(super) share: Share,
-    /// The large holdings of other users. They are read together with `held_elsewhere`, and wake no waiter either.
+    /// The large holdings of other users. They are read together with `held_elsewhere`, and wake no
+    /// waiter either.
     held_by_others: usize,
-    /// The reserved bytes of the message that waits for the turn. They do not count towards the limit, so that the
-    /// user's smaller messages do not wait for other users too.
+    /// The reserved bytes of the message that waits for the turn. They do not count towards the
+    /// limit, so that the user's smaller messages do not wait for other users too.
     parked: Option<usize>,
     /// The number of meters that hold memory.
     pub(super) holders: usize,
@@ -142,7 +145,8 @@ impl State {
         }
     }
 
-    /// Completes when the message in the overflow slot, which has `reserved` bytes, may grow by `growth`.
+    /// Completes when the message in the overflow slot, which has `reserved` bytes, may grow by
+    /// `growth`.
     pub(super) fn poll_turn(
         &mut self,
         cx: &Context<'_>,
@@ -201,7 +205,8 @@ impl State {
         Some((*ticket, waker))
     }
 
-    /// Wakes only as many waiters as can proceed. Each of them calls this again when it leaves the queue.
+    /// Wakes only as many waiters as can proceed. Each of them calls this again when it leaves the
+    /// queue.
     pub(super) fn wake_waiters(&self) {
         let (mut promised, mut is_slot_promised) = (0, false);
         for (request, waker) in self.waiters.values() {

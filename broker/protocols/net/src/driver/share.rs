@@ -1,11 +1,12 @@
 //! Bounds the large holdings of all users together.
 //!
-//! What a user holds beyond [`GUARANTEED_BYTES`] is a *large holding*. It lowers the limit of every other user, but
-//! never below that size. Each user also has an overflow slot, so an incoming message that outgrows the same size in
-//! that slot needs the broker's one *turn*.
+//! What a user holds beyond [`GUARANTEED_BYTES`] is a *large holding*. It lowers the limit of every
+//! other user, but never below that size. Each user also has an overflow slot, so an incoming
+//! message that outgrows the same size in that slot needs the broker's one *turn*.
 //!
-//! This cannot deadlock: a message gets its user's slot before the turn, and then waits for no more memory. Only one
-//! message of each user can wait for the turn, so users alternate however many connections they have.
+//! This cannot deadlock: a message gets its user's slot before the turn, and then waits for no more
+//! memory. Only one message of each user can wait for the turn, so users alternate however many
+//! connections they have.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ pub(super) const GUARANTEED_BYTES: usize = 16 * 1024 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct Totals {
     held: usize,
-    /// Like `held`, but counts only complete messages. Growing ones may be waiting for the turn, so they must not
-    /// withhold it.
+    /// Like `held`, but counts only complete messages. Growing ones may be waiting for the turn, so
+    /// they must not withhold it.
     buffered: usize,
     is_turn_taken: bool,
     /// The highest value of `buffered` at which each waiter may take the turn, in order of arrival.
@@ -89,8 +90,8 @@ impl Share {
         self.totals.lock().held - self.held
     }
 
-    /// Completes when the user has the turn. It is withheld while the large holdings of complete messages exceed
-    /// `max_buffered`.
+    /// Completes when the user has the turn. It is withheld while the large holdings of complete
+    /// messages exceed `max_buffered`.
     pub(super) fn poll_turn(&mut self, cx: &Context<'_>, max_buffered: usize) -> Poll<()> {
         if self.turn_start.is_some() {
             return Poll::Ready(());

@@ -82,7 +82,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns whether a frame of `bytes` can be read without waiting, and lets the driver free its memory.
+    /// Returns whether a frame of `bytes` can be read without waiting, and lets the driver free its
+    /// memory.
     async fn receives(&mut self, bytes: usize) -> bool {
         let Ok(result) = timeout(Duration::from_millis(1), self.frame(bytes)).await else {
             return false;

@@ -1,5 +1,5 @@
-//! Converts message bodies between raw bytes and the JMS body types. Maps and streams are represented as
-//! JSON.
+//! Converts message bodies between raw bytes and the JMS body types. Maps and streams are
+//! represented as JSON.
 
 use std::borrow::Cow;
 use std::str::FromStr;
@@ -12,8 +12,8 @@ use serde_json::Value as Json;
 use super::error::MappingError;
 use super::headers::property_text;
 
-/// The maximum size of an incoming map or stream body. The limit is low because the parsed form can be 40
-/// times as large as the JSON text.
+/// The maximum size of an incoming map or stream body. The limit is low because the parsed form can
+/// be 40 times as large as the JSON text.
 const MAX_JSON_BYTES: usize = 1024 * 1024;
 
 /// A JMS body type, as named in the [`BodyType::HEADER`] header.
@@ -75,8 +75,9 @@ impl FromStr for BodyType {
     }
 }
 
-/// Converts the bytes that a client sent into a body. The bytes are copied, so that a queued message does not
-/// keep a read buffer alive. Text that is not UTF-8 becomes a bytes body, which preserves it.
+/// Converts the bytes that a client sent into a body. The bytes are copied, so that a queued
+/// message does not keep a read buffer alive. Text that is not UTF-8 becomes a bytes body, which
+/// preserves it.
 ///
 /// # Errors
 /// Fails if the bytes are not a valid representation of `body_type`.

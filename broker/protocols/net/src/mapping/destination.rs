@@ -14,10 +14,12 @@ pub fn destination_prefix(kind: DestinationKind) -> &'static str {
     }
 }
 
-/// Parses a name or a comma-separated list of names. Accepts both `/topic/prices` and `topic://prices`. The
-/// `default` parameter gives the kind of destination for a name without a prefix.
+/// Parses a name or a comma-separated list of names. Accepts both `/topic/prices` and
+/// `topic://prices`. The `default` parameter gives the kind of destination for a name without a
+/// prefix.
 ///
-/// As in ActiveMQ, spaces around a name, empty members and options other than `consumer.*` are ignored.
+/// As in ActiveMQ, spaces around a name, empty members and options other than `consumer.*` are
+/// ignored.
 ///
 /// # Errors
 /// Fails if a name or a `consumer.*` option is invalid.

@@ -32,7 +32,8 @@ pub fn parse_value<T: FromStr>(name: &str, value: &str, expected: &str) -> Resul
         .map_err(|_| MappingError::value(name, value, expected))
 }
 
-/// Truncates and escapes text from a client, so that the text is safe to include in an error or a log.
+/// Truncates and escapes text from a client, so that the text is safe to include in an error or a
+/// log.
 #[must_use]
 pub fn excerpt(text: &str) -> String {
     text.chars()

@@ -23,7 +23,8 @@ pub fn is_reserved_header(name: &str) -> bool {
     name.is_empty() || name.starts_with(AMQP_PREFIX)
 }
 
-/// Sets the JMS header that corresponds to the STOMP header `name`. Any other name becomes a string property.
+/// Sets the JMS header that corresponds to the STOMP header `name`. Any other name becomes a string
+/// property.
 ///
 /// # Errors
 /// Fails if the value is invalid for the JMS header, or if the name is empty or reserved.
@@ -85,9 +86,10 @@ pub fn content_type(message: &Message) -> Option<&str> {
         .find_map(|name| message.properties().get(name)?.as_str())
 }
 
-/// Returns the properties to send to a client as headers. Skips null and binary values, AMQP encoding
-/// properties and the media type, which has its own header. Also skips names that imitate `JMSXUserID`, because
-/// HTTP and many STOMP clients ignore the case of a header name and the spaces around it.
+/// Returns the properties to send to a client as headers. Skips null and binary values, AMQP
+/// encoding properties and the media type, which has its own header. Also skips names that imitate
+/// `JMSXUserID`, because HTTP and many STOMP clients ignore the case of a header name and the
+/// spaces around it.
 pub fn visible_properties(message: &Message) -> impl Iterator<Item = (&str, &Value)> {
     message.properties().iter().filter(|(name, value)| {
         !matches!(

@@ -1,5 +1,5 @@
-//! The mapping between JMS messages and protocols that have only string headers and an opaque body, such as
-//! STOMP and HTTP. The user guide describes the mapping in its chapter on protocols.
+//! The mapping between JMS messages and protocols that have only string headers and an opaque body,
+//! such as STOMP and HTTP. The user guide describes the mapping in its chapter on protocols.
 
 mod body;
 mod destination;

@@ -2,8 +2,8 @@
 
 use super::Protocols;
 
-/// The Cargo feature of each protocol, with the schemes that it adds. Only that protocol offers the first scheme.
-/// Listeners that offer several protocols try them in this order.
+/// The Cargo feature of each protocol, with the schemes that it adds. Only that protocol offers the
+/// first scheme. Listeners that offer several protocols try them in this order.
 const FEATURES: &[(&str, &[&str])] = &[
     ("broker-openwire", &["tcp", "nio", "ssl"]),
     ("broker-udp", &["udp"]),
@@ -14,7 +14,8 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("broker-xmpp", &["xmpp"]),
 ];
 
-/// The registration of a protocol for [`Protocols::linked`]. The protocol's crate passes it to `inventory::submit!`.
+/// The registration of a protocol for [`Protocols::linked`]. The protocol's crate passes it to
+/// `inventory::submit!`.
 #[derive(Debug)]
 pub struct LinkedProtocol {
     /// The Cargo feature of `corriere` that links the protocol.
@@ -28,7 +29,8 @@ inventory::collect!(LinkedProtocol);
 impl Protocols {
     /// Returns every protocol whose crate is linked into the program, in a fixed order.
     ///
-    /// Rust links a dependency only if the code names it, for example with `use corriere_broker_stomp as _;`.
+    /// Rust links a dependency only if the code names it, for example with
+    /// `use corriere_broker_stomp as _;`.
     ///
     /// ```
     /// use corriere_broker_net::{Network, Protocols};
@@ -56,7 +58,8 @@ impl Protocols {
     }
 }
 
-/// Returns the Cargo feature that would add `scheme`, unless its protocol is among the `offered` schemes.
+/// Returns the Cargo feature that would add `scheme`, unless its protocol is among the `offered`
+/// schemes.
 pub(super) fn missing_feature(scheme: &str, offered: &[&str]) -> Option<&'static str> {
     let base = scheme.split('+').next()?;
     let (feature, schemes) = FEATURES

@@ -37,8 +37,9 @@ pub struct BrokerContext {
     pub network: Network,
 }
 
-/// The wire protocols that a broker offers. The scheme of a listen URL selects one of the protocols, and the
-/// scheme `auto` offers all of them on one port. The scheme `ws` offers those that have a WebSocket subprotocol.
+/// The wire protocols that a broker offers. The scheme of a listen URL selects one of the
+/// protocols, and the scheme `auto` offers all of them on one port. The scheme `ws` offers those
+/// that have a WebSocket subprotocol.
 #[derive(Default)]
 pub struct Protocols {
     factories: Vec<Arc<dyn Factory>>,
@@ -47,8 +48,8 @@ pub struct Protocols {
 }
 
 impl Protocols {
-    /// Adds a protocol. Each listener that uses the protocol calls `create` to build its protocol handler,
-    /// passing the broker, the bound URL and the parsed URL options.
+    /// Adds a protocol. Each listener that uses the protocol calls `create` to build its protocol
+    /// handler, passing the broker, the bound URL and the parsed URL options.
     pub fn add<P: Protocol>(&mut self, create: fn(BrokerContext, &str, P::Options) -> P) {
         #[cfg(feature = "udp")]
         if P::USES_DATAGRAMS {
@@ -95,7 +96,8 @@ impl Protocols {
         }
     }
 
-    /// Returns the protocols whose names pass `is_enabled`. WebSocket carries only the other enabled protocols.
+    /// Returns the protocols whose names pass `is_enabled`. WebSocket carries only the other
+    /// enabled protocols.
     fn enabled(&self, is_enabled: impl Fn(&str) -> bool) -> Vec<Arc<dyn Factory>> {
         let mut enabled = self.factories.clone();
         enabled.retain(|factory| is_enabled(factory.name()));
@@ -143,11 +145,12 @@ impl Protocols {
         })
     }
 
-    /// Configures the protocols of an `auto://` listener. Each URL option goes to every protocol that
-    /// supports it, and any other option goes to the listener itself.
+    /// Configures the protocols of an `auto://` listener. Each URL option goes to every protocol
+    /// that supports it, and any other option goes to the listener itself.
     fn select_auto(&self, address: &str, query: &str) -> Result<Selection, BindError> {
         let mut enabled = self.enabled(|_| true);
-        // Detection follows the TLS handshake, so a detected protocol could not upgrade its connection.
+        // Detection follows the TLS handshake, so a detected protocol could not upgrade its
+        // connection.
         enabled.retain(|factory| !factory.has_starttls());
         let own = filter_query(query, |name| {
             !enabled.iter().any(|factory| factory.has_option(name))

@@ -12,7 +12,8 @@ use crate::network::Network;
 use crate::protocol::Protocol;
 use crate::websocket::WebSocket;
 
-/// Returns the factory of a listener that carries those of `protocols` that have a subprotocol, if there are any.
+/// Returns the factory of a listener that carries those of `protocols` that have a subprotocol, if
+/// there are any.
 pub(crate) fn factory(protocols: &[Arc<dyn Factory>]) -> Option<Arc<dyn Factory>> {
     let carried: Vec<_> = protocols
         .iter()
@@ -30,7 +31,8 @@ struct WebSocketFactory {
 }
 
 impl WebSocketFactory {
-    /// Returns the options for the listener itself. They include the unknown ones, which it rejects.
+    /// Returns the options for the listener itself. They include the unknown ones, which it
+    /// rejects.
     fn own_query(&self, query: &str) -> String {
         filter_query(query, |name| is_own_option(name) || !self.has_option(name))
     }

@@ -39,12 +39,15 @@ const DIRECTORY_VERDICT_SECONDS: u64 = 30;
 pub struct SecurityOptions {
     /// Statically configured users, which cannot change while the broker runs.
     pub users: Users,
-    /// Path of a file that defines additional users. The file can be reloaded while the broker runs.
+    /// Path of a file that defines additional users. The file can be reloaded while the broker
+    /// runs.
     pub users_file: Option<PathBuf>,
-    /// The permission rules. If the list is empty, every client may read from and write to every destination.
-    /// If it is not empty, destinations that match no rule are accessible only to the `admins` group.
+    /// The permission rules. If the list is empty, every client may read from and write to every
+    /// destination. If it is not empty, destinations that match no rule are accessible only to the
+    /// `admins` group.
     pub rules: Vec<Rule>,
-    /// The broker's virtual topics with configured names. Their consumer queues need read permission on the topic.
+    /// The broker's virtual topics with configured names. Their consumer queues need read
+    /// permission on the topic.
     pub virtual_topics: Vec<VirtualTopics>,
     /// The groups that may create temporary destinations. Default: every client.
     pub temporary_destination_groups: Option<Vec<String>>,
@@ -65,8 +68,8 @@ pub struct Security {
     external: ExternalLogin,
     accounts: Mutex<HashMap<String, Arc<Account>>>,
     ownership: Arc<Mutex<Ownership>>,
-    /// Throttles failed logins per IP address and user name. The address is part of the key so that an
-    /// attacker on another machine cannot lock the user out.
+    /// Throttles failed logins per IP address and user name. The address is part of the key so that
+    /// an attacker on another machine cannot lock the user out.
     attempts: Throttle<(IpAddr, String)>,
     /// The secret key of the fingerprints by which `attempts` recognizes a wrong password.
     fingerprints: RandomState,
@@ -79,9 +82,9 @@ pub struct Security {
 struct Account {
     user: User,
     principal: Principal,
-    /// A low-cost hash of the password, cached after the first successful login to speed up later logins. The
-    /// full hash is so slow that the broker could authenticate only a few dozen clients per second during a
-    /// reconnect storm.
+    /// A low-cost hash of the password, cached after the first successful login to speed up later
+    /// logins. The full hash is so slow that the broker could authenticate only a few dozen clients
+    /// per second during a reconnect storm.
     cached_hash: OnceLock<Hash>,
 }
 
@@ -138,8 +141,8 @@ impl Security {
         })
     }
 
-    /// Reloads the users file. Revokes the logins of the users who were removed or have changed groups.
-    /// Returns whether any user has changed.
+    /// Reloads the users file. Revokes the logins of the users who were removed or have changed
+    /// groups. Returns whether any user has changed.
     pub(crate) fn reload(&self) -> Result<bool, UsersError> {
         let Some(path) = &self.users_file else {
             return Ok(false);
@@ -190,7 +193,8 @@ impl Security {
         has_changed
     }
 
-    /// Returns whether a user with this name can log in. Any name of an enabled external method might.
+    /// Returns whether a user with this name can log in. Any name of an enabled external method
+    /// might.
     pub(crate) fn knows(&self, user: &str) -> bool {
         self.external.supplies(user) || self.accounts.lock().contains_key(user)
     }
@@ -224,8 +228,8 @@ impl Security {
         self.external.certificates
     }
 
-    /// Verifies a client's credentials. The first method that applies decides: a token, a local user, the
-    /// directory, the certificate. Returns `None` if the client presents no credentials.
+    /// Verifies a client's credentials. The first method that applies decides: a token, a local
+    /// user, the directory, the certificate. Returns `None` if the client presents no credentials.
     pub(crate) async fn log_in(
         &self,
         user: Option<&str>,
@@ -266,8 +270,8 @@ impl Security {
         password: &str,
         peer: IpAddr,
     ) -> Result<Login, AuthenticationError> {
-        // Directories ignore case, spaces and Unicode variants. Each such spelling of a name would otherwise have
-        // its own subscriptions and its own allowance of guesses.
+        // Directories ignore case, spaces and Unicode variants. Each such spelling of a name would
+        // otherwise have its own subscriptions and its own allowance of guesses.
         let user = user.to_ascii_lowercase();
         if !is_valid_name(&user) || password.len() > MAX_PASSWORD_BYTES {
             return Err(AuthenticationError::Invalid);
@@ -326,8 +330,8 @@ impl Security {
         let fingerprint = self
             .fingerprints
             .hash_one((password, account.as_ref().map(|it| &it.user.password_hash)));
-        // The charge precedes the cache lookup. Otherwise a client could guess at the speed of the cache by
-        // abandoning every attempt that does not succeed immediately.
+        // The charge precedes the cache lookup. Otherwise a client could guess at the speed of the
+        // cache by abandoning every attempt that does not succeed immediately.
         failures
             .begin_attempt(fingerprint, Instant::now())
             .map_err(|reason| self.refuse(user, peer, reason))?;
@@ -343,7 +347,8 @@ impl Security {
                 .await
                 .ok_or(BUSY)?
         } else {
-            // This must not depend on the cache, or the next error would reveal that the user exists.
+            // This must not depend on the cache, or the next error would reveal that the user
+            // exists.
             failures.turn_away(fingerprint);
             return Err(self.refuse(user, peer, BUSY));
         };
@@ -372,7 +377,8 @@ impl Security {
         self.hashing.refusals()
     }
 
-    /// Wraps a connection so that it accepts only the commands that `principal` is permitted to submit.
+    /// Wraps a connection so that it accepts only the commands that `principal` is permitted to
+    /// submit.
     pub(crate) fn authorize(
         &self,
         inner: Arc<dyn ProviderConnection>,
@@ -398,7 +404,8 @@ impl Security {
     }
 }
 
-/// Checks a password against the full hash, and caches it if it is right. Blocks for some tens of milliseconds.
+/// Checks a password against the full hash, and caches it if it is right. Blocks for some tens of
+/// milliseconds.
 fn verify(account: Option<&Account>, password: &str) -> bool {
     let Some(account) = account else {
         // An unknown user must take as long as a wrong password.

@@ -1,4 +1,5 @@
-//! Wraps a provider connection to check permissions on every command, regardless of the wire protocol.
+//! Wraps a provider connection to check permissions on every command, regardless of the wire
+//! protocol.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,11 +20,12 @@ use super::ownership::Ownership;
 use super::principal::{AccessDenied, Permission, Principal, scoped_name};
 use super::rules::{ConnectionKey, Reauthorize};
 
-/// Number of access denials to log per connection before rate limiting starts. Beyond this number, a denial
-/// is logged only when the running total is a power of two.
+/// Number of access denials to log per connection before rate limiting starts. Beyond this number,
+/// a denial is logged only when the running total is a power of two.
 const MAX_LOGGED_DENIALS: u64 = 16;
 
-/// A provider connection wrapper that rejects a command if the client lacks the required permission.
+/// A provider connection wrapper that rejects a command if the client lacks the required
+/// permission.
 #[derive(Debug)]
 pub(super) struct AuthorizedConnection {
     inner: Arc<dyn ProviderConnection>,
@@ -34,8 +36,9 @@ pub(super) struct AuthorizedConnection {
     ownership: Arc<Mutex<Ownership>>,
     denials: AtomicU64,
     eviction: Arc<Notify>,
-    /// The destination of the last permitted send, and the [version](Principal::version) of the permissions that
-    /// allowed it. Further sends to that destination need neither the rules nor their lock.
+    /// The destination of the last permitted send, and the [version](Principal::version) of the
+    /// permissions that allowed it. Further sends to that destination need neither the rules nor
+    /// their lock.
     last_written: Mutex<Option<(u64, Destination)>>,
 }
 
@@ -85,7 +88,8 @@ impl AuthorizedConnection {
         let version = self.principal.version();
         self.admit(&command)?;
         let result = submit(self.scope_to_user(command));
-        // The permissions may have changed after the check, but before the provider had the command.
+        // The permissions may have changed after the check, but before the provider had the
+        // command.
         if self.principal.version() != version {
             self.reauthorize();
         }
@@ -207,7 +211,8 @@ impl AuthorizedConnection {
             return self.check_scheduler_request(&request, destination);
         }
         self.check_write(destination)?;
-        // A bridge speaks for other senders, so an imitation could make their messages look like duplicates.
+        // A bridge speaks for other senders, so an imitation could make their messages look like
+        // duplicates.
         if message.is_bridged()
             && !destination.is_temporary()
             && self
@@ -250,8 +255,8 @@ impl AuthorizedConnection {
         }
     }
 
-    /// No rule covers temporary destinations, so they would let a user without permissions make the broker hold
-    /// consumers, schedules and messages.
+    /// No rule covers temporary destinations, so they would let a user without permissions make the
+    /// broker hold consumers, schedules and messages.
     fn check_temporary_use(&self) -> Result<(), AccessDenied> {
         if self.principal.has_any_permission() {
             return Ok(());
@@ -277,8 +282,8 @@ impl AuthorizedConnection {
         Ok(())
     }
 
-    /// Prefixes a shared subscription's name with the user name, so that other users cannot consume from,
-    /// replace or delete the subscription.
+    /// Prefixes a shared subscription's name with the user name, so that other users cannot consume
+    /// from, replace or delete the subscription.
     fn scope_to_user(&self, mut command: Command) -> Command {
         let name = match &mut command {
             Command::Unsubscribe {
@@ -320,7 +325,8 @@ impl AuthorizedConnection {
             if let Command::Send(send) = command
                 && let Some(transaction) = &send.transaction
             {
-                // The provider never sees the denied send, and would commit the rest of the transaction.
+                // The provider never sees the denied send, and would commit the rest of the
+                // transaction.
                 let (transaction, reason) = (transaction.clone(), denial.to_string());
                 let rollback_only = AcceptorCommand::SetRollbackOnly {
                     transaction,
@@ -385,8 +391,8 @@ struct CurrentAccess(Principal);
 
 impl AccessCheck for CurrentAccess {
     fn check_read(&self, destination: &Destination) -> Result<(), ProviderError> {
-        // These consumers end with their connection. If the broker ended them first, a failover client would not
-        // open them again after it has logged in with its new groups.
+        // These consumers end with their connection. If the broker ended them first, a failover
+        // client would not open them again after it has logged in with its new groups.
         if self.0.is_revoked() {
             return Ok(());
         }

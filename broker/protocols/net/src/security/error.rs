@@ -9,8 +9,8 @@ pub enum AuthenticationError {
     /// The credentials are missing or wrong. The error does not reveal whether the user exists.
     #[error("user name or password is invalid")]
     Invalid,
-    /// The login was rejected without checking the password, because this user has had too many failed logins
-    /// from the same IP address.
+    /// The login was rejected without checking the password, because this user has had too many
+    /// failed logins from the same IP address.
     #[error(
         "too many failed authentication attempts; check the user name and password, and retry later"
     )]
@@ -18,8 +18,8 @@ pub enum AuthenticationError {
     /// A token or a certificate was rejected for the given reason.
     #[error("{0}")]
     Rejected(&'static str),
-    /// The credentials could not be verified, because too many logins are waiting, or because the directory or the
-    /// OIDC provider is unreachable. The client should retry.
+    /// The credentials could not be verified, because too many logins are waiting, or because the
+    /// directory or the OIDC provider is unreachable. The client should retry.
     #[error("{0}")]
     Unavailable(&'static str),
 }

@@ -52,8 +52,8 @@ impl HashQueue {
         }
     }
 
-    /// Takes a place, or returns `None` if the queue is full. Its second half is for addresses that have no place yet,
-    /// so that a few machines cannot lock the others out.
+    /// Takes a place, or returns `None` if the queue is full. Its second half is for addresses that
+    /// have no place yet, so that a few machines cannot lock the others out.
     pub(super) fn join(&self, source: IpAddr) -> Option<Place> {
         let mut sources = self.turns.lock();
         if sources.len() >= 2 * self.capacity {
@@ -86,7 +86,8 @@ impl HashQueue {
 }
 
 impl Place {
-    /// Waits for its turn, and runs `check` on a blocking thread. Returns `None` if that thread fails.
+    /// Waits for its turn, and runs `check` on a blocking thread. Returns `None` if that thread
+    /// fails.
     pub(super) async fn run(self, check: impl FnOnce() -> bool + Send + 'static) -> Option<bool> {
         let turn = Arc::clone(&self.turns).acquire_owned().await.ok()?;
         let thread = Arc::clone(&self.running).acquire_owned().await.ok()?;

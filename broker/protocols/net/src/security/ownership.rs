@@ -1,7 +1,8 @@
-//! Tracks the owners of the names of temporary destinations. A name belongs to the first user who creates it.
+//! Tracks the owners of the names of temporary destinations. A name belongs to the first user who
+//! creates it.
 //!
-//! These names are visible to other users. Without an owner, an attacker could recreate the temporary queue of
-//! a disconnected client and receive that client's replies.
+//! These names are visible to other users. Without an owner, an attacker could recreate the
+//! temporary queue of a disconnected client and receive that client's replies.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;

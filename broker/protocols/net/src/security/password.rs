@@ -7,8 +7,8 @@ use argon2::{ARGON2ID_IDENT, Argon2, Params, PasswordHash, PasswordHasher, Passw
 use serde::{Deserialize, Serialize};
 
 pub(super) const MAX_PASSWORD_BYTES: usize = 1_024;
-/// Maximum Argon2 memory cost, in KiB, that a stored hash may specify. The limit prevents a typo in the hash
-/// parameters from exhausting the broker's memory.
+/// Maximum Argon2 memory cost, in KiB, that a stored hash may specify. The limit prevents a typo in
+/// the hash parameters from exhausting the broker's memory.
 const MAX_MEMORY_COST_KIB: u32 = 1024 * 1024;
 
 /// A salted hash in PHC string format.
@@ -17,13 +17,14 @@ const MAX_MEMORY_COST_KIB: u32 = 1024 * 1024;
 pub(super) struct Hash(String);
 
 impl Hash {
-    /// Hashes a password with the parameters that OWASP recommends: 19 MiB of memory and two passes.
+    /// Hashes a password with the parameters that OWASP recommends: 19 MiB of memory and two
+    /// passes.
     pub(super) fn new(password: &str) -> Result<Self, Error> {
         Self::with_params(password, Params::DEFAULT)
     }
 
-    /// Hashes a password with the cheapest Argon2 parameters, for the in-memory login cache. The result is
-    /// easy to brute-force, so it must never be written to disk.
+    /// Hashes a password with the cheapest Argon2 parameters, for the in-memory login cache. The
+    /// result is easy to brute-force, so it must never be written to disk.
     pub(super) fn for_cache(password: &str) -> Result<Self, Error> {
         Self::with_params(password, Params::new(Params::MIN_M_COST, 1, 1, None)?)
     }

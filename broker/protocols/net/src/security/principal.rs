@@ -12,8 +12,8 @@ use tokio::sync::watch;
 
 use super::rules::{Rule, Rules};
 
-/// The user name assigned to clients without credentials. It is also the name of the only group to which they
-/// belong.
+/// The user name assigned to clients without credentials. It is also the name of the only group to
+/// which they belong.
 pub(crate) const ANONYMOUS: &str = "anonymous";
 /// The group whose members have every permission.
 pub(super) const ADMINS: &str = "admins";
@@ -23,8 +23,8 @@ pub(super) const MONITORS: &str = "monitors";
 const ALL_USERS: &str = "*";
 const REVOKED: &str = "the user was modified or removed";
 
-/// A permission to perform certain operations on a destination. Permissions are independent: for example,
-/// `Admin` does not imply `Read`.
+/// A permission to perform certain operations on a destination. Permissions are independent: for
+/// example, `Admin` does not imply `Read`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
     /// Allows consuming and browsing messages.
@@ -91,8 +91,8 @@ impl Principal {
         }
     }
 
-    /// Returns an anonymous principal with all permissions. It is used for every client when no users are
-    /// configured.
+    /// Returns an anonymous principal with all permissions. It is used for every client when no
+    /// users are configured.
     pub(crate) fn unrestricted() -> Self {
         Self::new(None, &[ADMINS.to_owned()], &Arc::default())
     }
@@ -103,14 +103,15 @@ impl Principal {
         self.user.as_ref()
     }
 
-    /// Returns whether the principal has every permission, including for actions on the whole broker.
+    /// Returns whether the principal has every permission, including for actions on the whole
+    /// broker.
     #[must_use]
     pub fn is_admin(&self) -> bool {
         !self.is_revoked() && self.groups.iter().any(|group| group == ADMINS)
     }
 
-    /// Returns whether the user may view all statistics in the admin API, which requires membership in
-    /// `monitors` or `admins`. Membership in `monitors` does not grant access to messages.
+    /// Returns whether the user may view all statistics in the admin API, which requires membership
+    /// in `monitors` or `admins`. Membership in `monitors` does not grant access to messages.
     #[must_use]
     pub fn is_monitor(&self) -> bool {
         self.is_admin() || (!self.is_revoked() && self.groups.iter().any(|group| group == MONITORS))
@@ -119,8 +120,8 @@ impl Principal {
     /// Returns whether the principal has `permission` on `destination`. Sending to a temporary
     /// destination needs no rule, so that services can reply to requests.
     ///
-    /// A wildcard or composite destination requires the permission on every destination that it can include.
-    /// The consumer queue of a virtual topic also requires read permission on the topic.
+    /// A wildcard or composite destination requires the permission on every destination that it can
+    /// include. The consumer queue of a virtual topic also requires read permission on the topic.
     #[must_use]
     pub fn may(&self, permission: Permission, destination: &Destination) -> bool {
         self.check(permission, destination).is_ok()
@@ -129,7 +130,8 @@ impl Principal {
     /// Checks that the principal has `permission` on `destination`.
     ///
     /// # Errors
-    /// Fails if the principal lacks the permission. The error identifies the rule that denied access.
+    /// Fails if the principal lacks the permission. The error identifies the rule that denied
+    /// access.
     pub fn check(
         &self,
         permission: Permission,
@@ -266,9 +268,11 @@ impl Principal {
         &self.rules
     }
 
-    /// Withdraws all permissions from this principal and its clones, and ends their connections and requests.
+    /// Withdraws all permissions from this principal and its clones, and ends their connections and
+    /// requests.
     ///
-    /// This calls the broker, whose schedule guard looks up users. The caller must not hold the lock of the accounts.
+    /// This calls the broker, whose schedule guard looks up users. The caller must not hold the
+    /// lock of the accounts.
     pub(crate) fn revoke(&self) {
         self.is_revoked.store(true, Ordering::Relaxed);
         self.rules.reauthorize(self.id()..=self.id());
@@ -285,8 +289,9 @@ impl fmt::Display for Principal {
     }
 }
 
-/// Returns the name under which the broker knows a client id or a shared subscription of `user`. The prefix gives
-/// each user a namespace that other users cannot reach, even while the user is offline or after a restart.
+/// Returns the name under which the broker knows a client id or a shared subscription of `user`.
+/// The prefix gives each user a namespace that other users cannot reach, even while the user is
+/// offline or after a restart.
 #[must_use]
 pub fn scoped_name(user: impl fmt::Display, name: &str) -> Arc<str> {
     format!("{user}/{name}").into()

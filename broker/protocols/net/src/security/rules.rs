@@ -15,16 +15,16 @@ const USER_SEGMENT: &str = "{user}";
 
 /// An authorization rule that grants groups access to the destinations matching a pattern.
 ///
-/// The special group `*` contains every authenticated user. The special group `anonymous` contains all
-/// clients without credentials.
+/// The special group `*` contains every authenticated user. The special group `anonymous` contains
+/// all clients without credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     /// The name that identifies the rule in errors and logs.
     pub name: String,
     /// The destinations to which the rule applies. Only the most specific matching rule applies.
     ///
-    /// The segment `{user}` stands for the name of the authenticated user. Such a rule only grants: it is skipped for a
-    /// user to whom it does not give the permission.
+    /// The segment `{user}` stands for the name of the authenticated user. Such a rule only grants:
+    /// it is skipped for a user to whom it does not give the permission.
     pub pattern: DestinationPattern,
     /// The groups with [`Permission::Read`](super::Permission::Read).
     pub read: Vec<String>,
@@ -39,7 +39,8 @@ impl Rule {
         self.pattern.as_destination().name().contains(USER_SEGMENT)
     }
 
-    /// Returns the pattern as it applies to `user`, or `None` if it needs a name that cannot be one literal segment.
+    /// Returns the pattern as it applies to `user`, or `None` if it needs a name that cannot be one
+    /// literal segment.
     pub(super) fn pattern_for(&self, user: Option<&str>) -> Option<Cow<'_, DestinationPattern>> {
         if !self.names_user() {
             return Some(Cow::Borrowed(&self.pattern));
@@ -68,8 +69,8 @@ impl Rule {
 
 /// A connection that depends on the rules.
 pub(super) trait Reauthorize: Send + Sync {
-    /// Ends whatever depends on a permission that the client has lost. That is the whole connection only if the
-    /// login is no longer valid.
+    /// Ends whatever depends on a permission that the client has lost. That is the whole connection
+    /// only if the login is no longer valid.
     fn reauthorize(&self);
 }
 
@@ -81,7 +82,8 @@ pub(super) type ConnectionKey = (usize, usize);
 pub(super) struct Rules {
     /// The rules, from the most specific pattern to the least specific pattern.
     sorted: RwLock<Vec<Rule>>,
-    /// The virtual topics with configured names, whose consumer queues need permission on the topic.
+    /// The virtual topics with configured names, whose consumer queues need permission on the
+    /// topic.
     pub(super) virtual_topics: Vec<VirtualTopics>,
     /// The number of times that the rules have been replaced.
     version: AtomicU64,
@@ -106,7 +108,8 @@ impl Rules {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Replaces the rules, and ends whatever they no longer permit. Returns `false` if they are the same.
+    /// Replaces the rules, and ends whatever they no longer permit. Returns `false` if they are the
+    /// same.
     pub(super) fn replace(&self, rules: Vec<Rule>) -> bool {
         let rules = sort_by_specificity(rules);
         if *self.sorted() == rules {
@@ -118,7 +121,8 @@ impl Rules {
         true
     }
 
-    /// Makes the connections and requests of the principals with these ids check their permissions again.
+    /// Makes the connections and requests of the principals with these ids check their permissions
+    /// again.
     pub(super) fn reauthorize(&self, principals: RangeInclusive<usize>) {
         let keys = (*principals.start(), 0)..=(*principals.end(), usize::MAX);
         // The lock must be free when a connection is dropped.

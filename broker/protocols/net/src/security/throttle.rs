@@ -16,8 +16,8 @@ const FAILURE_DECAY: Duration = Duration::from_secs(5);
 /// Number of wrong passwords that are remembered for each key.
 const MAX_WRONG_PASSWORDS: usize = 16;
 
-/// A leaky bucket that tracks the recent failed logins for one throttle key, such as an IP address and user
-/// name.
+/// A leaky bucket that tracks the recent failed logins for one throttle key, such as an IP address
+/// and user name.
 #[derive(Debug)]
 pub(super) struct Failures {
     /// The time at which the failed-login count will have decayed to zero.
@@ -37,14 +37,15 @@ impl Failures {
         }
     }
 
-    /// Charges a login whose password has the given `fingerprint`, and returns an error if the password must not be
-    /// checked. Repeating a wrong password is not a guess, so it is free.
+    /// Charges a login whose password has the given `fingerprint`, and returns an error if the
+    /// password must not be checked. Repeating a wrong password is not a guess, so it is free.
     pub(super) fn begin_attempt(
         &mut self,
         fingerprint: u64,
         now: Instant,
     ) -> Result<(), AuthenticationError> {
-        // The limit comes first. Otherwise the error would let a throttled client search for the wrong passwords.
+        // The limit comes first. Otherwise the error would let a throttled client search for the
+        // wrong passwords.
         if !self.charge(now) {
             return Err(AuthenticationError::Throttled);
         }
@@ -55,7 +56,8 @@ impl Failures {
         Ok(())
     }
 
-    /// Ends an attempt that the broker was too busy to verify. Retrying the same password is not a guess, so it is free.
+    /// Ends an attempt that the broker was too busy to verify. Retrying the same password is not a
+    /// guess, so it is free.
     pub(super) fn turn_away(&mut self, fingerprint: u64) {
         if self.turned_away.contains(&fingerprint) {
             self.refund();
@@ -70,8 +72,9 @@ impl Failures {
         self.wrong.push_front(fingerprint);
     }
 
-    /// Records a login attempt as failed before its password is checked. If the login succeeds, the caller
-    /// must call `refund`. Returns `false` and records nothing if the failure limit has been reached.
+    /// Records a login attempt as failed before its password is checked. If the login succeeds, the
+    /// caller must call `refund`. Returns `false` and records nothing if the failure limit has been
+    /// reached.
     fn charge(&mut self, now: Instant) -> bool {
         let until = self.until.max(now) + FAILURE_DECAY;
         let is_allowed = until <= now + FAILURE_DECAY * MAX_BURST;
@@ -81,16 +84,16 @@ impl Failures {
         is_allowed
     }
 
-    /// Removes the failure that `charge` recorded in advance for a login that has now succeeded. Earlier
-    /// failures stay recorded, so that a legitimate login does not reset the limit for an attacker at the
-    /// same address.
+    /// Removes the failure that `charge` recorded in advance for a login that has now succeeded.
+    /// Earlier failures stay recorded, so that a legitimate login does not reset the limit for an
+    /// attacker at the same address.
     pub(super) fn refund(&mut self) {
         self.until -= FAILURE_DECAY;
     }
 }
 
-/// Serializes login attempts that have the same key, so that parallel attempts cannot bypass the failure
-/// limit.
+/// Serializes login attempts that have the same key, so that parallel attempts cannot bypass the
+/// failure limit.
 #[derive(Debug)]
 pub(super) struct Throttle<K>(parking_lot::Mutex<HashMap<K, Arc<Mutex<Failures>>>>);
 
@@ -99,14 +102,14 @@ impl<K: Eq + Hash> Throttle<K> {
         Self(parking_lot::Mutex::default())
     }
 
-    /// Waits for earlier login attempts with the same `key` to finish, then returns a lock guard for that
-    /// key's failure record.
+    /// Waits for earlier login attempts with the same `key` to finish, then returns a lock guard
+    /// for that key's failure record.
     pub(super) fn lock(&self, key: K) -> impl Future<Output = OwnedMutexGuard<Failures>> + use<K> {
         Self::failures(&mut self.0.lock(), key, Instant::now()).lock_owned()
     }
 
-    /// Records a failure for `key`, unless the failure limit has been reached. Returns whether it has done so. Do not
-    /// use this method and [`Self::lock`] on the same throttle.
+    /// Records a failure for `key`, unless the failure limit has been reached. Returns whether it
+    /// has done so. Do not use this method and [`Self::lock`] on the same throttle.
     pub(super) fn charge(&self, key: K, now: Instant) -> bool {
         let mut keys = self.0.lock();
         Self::failures(&mut keys, key, now)

@@ -27,7 +27,8 @@ pub enum UsersError {
     /// The password is empty or too long.
     #[error("invalid password: expected 1 to {MAX_PASSWORD_BYTES} bytes")]
     Password,
-    /// Password hashing failed because memory could not be allocated or a random salt could not be generated.
+    /// Password hashing failed because memory could not be allocated or a random salt could not be
+    /// generated.
     #[error("cannot hash the password: {0}")]
     Hash(String),
     /// The users file is inaccessible or invalid.
@@ -104,7 +105,8 @@ impl Users {
                 .filter(|byte| *byte == b'\n')
                 .count()
                 + 1;
-            // The full error quotes the line, and a type error quotes the value. Either may be a password.
+            // The full error quotes the line, and a type error quotes the value. Either may be a
+            // password.
             let is_type_error = error.message().starts_with("invalid type");
             let reason = if is_type_error {
                 "the value has the wrong type"
@@ -119,8 +121,9 @@ impl Users {
         }
     }
 
-    /// Writes the users to `path` atomically. If the file already exists, its owner and permissions are
-    /// preserved, but any comments in it are lost. On Unix, a new file is accessible only to its owner.
+    /// Writes the users to `path` atomically. If the file already exists, its owner and permissions
+    /// are preserved, but any comments in it are lost. On Unix, a new file is accessible only to
+    /// its owner.
     ///
     /// # Errors
     /// Fails if the file or its directory is not writable.

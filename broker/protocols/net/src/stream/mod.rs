@@ -21,7 +21,8 @@ pub(crate) use self::websocket::Framed;
 pub use self::websocket_decoder::fuzz_websocket;
 use crate::strangers::{Counted, Stranger};
 
-/// How long a client's socket stays open after an error is sent, so that the client can read the error.
+/// How long a client's socket stays open after an error is sent, so that the client can read the
+/// error.
 pub const CLOSE_LINGER: Duration = Duration::from_secs(2);
 
 /// A TCP connection, with or without TLS and WebSocket framing, or the stream of a UDP peer.
@@ -112,13 +113,14 @@ impl Stream {
         self.unread = bytes;
     }
 
-    /// Writes a final message and closes the connection. Takes at most [`CLOSE_LINGER`], and ignores errors.
-    /// Cancelling this call closes the socket immediately.
+    /// Writes a final message and closes the connection. Takes at most [`CLOSE_LINGER`], and
+    /// ignores errors. Cancelling this call closes the socket immediately.
     pub async fn close_with(mut self, message: &[u8]) {
         let close = async {
             self.write_all(message).await?;
             self.shutdown().await?;
-            // Closing a socket with unread input resets it, and the client could then miss the message.
+            // Closing a socket with unread input resets it, and the client could then miss the
+            // message.
             tokio::io::copy(&mut self, &mut tokio::io::sink()).await
         };
         let _ = tokio::time::timeout(CLOSE_LINGER, close).await;
@@ -140,7 +142,8 @@ impl Stream {
         }
     }
 
-    /// Splits the stream into halves that separate tasks can use. The socket closes when both are dropped.
+    /// Splits the stream into halves that separate tasks can use. The socket closes when both are
+    /// dropped.
     #[must_use]
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self.transport {
@@ -202,7 +205,8 @@ impl AsyncRead for Stream {
                 Pin::new(stream)
                     .poll_read(cx, buffer)
                     .map(|result| match result {
-                        // Many peers omit TLS's `close_notify`. The protocols detect truncated frames themselves.
+                        // Many peers omit TLS's `close_notify`. The protocols detect truncated
+                        // frames themselves.
                         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                         result => result,
                     })
@@ -255,7 +259,8 @@ pub enum WebSocketMessage {
 }
 
 impl WebSocketMessage {
-    /// Returns a binary message with as much of `output` as every client accepts. Some stop at 64 KiB.
+    /// Returns a binary message with as much of `output` as every client accepts. Some stop at
+    /// 64 KiB.
     #[must_use]
     pub fn binary(output: &[u8]) -> Self {
         Self::Binary(output.len().min(32 * 1024))

@@ -12,14 +12,14 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Control, Data, OpC
 use super::websocket_decoder::{Decoder, End};
 use super::{Stream, WebSocketMessage};
 
-/// The most payload that is copied for one socket write. A large message stays in the protocol's output, where it
-/// is charged to its user.
+/// The most payload that is copied for one socket write. A large message stays in the protocol's
+/// output, where it is charged to its user.
 const MAX_STAGED_BYTES: usize = 32 * 1024;
 const NORMAL_CLOSURE: u16 = 1000;
 const PROTOCOL_ERROR: u16 = 1002;
 
-/// A connection whose handshake is complete. Reading answers pings and ends at the client's close frame. Shutting
-/// down sends a close frame.
+/// A connection whose handshake is complete. Reading answers pings and ends at the client's close
+/// frame. Shutting down sends a close frame.
 #[derive(Debug)]
 pub(crate) struct Framed {
     stream: Stream,
@@ -30,7 +30,8 @@ pub(crate) struct Framed {
     staged: Vec<u8>,
     /// The number of payload bytes of the current message that the protocol has yet to write.
     remaining: usize,
-    /// Whether the protocol has written and not flushed. The writer then sends the pongs, and keeps the socket's waker.
+    /// Whether the protocol has written and not flushed. The writer then sends the pongs, and keeps
+    /// the socket's waker.
     is_writing: bool,
     has_reported_error: bool,
     has_staged_close: bool,
@@ -160,7 +161,8 @@ impl AsyncRead for Framed {
             return Poll::Ready(Ok(()));
         }
         if read.is_ready() {
-            // Yielding instead of reading on keeps a flood of empty frames from evading the reader's timeouts.
+            // Yielding instead of reading on keeps a flood of empty frames from evading the
+            // reader's timeouts.
             cx.waker().wake_by_ref();
         }
         Poll::Pending
@@ -209,7 +211,8 @@ impl AsyncWrite for Framed {
 
 impl Drop for Framed {
     fn drop(&mut self) {
-        // A protocol may just drop the stream when its input ends, but the client still expects a close frame.
+        // A protocol may just drop the stream when its input ends, but the client still expects a
+        // close frame.
         if self.decoder.end.is_some() && !self.has_staged_close {
             let _ = self.poll_close(&mut Context::from_waker(Waker::noop()));
         }

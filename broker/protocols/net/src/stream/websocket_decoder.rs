@@ -1,7 +1,9 @@
-//! Removes the WebSocket framing (RFC 6455, section 5) from a client's input, using tungstenite's frame headers.
+//! Removes the WebSocket framing (RFC 6455, section 5) from a client's input, using tungstenite's
+//! frame headers.
 //!
-//! Tungstenite's message API buffers a whole message, even for a client that has not authenticated. This decoder
-//! passes payload bytes on as they arrive, and holds at most a header and a control frame.
+//! Tungstenite's message API buffers a whole message, even for a client that has not authenticated.
+//! This decoder passes payload bytes on as they arrive, and holds at most a header and a control
+//! frame.
 
 use std::io::Cursor;
 
@@ -36,7 +38,8 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    /// Consumes `bytes`, moves the payload of its data frames to its front, and returns the length of that payload.
+    /// Consumes `bytes`, moves the payload of its data frames to its front, and returns the length
+    /// of that payload.
     pub(super) fn decode(&mut self, bytes: &mut [u8]) -> usize {
         let (mut read, mut written) = (0, 0);
         while read < bytes.len() && self.end.is_none() {
@@ -102,7 +105,8 @@ impl Decoder {
     }
 }
 
-/// Fuzzes the decoder that extracts the payload from WebSocket frames. The first byte selects the read size.
+/// Fuzzes the decoder that extracts the payload from WebSocket frames. The first byte selects the
+/// read size.
 ///
 /// # Panics
 /// Panics if the result depends on how the input is split into reads.

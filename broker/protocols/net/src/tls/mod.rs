@@ -1,5 +1,5 @@
-//! TLS 1.2 and 1.3 for listeners, and for the connections that the broker opens. Certificates and keys are read from
-//! PEM files.
+//! TLS 1.2 and 1.3 for listeners, and for the connections that the broker opens. Certificates and
+//! keys are read from PEM files.
 
 mod server;
 

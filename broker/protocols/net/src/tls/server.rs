@@ -23,8 +23,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a client gets to read a TLS alert before its socket is closed.
 const ALERT_LINGER: Duration = Duration::from_secs(1);
 
-/// The broker's TLS configuration: its own certificate and the CAs trusted to issue client certificates.
-/// Clones share their state, so a reload affects all of them.
+/// The broker's TLS configuration: its own certificate and the CAs trusted to issue client
+/// certificates. Clones share their state, so a reload affects all of them.
 #[derive(Clone)]
 pub struct ServerTls {
     files: Arc<Files>,
@@ -41,8 +41,8 @@ struct Files {
 }
 
 struct Acceptors {
-    /// The contents of the certificate files when they were last loaded. A reload compares them with the
-    /// files on disk to detect changes.
+    /// The contents of the certificate files when they were last loaded. A reload compares them
+    /// with the files on disk to detect changes.
     contents: [Option<Vec<u8>>; 2],
     expiry: Option<u64>,
     server_only: TlsAcceptor,
@@ -51,7 +51,8 @@ struct Acceptors {
 }
 
 impl ServerTls {
-    /// Loads the broker's certificate chain, its private key and, optionally, the CAs for client certificates.
+    /// Loads the broker's certificate chain, its private key and, optionally, the CAs for client
+    /// certificates.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid, or if the key does not belong to the certificate.
@@ -94,7 +95,8 @@ impl ServerTls {
         Ok(())
     }
 
-    /// Returns the earliest expiry in the certificate chain that is in use, in seconds since the Unix epoch.
+    /// Returns the earliest expiry in the certificate chain that is in use, in seconds since the
+    /// Unix epoch.
     #[must_use]
     pub fn expiry(&self) -> Option<u64> {
         self.acceptors.lock().expiry
@@ -109,8 +111,8 @@ impl ServerTls {
     /// Performs a TLS handshake. Dropping the future closes the socket.
     ///
     /// # Errors
-    /// Fails if the handshake fails or takes longer than 10 s, or if a client certificate is required but no
-    /// client CA is configured.
+    /// Fails if the handshake fails or takes longer than 10 s, or if a client certificate is
+    /// required but no client CA is configured.
     pub async fn accept(
         &self,
         socket: TcpStream,
@@ -120,7 +122,8 @@ impl ServerTls {
             .await
     }
 
-    /// Like [`Self::accept`], but a large handshake fails if it must make way for newer `strangers`.
+    /// Like [`Self::accept`], but a large handshake fails if it must make way for newer
+    /// `strangers`.
     pub(crate) async fn accept_among(
         &self,
         strangers: &Arc<Strangers>,
@@ -159,7 +162,8 @@ impl ServerTls {
         match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket).into_fallible()).await? {
             Ok(stream) => Ok(Stream::from_tls(stream)),
             Err((error, mut socket)) => {
-                // Closing a socket with unread input resets it, and the client would then miss the alert.
+                // Closing a socket with unread input resets it, and the client would then miss the
+                // alert.
                 let _ = socket.shutdown().await;
                 let _ = timeout(
                     ALERT_LINGER,
@@ -172,8 +176,8 @@ impl ServerTls {
     }
 }
 
-/// Returns whether a DER-encoded certificate names `host`, which is a DNS name or an IP address. Only the handshake
-/// checks the issuer and the dates.
+/// Returns whether a DER-encoded certificate names `host`, which is a DNS name or an IP address.
+/// Only the handshake checks the issuer and the dates.
 #[must_use]
 pub fn is_valid_for_host(certificate: &[u8], host: &str) -> bool {
     let der = CertificateDer::from(certificate);

@@ -1,10 +1,10 @@
-//! Advisory messages for temporary destinations. These are required because an ActiveMQ client only sends to
-//! a temporary destination after it has received an advisory for that destination.
+//! Advisory messages for temporary destinations. These are required because an ActiveMQ client only
+//! sends to a temporary destination after it has received an advisory for that destination.
 //!
 //! Every client implicitly opens a consumer on `ActiveMQ.Advisory.TempQueue` and
-//! `ActiveMQ.Advisory.TempTopic`. The acceptor serves this consumer directly from the provider's events, so
-//! the consumer needs no permission and no subscription in the broker. Advisory consumers that an application
-//! opens are ordinary subscriptions.
+//! `ActiveMQ.Advisory.TempTopic`. The acceptor serves this consumer directly from the provider's
+//! events, so the consumer needs no permission and no subscription in the broker. Advisory
+//! consumers that an application opens are ordinary subscriptions.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -20,8 +20,9 @@ use parking_lot::Mutex;
 
 const TEMP_QUEUE_ADVISORY: &str = "ActiveMQ.Advisory.TempQueue";
 const TEMP_TOPIC_ADVISORY: &str = "ActiveMQ.Advisory.TempTopic";
-/// The maximum number of unacknowledged advisories for existing destinations. It is the prefetch size of the
-/// advisory consumer in ActiveMQ's clients, which acknowledge when three quarters of it are used.
+/// The maximum number of unacknowledged advisories for existing destinations. It is the prefetch
+/// size of the advisory consumer in ActiveMQ's clients, which acknowledge when three quarters of it
+/// are used.
 const ANNOUNCEMENT_WINDOW: usize = 1_000;
 /// The maximum number of advisory consumers on a connection. A client needs one.
 pub(super) const MAX_CONSUMERS: usize = 8;
@@ -34,8 +35,9 @@ pub(super) struct AdvisoryInterest {
 }
 
 impl AdvisoryInterest {
-    /// Determines which advisories a consumer of `destination` wants. Returns `None` unless `destination` is
-    /// the advisory topic for temporary queues, the one for temporary topics, or a composite of them.
+    /// Determines which advisories a consumer of `destination` wants. Returns `None` unless
+    /// `destination` is the advisory topic for temporary queues, the one for temporary topics, or a
+    /// composite of them.
     pub(super) fn from_destination(destination: &wire::Destination) -> Option<Self> {
         let mut interest = Self {
             queues: false,
@@ -76,9 +78,9 @@ pub(super) struct Advisory {
 
 type Names = Mutex<BTreeSet<Destination>>;
 
-/// The existing temporary destinations, shared by an acceptor's connections so that memory does not grow with
-/// connections times destinations. Every watching connection applies every change. The set is dropped with the last
-/// of them, because nobody would keep it up to date.
+/// The existing temporary destinations, shared by an acceptor's connections so that memory does not
+/// grow with connections times destinations. Every watching connection applies every change. The
+/// set is dropped with the last of them, because nobody would keep it up to date.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SharedTemporaries(Arc<Mutex<Weak<Names>>>);
 
@@ -93,8 +95,9 @@ impl SharedTemporaries {
 
 /// Tracks a connection's advisory consumers and the existing temporary destinations.
 ///
-/// A new consumer learns of the existing destinations in batches, as it acknowledges them. Otherwise the responses
-/// to the client's first requests would wait behind an advisory for each destination.
+/// A new consumer learns of the existing destinations in batches, as it acknowledges them.
+/// Otherwise the responses to the client's first requests would wait behind an advisory for each
+/// destination.
 #[derive(Debug, Default)]
 pub(super) struct AdvisoryConsumers {
     consumers: Vec<AdvisoryConsumer>,
@@ -135,7 +138,8 @@ impl AdvisoryConsumers {
         self.known.is_some()
     }
 
-    /// Removes the consumers and ignores further changes. Call it before the provider connection closes.
+    /// Removes the consumers and ignores further changes. Call it before the provider connection
+    /// closes.
     pub(super) fn stop(&mut self) {
         self.consumers.clear();
         self.known = None;
@@ -169,7 +173,8 @@ impl AdvisoryConsumers {
         self.announce_existing(consumer, ANNOUNCEMENT_WINDOW)
     }
 
-    /// Returns up to `count` further advisories for the destinations that existed before `consumer`.
+    /// Returns up to `count` further advisories for the destinations that existed before
+    /// `consumer`.
     pub(super) fn announce_existing(
         &mut self,
         consumer: &wire::ConsumerId,
@@ -195,8 +200,8 @@ impl AdvisoryConsumers {
         advisories
     }
 
-    /// Returns the advisories that cannot wait for their batch, because the client is about to receive a message
-    /// with the reply destination `reply_to`.
+    /// Returns the advisories that cannot wait for their batch, because the client is about to
+    /// receive a message with the reply destination `reply_to`.
     pub(super) fn announce_early(&self, reply_to: &Destination) -> Vec<Advisory> {
         let is_unaware = |consumer: &&AdvisoryConsumer| {
             consumer
@@ -224,8 +229,8 @@ impl AdvisoryConsumers {
         self.consumers.retain(|consumer| keep(&consumer.id));
     }
 
-    /// Records that a temporary destination was created or deleted, and returns an advisory for each
-    /// interested consumer.
+    /// Records that a temporary destination was created or deleted, and returns an advisory for
+    /// each interested consumer.
     pub(super) fn change(&mut self, destination: &Destination, exists: bool) -> Vec<Advisory> {
         if self.is_stopped {
             return Vec::new();

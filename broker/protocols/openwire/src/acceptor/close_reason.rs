@@ -17,13 +17,15 @@ pub(super) enum CloseReason {
     WriterPanicked(JoinError),
     /// A fatal error that is sent to the client before the connection is closed.
     Rejected(Rejection),
-    /// The client's `ConnectionInfo` was rejected. The error response has already been added to the outbox.
+    /// The client's `ConnectionInfo` was rejected. The error response has already been added to the
+    /// outbox.
     ConnectRejected,
-    /// The broker evicted the connection. Either the client reconnected with the same connection id, or its
-    /// user account was removed or assigned to different groups.
+    /// The broker evicted the connection. Either the client reconnected with the same connection
+    /// id, or its user account was removed or assigned to different groups.
     Evicted,
-    /// The broker has stopped or failed, or has closed the connection. The client gets no error, because a
-    /// failover client passes errors to the application but hides a closed socket from it.
+    /// The broker has stopped or failed, or has closed the connection. The client gets no error,
+    /// because a failover client passes errors to the application but hides a closed socket from
+    /// it.
     ProviderLost,
     /// A failover client has not resumed its consumers, and must reconnect.
     ConsumersSuspended,
@@ -51,7 +53,8 @@ impl CloseReason {
         }
     }
 
-    /// Returns whether sends that are blocked by flow control may keep waiting after the socket has closed.
+    /// Returns whether sends that are blocked by flow control may keep waiting after the socket has
+    /// closed.
     pub(super) fn allows_orphaned_sends(&self) -> bool {
         !matches!(self, Self::Evicted | Self::ProviderLost | Self::Stopping)
     }

@@ -1,4 +1,5 @@
-//! Tells a failover client about the other brokers of the network, like ActiveMQ's `updateClusterClients`.
+//! Tells a failover client about the other brokers of the network, like ActiveMQ's
+//! `updateClusterClients`.
 
 use std::future::pending;
 

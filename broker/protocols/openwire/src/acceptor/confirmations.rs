@@ -20,19 +20,21 @@ pub(super) struct Responder {
 pub(super) enum PendingAction {
     /// Sends the command's result to the client.
     Respond(Responder),
-    /// Responds to a `SessionInfo` command. If the provider failed to open the session, also removes it.
+    /// Responds to a `SessionInfo` command. If the provider failed to open the session, also
+    /// removes it.
     SessionOpened {
         number: i64,
         session: SessionId,
         responder: Responder,
     },
-    /// Responds to the start of a local transaction. If the provider refused the transaction, also removes it.
+    /// Responds to the start of a local transaction. If the provider refused the transaction, also
+    /// removes it.
     TransactionBegun {
         transaction: TransactionId,
         responder: Responder,
     },
-    /// Responds to a `ProducerInfo` command. If the provider failed to open the producer, also removes the
-    /// producer from the connection.
+    /// Responds to a `ProducerInfo` command. If the provider failed to open the producer, also
+    /// removes the producer from the connection.
     ProducerOpened {
         key: (i64, i64),
         responder: Responder,
@@ -53,24 +55,25 @@ pub(super) enum PendingAction {
         interest: AdvisoryInterest,
         responder: Responder,
     },
-    /// Reports the result of a send to the client. Also sends a `ProducerAck` if the producer uses a flow
-    /// control window.
+    /// Reports the result of a send to the client. Also sends a `ProducerAck` if the producer uses
+    /// a flow control window.
     Sent {
         responder: Responder,
         producer_ack: Option<Box<wire::ProducerAck>>,
         send_info: SendInfo,
     },
-    /// Completes a Corriere client's transacted send that must not block. The client expects no response.
+    /// Completes a Corriere client's transacted send that must not block. The client expects no
+    /// response.
     SentWithoutBlocking(Option<Destination>),
-    /// Responds to a commit or rollback. A successful commit makes the transaction's acks final. Otherwise,
-    /// the deliveries become unacknowledged again.
+    /// Responds to a commit or rollback. A successful commit makes the transaction's acks final.
+    /// Otherwise, the deliveries become unacknowledged again.
     TransactionEnded {
         transaction: TransactionId,
         is_commit: bool,
         responder: Responder,
     },
-    /// Responds to an XA request. `joined` is set if the request is a `Begin` that added the branch to this
-    /// connection. The branch is removed again if the request fails.
+    /// Responds to an XA request. `joined` is set if the request is a `Begin` that added the branch
+    /// to this connection. The branch is removed again if the request fails.
     Xa {
         joined: Option<TransactionId>,
         responder: Responder,
@@ -80,16 +83,17 @@ pub(super) enum PendingAction {
         transaction: TransactionId,
         responder: Responder,
     },
-    /// Runs when the provider has dispatched all available messages in response to a drain request. If the
-    /// client is still waiting, sends an empty `MessageDispatch` to signal that there are no more messages.
+    /// Runs when the provider has dispatched all available messages in response to a drain request.
+    /// If the client is still waiting, sends an empty `MessageDispatch` to signal that there are no
+    /// more messages.
     Drained { subscription: SubscriptionId },
     /// Responds to the client's close request, then drops the provider connection.
     Closed(Responder),
 }
 
 impl PendingAction {
-    /// Returns whether this command must complete before the connection closes. This is true for local
-    /// commits and non-transacted sends, because closing early would lose their messages.
+    /// Returns whether this command must complete before the connection closes. This is true for
+    /// local commits and non-transacted sends, because closing early would lose their messages.
     pub(super) fn delays_close(&self) -> bool {
         match self {
             Self::Sent { send_info, .. } => send_info.transaction.is_none(),

@@ -36,8 +36,8 @@ use super::suspended::ResumeTimer;
 use super::transactions::Transactions;
 use super::writer::WriteLoop;
 
-/// The maximum number of commands that the event loop takes from the read buffer before it checks whether the
-/// provider has completed earlier commands.
+/// The maximum number of commands that the event loop takes from the read buffer before it checks
+/// whether the provider has completed earlier commands.
 const MAX_COMMAND_BATCH: usize = 64;
 
 /// A producer opened by the client.
@@ -48,12 +48,12 @@ pub(super) struct Producer {
     pub(super) has_window: bool,
 }
 
-/// The provider connection that backs a client connection. Created when the client's `ConnectionInfo` command
-/// is accepted.
+/// The provider connection that backs a client connection. Created when the client's
+/// `ConnectionInfo` command is accepted.
 #[derive(Debug)]
 pub(super) struct Upstream {
-    /// The connection to the provider. Declared first so that it is dropped before `_registration` releases
-    /// the connection id.
+    /// The connection to the provider. Declared first so that it is dropped before `_registration`
+    /// releases the connection id.
     pub(super) provider: Arc<dyn ProviderConnection>,
     pub(super) id: Arc<str>,
     _registration: Registration,
@@ -88,9 +88,9 @@ pub(super) struct Connection {
     pub(super) sessions: LookupMap<i64, SessionId>,
     /// The open producers, keyed by the client's session number and producer number.
     pub(super) producers: LookupMap<(i64, i64), Producer>,
-    /// Maps the client's `(session number, consumer number)` to a subscription id. If the provider closes a
-    /// consumer, the entry remains until the client closes or reopens that consumer. Per-consumer state is in
-    /// [`Deliveries`].
+    /// Maps the client's `(session number, consumer number)` to a subscription id. If the provider
+    /// closes a consumer, the entry remains until the client closes or reopens that consumer.
+    /// Per-consumer state is in [`Deliveries`].
     pub(super) consumers: HashMap<(i64, i64), SubscriptionId>,
     pub(super) transactions: Transactions,
     pub(super) resume_timer: ResumeTimer,
@@ -112,9 +112,11 @@ pub(super) struct Connection {
     /// Whether the write side of the connection is closed, so that responses can no longer be sent.
     pub(super) is_output_closed: bool,
     pub(super) lost_sends: LostSends,
-    /// The number of unacknowledged messages that were returned to the provider when the connection closed.
+    /// The number of unacknowledged messages that were returned to the provider when the connection
+    /// closed.
     pub(super) returned: u64,
-    /// The command types for which a rejection has been logged, so that each type causes at most one warning.
+    /// The command types for which a rejection has been logged, so that each type causes at most
+    /// one warning.
     pub(super) logged_rejections: LookupSet<&'static str>,
     last_number: u64,
 }
@@ -220,7 +222,8 @@ impl Connection {
         stopping: &mut watch::Receiver<bool>,
     ) -> CloseReason {
         let eviction = self.client.eviction();
-        // These stay registered. All connections share the shutdown signal, and would contend for it in every round.
+        // These stay registered. All connections share the shutdown signal, and would contend for
+        // it in every round.
         let mut stopped = pin!(shutdown_requested(stopping));
         let mut evicted = pin!(eviction.notified());
         loop {
@@ -444,7 +447,8 @@ impl Connection {
         action: PendingAction,
         cost: Cost,
     ) {
-        // Most non-persistent sends complete at once. Earlier commands must get their responses first.
+        // Most non-persistent sends complete at once. Earlier commands must get their responses
+        // first.
         if matches!(
             action,
             PendingAction::Sent { .. } | PendingAction::SentWithoutBlocking(_)
@@ -470,7 +474,8 @@ impl Connection {
             Ok(confirmation) => (confirmation, Ok(())),
             Err(error) => (Confirmation::Done, Err(error)),
         };
-        // See `CloseReason::ProviderLost`. A connection that the client has closed is lost on purpose.
+        // See `CloseReason::ProviderLost`. A connection that the client has closed is lost on
+        // purpose.
         match &outcome {
             Err(ProviderError::ConnectionLost) if self.is_closed => {}
             Err(error) if error.ends_connection() => self.close_output(),
@@ -586,7 +591,8 @@ impl Connection {
             PendingAction::Drained { subscription } => self.on_drained(subscription),
             PendingAction::Closed(responder) => {
                 self.respond(responder, outcome);
-                // The client may open a new connection on this socket (`ActiveMQConnection.doCleanup`).
+                // The client may open a new connection on this socket
+                // (`ActiveMQConnection.doCleanup`).
                 self.upstream = None;
                 self.sessions.clear();
                 self.producers.clear();
@@ -615,8 +621,8 @@ impl Connection {
         }
     }
 
-    /// Reports a rejected command to the client. Sends an `ExceptionResponse` if the command requires a
-    /// response, and a `ConnectionError` otherwise.
+    /// Reports a rejected command to the client. Sends an `ExceptionResponse` if the command
+    /// requires a response, and a `ConnectionError` otherwise.
     pub(super) fn respond_error(&self, responder: Responder, rejection: Rejection) {
         let exception = Some(rejection.into_throwable());
         if responder.is_required {

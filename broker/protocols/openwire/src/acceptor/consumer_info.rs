@@ -6,14 +6,15 @@ use corriere_core::destination::MAXIMUM_PREFETCH;
 
 /// The ActiveMQ client's default prefetch size for queues.
 const DEFAULT_QUEUE_PREFETCH: i32 = 1_000;
-/// The ActiveMQ client's default prefetch sizes for topics. Its documentation and its code disagree.
+/// The ActiveMQ client's default prefetch sizes for topics. Its documentation and its code
+/// disagree.
 const DEFAULT_TOPIC_PREFETCH: [i32; 2] = [32_766, 32_767];
 /// The ActiveMQ client's default prefetch sizes for durable subscriptions, without and with
 /// `optimizedMessageDispatch`.
 const DEFAULT_DURABLE_PREFETCH: [i32; 2] = [100, 1_000];
 
-/// Returns the requested prefetch size, capped at `MAXIMUM_PREFETCH`. Returns `None` if `size` is zero or
-/// negative, which means that the consumer pulls each message.
+/// Returns the requested prefetch size, capped at `MAXIMUM_PREFETCH`. Returns `None` if `size` is
+/// zero or negative, which means that the consumer pulls each message.
 pub(super) fn prefetch(size: i32) -> Option<u32> {
     u32::try_from(size)
         .ok()
@@ -21,9 +22,9 @@ pub(super) fn prefetch(size: i32) -> Option<u32> {
         .filter(|prefetch| *prefetch > 0)
 }
 
-/// Returns whether the consumer's prefetch size equals the ActiveMQ client's default, in which case the
-/// broker may override it. As in ActiveMQ, this also applies if the application set the default value
-/// explicitly.
+/// Returns whether the consumer's prefetch size equals the ActiveMQ client's default, in which case
+/// the broker may override it. As in ActiveMQ, this also applies if the application set the default
+/// value explicitly.
 pub(super) fn is_default(info: &wire::ConsumerInfo) -> bool {
     let is_topic = info.destination.as_ref().is_some_and(is_topic);
     match (durable_name(info), is_topic) {

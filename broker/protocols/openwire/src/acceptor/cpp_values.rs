@@ -1,7 +1,8 @@
 //! Translates bodies and properties to and from the encoding of ActiveMQ-CPP.
 //!
-//! That client writes the bytes of a `std::string` where Java writes modified UTF-8, and one byte instead of two for a
-//! `char` in a `StreamMessage`. ActiveMQ passes the bytes on unread, but Corriere decodes every message.
+//! That client writes the bytes of a `std::string` where Java writes modified UTF-8, and one byte
+//! instead of two for a `char` in a `StreamMessage`. ActiveMQ passes the bytes on unread, but
+//! Corriere decodes every message.
 
 use std::borrow::Cow;
 
@@ -28,8 +29,9 @@ pub(super) enum Direction {
     ToCpp,
 }
 
-/// Translates an uncompressed message. A body or a set of properties stays unchanged if it is malformed, which its
-/// decoder will report, or if it has nested values, which the CMS API cannot reach.
+/// Translates an uncompressed message. A body or a set of properties stays unchanged if it is
+/// malformed, which its decoder will report, or if it has nested values, which the CMS API cannot
+/// reach.
 pub(super) fn translate(message: &mut Message, direction: Direction) {
     rewrite(
         &mut message.marshalled_properties,
@@ -61,7 +63,8 @@ fn rewrite(
     }
 }
 
-/// Each method moves one item from the input to the output, or returns `None` if it cannot read that item.
+/// Each method moves one item from the input to the output, or returns `None` if it cannot read
+/// that item.
 struct Translator {
     input: Bytes,
     output: Vec<u8>,

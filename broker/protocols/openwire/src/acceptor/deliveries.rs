@@ -1,7 +1,7 @@
 //! The delivery sink that queues the provider's messages and events for a client.
 //!
-//! The sink only records each delivery and adds it to the outbox. Encoding is slow and can fail, so it is
-//! left to the writer task.
+//! The sink only records each delivery and adds it to the outbox. Encoding is slow and can fail, so
+//! it is left to the writer task.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -82,11 +82,11 @@ impl OutboxItem for Outgoing {
 pub(super) struct Delivery {
     consumer: wire::ConsumerId,
     sequence: i64,
-    /// Whether the delivery is for a pull consumer (zero prefetch). Pull consumers have no prefetch window,
-    /// so their deliveries count as unwritten responses instead.
+    /// Whether the delivery is for a pull consumer (zero prefetch). Pull consumers have no prefetch
+    /// window, so their deliveries count as unwritten responses instead.
     is_pulled: bool,
-    /// Whether to send `MarkWritten` to the provider when this delivery is taken from the outgoing queue to
-    /// be written to the socket.
+    /// Whether to send `MarkWritten` to the provider when this delivery is taken from the outgoing
+    /// queue to be written to the socket.
     is_reported: bool,
     pub(super) dispatch: Dispatch,
 }
@@ -103,11 +103,11 @@ pub(super) enum ConnectionEvent {
         message_id: Option<MessageId>,
         reason: String,
     },
-    /// The writer task has caught up with a pull consumer's deliveries. The connection can now grant the
-    /// provider more credit for that consumer, or complete a pending drain request.
+    /// The writer task has caught up with a pull consumer's deliveries. The connection can now
+    /// grant the provider more credit for that consumer, or complete a pending drain request.
     CreditReady { subscription: SubscriptionId },
-    /// The writer task has dequeued the deliveries up to `number` for a consumer of a non-Corriere client.
-    /// The connection reports this to the provider with `MarkWritten`.
+    /// The writer task has dequeued the deliveries up to `number` for a consumer of a non-Corriere
+    /// client. The connection reports this to the provider with `MarkWritten`.
     Written {
         subscription: SubscriptionId,
         number: u64,
@@ -138,22 +138,24 @@ pub(super) struct Consumer {
     pub(super) destination: Option<wire::Destination>,
     pub(super) is_browser: bool,
     pub(super) is_durable: bool,
-    /// Whether the consumer has a prefetch window, meaning that its prefetch size is greater than zero.
+    /// Whether the consumer has a prefetch window, meaning that its prefetch size is greater than
+    /// zero.
     pub(super) has_window: bool,
-    /// Whether the consumer has no prefetch and has never pulled, like one that a failover client has suspended.
+    /// Whether the consumer has no prefetch and has never pulled, like one that a failover client
+    /// has suspended.
     pub(super) may_be_suspended: bool,
-    /// The original `ConsumerInfo`, kept only for pull consumers of non-Corriere clients. It is used to
-    /// reopen the consumer if the client later switches to a non-zero prefetch.
+    /// The original `ConsumerInfo`, kept only for pull consumers of non-Corriere clients. It is
+    /// used to reopen the consumer if the client later switches to a non-zero prefetch.
     pub(super) pull_info: Option<Box<wire::ConsumerInfo>>,
     pub(super) unacked: UnackedDeliveries,
     pub(super) pulls: Pulls,
     pub(super) grants: Grants,
     pub(super) undeliverable_log: UndeliverableLog,
-    /// Outgoing items that are held back so that they cannot reach the client before the response to its
-    /// `ConsumerInfo`. `None` once that response has been queued.
+    /// Outgoing items that are held back so that they cannot reach the client before the response
+    /// to its `ConsumerInfo`. `None` once that response has been queued.
     buffered: Option<Vec<Outgoing>>,
-    /// The total size of the messages queued since a delivery last triggered a `MarkWritten` command. `None`
-    /// for a Corriere client, which reports its own progress.
+    /// The total size of the messages queued since a delivery last triggered a `MarkWritten`
+    /// command. `None` for a Corriere client, which reports its own progress.
     unreported_bytes: Option<u64>,
 }
 
@@ -188,8 +190,9 @@ impl Consumer {
         }
     }
 
-    /// Adds the message's size to `unreported_bytes`. When that total reaches `PREFETCH_REPORT_BYTES`, resets
-    /// it and returns `true`. A `MarkWritten` command must then be submitted for this delivery.
+    /// Adds the message's size to `unreported_bytes`. When that total reaches
+    /// `PREFETCH_REPORT_BYTES`, resets it and returns `true`. A `MarkWritten` command must then be
+    /// submitted for this delivery.
     fn is_report_due(&mut self, dispatch: &Dispatch) -> bool {
         let Some(bytes) = &mut self.unreported_bytes else {
             return false;
@@ -203,7 +206,8 @@ impl Consumer {
     }
 }
 
-/// Receives a connection's deliveries from the provider and queues them to be written to the client.
+/// Receives a connection's deliveries from the provider and queues them to be written to the
+/// client.
 #[derive(Debug)]
 pub(super) struct Deliveries {
     pub(super) outbox: Outbox<Outgoing>,
@@ -253,8 +257,9 @@ impl Deliveries {
         }
     }
 
-    /// Stops sending `MessageDispatch` commands to the client. The sink drops any further deliveries. The
-    /// provider later requeues those messages without incrementing their delivery count.
+    /// Stops sending `MessageDispatch` commands to the client. The sink drops any further
+    /// deliveries. The provider later requeues those messages without incrementing their delivery
+    /// count.
     pub(super) fn stop_dispatch(&self) {
         let mut state = self.lock();
         state.is_closed = true;
@@ -278,8 +283,8 @@ impl Deliveries {
             .next(credit_slice)
     }
 
-    /// Records that a delivery was taken from the connection's outgoing queue, whether or not it could be
-    /// encoded.
+    /// Records that a delivery was taken from the connection's outgoing queue, whether or not it
+    /// could be encoded.
     pub(super) fn on_dequeued(&self, delivery: &Delivery) {
         if delivery.is_reported {
             let Dispatch {
@@ -294,8 +299,8 @@ impl Deliveries {
         }
     }
 
-    /// Records that a delivery was written to the socket. Notifies the connection task if a pull consumer is
-    /// now ready for more credit.
+    /// Records that a delivery was written to the socket. Notifies the connection task if a pull
+    /// consumer is now ready for more credit.
     pub(super) fn on_written(&self, delivery: &Delivery) {
         if !delivery.is_pulled {
             return;
@@ -335,8 +340,8 @@ impl Deliveries {
         self.outbox.push(outgoing);
     }
 
-    /// Moves the output that was buffered while the consumer was being opened to the connection's outgoing
-    /// queue. Later deliveries are no longer buffered.
+    /// Moves the output that was buffered while the consumer was being opened to the connection's
+    /// outgoing queue. Later deliveries are no longer buffered.
     pub(super) fn start_dispatch(&self, subscription: SubscriptionId) {
         let mut state = self.lock();
         if let Some(consumer) = state.consumers.get_mut(&subscription) {
@@ -506,8 +511,8 @@ impl DeliverySink for Deliveries {
 }
 
 impl Delivery {
-    /// Encodes the delivery as a `MessageDispatch`. For a Corriere client, the command also carries the
-    /// subscription epoch, and says whether this is the last attempt.
+    /// Encodes the delivery as a `MessageDispatch`. For a Corriere client, the command also carries
+    /// the subscription epoch, and says whether this is the last attempt.
     pub(super) fn encode(
         &self,
         dialect: Dialect,

@@ -20,8 +20,8 @@ impl Rejection {
         Self(Throwable::new(class, truncate(&reason.to_string())))
     }
 
-    /// Creates a `JMSException` with the message "`feature` are not supported". `feature` must therefore be a
-    /// plural noun.
+    /// Creates a `JMSException` with the message "`feature` are not supported". `feature` must
+    /// therefore be a plural noun.
     pub(super) fn unsupported(feature: &str) -> Self {
         Self::new(
             JavaException::Jms,

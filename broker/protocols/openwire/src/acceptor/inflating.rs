@@ -8,8 +8,8 @@ use super::confirmations::Responder;
 /// The most that a body is inflated at a time. Other connections run between two steps.
 const MAX_INFLATE_STEP_BYTES: usize = 1024 * 1024;
 
-/// A send whose compressed body is too large to inflate without reserving memory. The connection handles no
-/// further command until it has been submitted.
+/// A send whose compressed body is too large to inflate without reserving memory. The connection
+/// handles no further command until it has been submitted.
 #[derive(Debug)]
 pub(crate) struct InflatingSend {
     pub(crate) message: Box<wire::Message>,

@@ -9,17 +9,18 @@ use corriere_core::provider::Provider;
 use super::protocol::OpenWire;
 use super::shared::AcceptorOptions;
 
-/// An OpenWire server. Dropping the acceptor shuts it down in the background; use [`Acceptor::stop`] to wait
-/// for the shutdown.
+/// An OpenWire server. Dropping the acceptor shuts it down in the background; use
+/// [`Acceptor::stop`] to wait for the shutdown.
 #[derive(Debug)]
 pub struct Acceptor(Listener);
 
 impl Acceptor {
     /// Starts listening on `tcp://HOST:PORT` or `ssl://HOST:PORT`. Port 0 selects a free port.
     ///
-    /// Supports ActiveMQ's URL options `maximumConnections`, `needClientAuth`, `wireFormat.maxFrameSize`,
-    /// `wireFormat.maxInactivityDuration` (0 disables it), `wireFormat.maxInactivityDurationInitalDelay`,
-    /// `wireFormat.stackTraceEnabled` and `wireFormat.tcpNoDelayEnabled`. Requires a tokio runtime.
+    /// Supports ActiveMQ's URL options `maximumConnections`, `needClientAuth`,
+    /// `wireFormat.maxFrameSize`, `wireFormat.maxInactivityDuration` (0 disables it),
+    /// `wireFormat.maxInactivityDurationInitalDelay`, `wireFormat.stackTraceEnabled` and
+    /// `wireFormat.tcpNoDelayEnabled`. Requires a tokio runtime.
     ///
     /// # Errors
     /// See [`Listener::bind`].
@@ -51,11 +52,11 @@ impl Acceptor {
 
     /// Stops accepting connections, processes the commands already received and closes all sockets.
     ///
-    /// As in ActiveMQ, pending requests do not get an error response. This allows failover clients to resend
-    /// those requests after reconnecting.
+    /// As in ActiveMQ, pending requests do not get an error response. This allows failover clients
+    /// to resend those requests after reconnecting.
     ///
-    /// The shutdown takes at most twice the flush timeout. Concurrent callers all wait for the same shutdown.
-    /// Dropping the future does not cancel the shutdown.
+    /// The shutdown takes at most twice the flush timeout. Concurrent callers all wait for the same
+    /// shutdown. Dropping the future does not cancel the shutdown.
     pub async fn stop(&self) {
         self.0.stop().await;
     }

@@ -16,8 +16,8 @@ pub(super) struct SendInfo {
     pub(super) transaction: Option<TransactionId>,
 }
 
-/// Collects asynchronous send failures that could not be reported to the client. The failures are logged when
-/// the connection closes.
+/// Collects asynchronous send failures that could not be reported to the client. The failures are
+/// logged when the connection closes.
 #[derive(Debug, Default)]
 pub(super) struct LostSends {
     count: usize,
@@ -26,8 +26,8 @@ pub(super) struct LostSends {
 }
 
 impl LostSends {
-    /// Records a failed asynchronous send. Transacted sends are ignored, because a client does not expect an
-    /// uncommitted message to be delivered.
+    /// Records a failed asynchronous send. Transacted sends are ignored, because a client does not
+    /// expect an uncommitted message to be delivered.
     pub(super) fn record(&mut self, send_info: &SendInfo, reason: impl Display) {
         if send_info.transaction.is_some() {
             return;

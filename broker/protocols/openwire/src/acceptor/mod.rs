@@ -14,9 +14,10 @@
 //! # }
 //! ```
 //!
-//! Each connection runs two tasks. The reader (`connection.rs`) submits commands to the provider in frame
-//! order and queues the responses as they become ready. The writer (`writer.rs`) encodes and sends the queued
-//! responses and deliveries. The acceptor depends only on the provider SPI, not on the broker.
+//! Each connection runs two tasks. The reader (`connection.rs`) submits commands to the provider in
+//! frame order and queues the responses as they become ready. The writer (`writer.rs`) encodes and
+//! sends the queued responses and deliveries. The acceptor depends only on the provider SPI, not on
+//! the broker.
 
 mod advisories;
 mod close_reason;

@@ -129,8 +129,8 @@ const OPTIONS: &[UrlOption<ListenOptions<WireFormatOptions>>] = &[
     },
 ];
 
-/// Returns an error unless `value` is `false`. Used to validate URL options that would enable an unsupported
-/// encoding feature.
+/// Returns an error unless `value` is `false`. Used to validate URL options that would enable an
+/// unsupported encoding feature.
 fn require_false(value: &str) -> Result<(), &'static str> {
     if value == "false" {
         Ok(())

@@ -5,11 +5,12 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use corriere_core::SubscriptionId;
 use tokio::time::{Instant, sleep_until};
 
-/// Tracks the outstanding `MessagePull` requests of a consumer that belongs to a non-Corriere client.
+/// Tracks the outstanding `MessagePull` requests of a consumer that belongs to a non-Corriere
+/// client.
 #[derive(Debug, Default)]
 pub(super) struct Pulls {
-    /// Credit that was granted to the provider but has not been used for a delivery. Excludes the credit in
-    /// `draining`.
+    /// Credit that was granted to the provider but has not been used for a delivery. Excludes the
+    /// credit in `draining`.
     granted: u32,
     /// Unused credit that is being taken back from the provider by a pending drain request.
     draining: u32,
@@ -20,8 +21,8 @@ pub(super) struct Pulls {
 }
 
 impl Pulls {
-    /// Records a new pull request. Returns `true` if the caller must grant credit to the provider, or `false`
-    /// if unused credit from an earlier pull is still available.
+    /// Records a new pull request. Returns `true` if the caller must grant credit to the provider,
+    /// or `false` if unused credit from an earlier pull is still available.
     pub(super) fn begin(&mut self) -> bool {
         let is_new = self.granted == 0;
         self.granted = self.granted.max(1);
@@ -29,8 +30,8 @@ impl Pulls {
         is_new
     }
 
-    /// Marks the latest pull as timed out. Returns `true` if the pull's credit is still unused, in which case
-    /// the caller must revoke the credit with a drain request.
+    /// Marks the latest pull as timed out. Returns `true` if the pull's credit is still unused, in
+    /// which case the caller must revoke the credit with a drain request.
     pub(super) fn expire(&mut self) -> bool {
         let is_waiting = self.granted > 0;
         self.pending_drains += u32::from(is_waiting);
@@ -48,31 +49,33 @@ impl Pulls {
         }
     }
 
-    /// Restores the credit that was spent on a message that could not be encoded. Returns `true` if the pull
-    /// has already timed out, in which case the caller must revoke the credit with a drain request.
+    /// Restores the credit that was spent on a message that could not be encoded. Returns `true` if
+    /// the pull has already timed out, in which case the caller must revoke the credit with a drain
+    /// request.
     pub(super) fn on_undeliverable(&mut self) -> bool {
         self.granted += 1;
         self.timed_out
     }
 
-    /// Records that the provider has completed a drain request. Returns `true` if the pull ended without a
-    /// message.
+    /// Records that the provider has completed a drain request. Returns `true` if the pull ended
+    /// without a message.
     pub(super) fn on_drained(&mut self) -> bool {
         self.pending_drains = self.pending_drains.saturating_sub(1);
-        // The client can pull again as soon as it has a message, so unused credit may belong to a later drain.
+        // The client can pull again as soon as it has a message, so unused credit may belong to a
+        // later drain.
         let found_nothing = self.draining > self.pending_drains;
         self.draining -= u32::from(found_nothing);
         found_nothing
     }
 }
 
-/// Maximum number of credit requests that can be queued during a drain. A well-behaved client queues only one
-/// or two.
+/// Maximum number of credit requests that can be queued during a drain. A well-behaved client
+/// queues only one or two.
 const MAX_QUEUED_REQUESTS: usize = 1_024;
 
-/// Tracks the credit granted by a consumer that uses the Corriere client. The credit is forwarded to the
-/// provider in batches, as earlier deliveries are written to the socket. This bounds memory use if the client
-/// grants a lot of credit but stops reading.
+/// Tracks the credit granted by a consumer that uses the Corriere client. The credit is forwarded
+/// to the provider in batches, as earlier deliveries are written to the socket. This bounds memory
+/// use if the client grants a lot of credit but stops reading.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
     /// Credit that the client has granted but that has not been forwarded to the provider yet.
@@ -82,8 +85,8 @@ pub(super) struct Grants {
     /// The number of deliveries waiting to be written to the socket.
     unwritten: u32,
     drain: Drain,
-    /// Whether credit was restored during the current drain because a message failed to encode. If so, the
-    /// drain must be repeated, because it does not cover the restored credit.
+    /// Whether credit was restored during the current drain because a message failed to encode. If
+    /// so, the drain must be repeated, because it does not cover the restored credit.
     credit_restored: bool,
     /// Credit requests that are waiting for the current drain to complete.
     queued: VecDeque<Request>,
@@ -93,18 +96,20 @@ pub(super) struct Grants {
 enum Drain {
     #[default]
     None,
-    /// The client has requested a drain. Credit that the client granted earlier is forwarded to the provider
-    /// first.
+    /// The client has requested a drain. Credit that the client granted earlier is forwarded to the
+    /// provider first.
     Requested,
-    /// The drain request has been submitted. The provider is using up or revoking the credit that it has
-    /// received so far.
+    /// The drain request has been submitted. The provider is using up or revoking the credit that
+    /// it has received so far.
     InProgress,
-    /// The provider has finished draining, but some deliveries have not been written to the socket yet. The
-    /// client is notified only after they are written, because an encoding failure would restart the drain.
+    /// The provider has finished draining, but some deliveries have not been written to the socket
+    /// yet. The client is notified only after they are written, because an encoding failure would
+    /// restart the drain.
     Writing,
 }
 
-/// The action that the connection must take next to process a consumer's credit grant or drain request.
+/// The action that the connection must take next to process a consumer's credit grant or drain
+/// request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CreditAction {
     /// Submit this request to the provider.
@@ -113,8 +118,8 @@ pub(super) enum CreditAction {
     Drained,
 }
 
-/// A request to grant or drain credit. The acceptor receives these requests from the client and also submits
-/// them to the provider.
+/// A request to grant or drain credit. The acceptor receives these requests from the client and
+/// also submits them to the provider.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Grant(u32),
@@ -122,8 +127,8 @@ pub(super) enum Request {
 }
 
 impl Grants {
-    /// Handles a client's request to grant or drain credit. While a drain is in progress, the request is
-    /// queued instead. Returns `false` if too many requests are already queued.
+    /// Handles a client's request to grant or drain credit. While a drain is in progress, the
+    /// request is queued instead. Returns `false` if too many requests are already queued.
     pub(super) fn request(&mut self, request: Request) -> bool {
         if self.drain == Drain::None {
             self.apply(request);
@@ -156,8 +161,8 @@ impl Grants {
         self.unwritten += 1;
     }
 
-    /// Restores the credit that an undeliverable message consumed. If a drain is in progress, it will be
-    /// repeated so that the restored credit is used.
+    /// Restores the credit that an undeliverable message consumed. If a drain is in progress, it
+    /// will be repeated so that the restored credit is used.
     pub(super) fn on_undeliverable(&mut self) {
         self.unwritten = self.unwritten.saturating_sub(1);
         self.outstanding += 1;
@@ -168,8 +173,8 @@ impl Grants {
         }
     }
 
-    /// Records that a delivery was written to the socket. Returns whether [`Self::next`] now has an action to
-    /// return. `slice` is the maximum number of messages in flight to this consumer.
+    /// Records that a delivery was written to the socket. Returns whether [`Self::next`] now has an
+    /// action to return. `slice` is the maximum number of messages in flight to this consumer.
     pub(super) fn on_written(&mut self, slice: u32) -> bool {
         self.unwritten = self.unwritten.saturating_sub(1);
         match self.drain {
@@ -181,8 +186,8 @@ impl Grants {
         }
     }
 
-    /// Returns the next flow control action. After each state change, call this until it returns `None`.
-    /// `slice` is the maximum number of messages in flight to this consumer.
+    /// Returns the next flow control action. After each state change, call this until it returns
+    /// `None`. `slice` is the maximum number of messages in flight to this consumer.
     pub(super) fn next(&mut self, slice: u32) -> Option<CreditAction> {
         match self.drain {
             Drain::None | Drain::Requested => self.next_request(slice).map(CreditAction::Submit),
@@ -211,8 +216,9 @@ impl Grants {
         })
     }
 
-    /// Records that the provider has completed a drain. Unused credit means that the provider has run out of
-    /// messages. In that case, the credit that has not been forwarded yet is discarded too.
+    /// Records that the provider has completed a drain. Unused credit means that the provider has
+    /// run out of messages. In that case, the credit that has not been forwarded yet is discarded
+    /// too.
     pub(super) fn on_drained(&mut self) {
         if std::mem::take(&mut self.credit_restored) {
             self.drain = Drain::Requested;
@@ -238,9 +244,9 @@ impl Grants {
         }
     }
 
-    /// Returns how much credit can be forwarded to the provider now. `slice` is the maximum number of
-    /// messages that may be in flight to this consumer. To avoid many small grants, returns 0 until at most
-    /// half that many are in flight.
+    /// Returns how much credit can be forwarded to the provider now. `slice` is the maximum number
+    /// of messages that may be in flight to this consumer. To avoid many small grants, returns 0
+    /// until at most half that many are in flight.
     fn available_credit(&self, slice: u32) -> u32 {
         let used = self.outstanding.saturating_add(self.unwritten);
         if used <= slice / 2 { slice - used } else { 0 }
@@ -255,7 +261,8 @@ pub(super) struct PullTimers {
 }
 
 impl PullTimers {
-    /// Sets the time at which a consumer's `MessagePull` times out, or cancels the timeout if `at` is `None`.
+    /// Sets the time at which a consumer's `MessagePull` times out, or cancels the timeout if `at`
+    /// is `None`.
     pub(super) fn set(&mut self, subscription: SubscriptionId, at: Option<Instant>) {
         if let Some(earlier) = self.by_subscription.remove(&subscription) {
             self.by_deadline.remove(&(earlier, subscription));
@@ -270,8 +277,8 @@ impl PullTimers {
         self.by_deadline.is_empty()
     }
 
-    /// Waits for the earliest pull timer to expire, removes the timer and returns its subscription id. This
-    /// method is cancel safe.
+    /// Waits for the earliest pull timer to expire, removes the timer and returns its subscription
+    /// id. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Option<SubscriptionId> {
         let (at, subscription) = *self.by_deadline.first()?;
         sleep_until(at).await;

@@ -10,8 +10,8 @@ use corriere_broker_net::{Stream, driver};
 use super::exceptions::Rejection;
 use super::shared::Shared;
 
-/// Sends the handshake error to the client, then closes the socket. The error is encoded in the initial wire
-/// format, because no other format was negotiated.
+/// Sends the handshake error to the client, then closes the socket. The error is encoded in the
+/// initial wire format, because no other format was negotiated.
 pub(super) async fn reject_handshake(
     shared: &Shared,
     reader: CommandReader,
@@ -29,8 +29,8 @@ pub(super) async fn reject_handshake(
     send_error_and_close(shared, reader, writer, rejection).await;
 }
 
-/// Rejects a new client because a connection limit has been reached. Sends an error, then closes the
-/// socket.
+/// Rejects a new client because a connection limit has been reached. Sends an error, then closes
+/// the socket.
 pub(super) async fn reject_connection(shared: Arc<Shared>, stream: Stream, reason: String) {
     let (read, write) = stream.into_split();
     let reader = CommandReader::new(read, 0);

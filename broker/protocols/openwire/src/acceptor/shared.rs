@@ -14,13 +14,14 @@ use super::advisories::{AdvisoryPublisher, SharedTemporaries};
 pub struct AcceptorOptions {
     /// The broker name reported to clients. Default: `localhost`.
     pub broker_name: Arc<str>,
-    /// Maximum total number of messages in flight to a connection's zero-prefetch consumers, even if they have
-    /// requested more. Every consumer is allowed one message in flight regardless of this limit. Default: 512.
+    /// Maximum total number of messages in flight to a connection's zero-prefetch consumers, even
+    /// if they have requested more. Every consumer is allowed one message in flight regardless of
+    /// this limit. Default: 512.
     pub max_pulled_messages: usize,
     /// Time allowed for flushing pending writes at shutdown. Default: 500 ms.
     pub flush_timeout: Duration,
-    /// The broker-wide connection limits, users and TLS certificates. Pass the same `Network` to all
-    /// acceptors of a broker. Default: no users and no certificates.
+    /// The broker-wide connection limits, users and TLS certificates. Pass the same `Network` to
+    /// all acceptors of a broker. Default: no users and no certificates.
     pub network: Network,
 }
 

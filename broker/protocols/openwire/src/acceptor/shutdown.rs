@@ -1,7 +1,7 @@
 //! Connection shutdown.
 //!
-//! Asynchronous sends are never lost silently. A closing connection waits for sends that are blocked by flow
-//! control, and logs the sends that it has to discard.
+//! Asynchronous sends are never lost silently. A closing connection waits for sends that are
+//! blocked by flow control, and logs the sends that it has to discard.
 
 use std::future::ready;
 
@@ -22,8 +22,8 @@ use super::exceptions::Rejection;
 use super::unacked::LAST_DELIVERED_UNKNOWN;
 
 impl Connection {
-    /// Closes the connection: reports any error to the client, processes the remaining input where possible,
-    /// closes the socket and waits for blocked sends.
+    /// Closes the connection: reports any error to the client, processes the remaining input where
+    /// possible, closes the socket and waits for blocked sends.
     pub(super) async fn shut_down(
         mut self,
         close_reason: CloseReason,
@@ -157,8 +157,8 @@ impl Connection {
         tokio::join!(close_socket, finish_sends);
     }
 
-    /// Logs a client-initiated disconnect and the number of requeued messages. Logs nothing if `is_graceful`
-    /// is `None`, which means that the client did not initiate the disconnect.
+    /// Logs a client-initiated disconnect and the number of requeued messages. Logs nothing if
+    /// `is_graceful` is `None`, which means that the client did not initiate the disconnect.
     fn log_disconnect(&self, is_graceful: Option<bool>) {
         let (peer, client_id, returned) = (self.peer, self.client_id(), self.returned);
         match is_graceful {
@@ -185,8 +185,8 @@ impl Connection {
         );
     }
 
-    /// Executes the commands that the client has already sent, without sending responses. Stops at the end of
-    /// the input or at `deadline`.
+    /// Executes the commands that the client has already sent, without sending responses. Stops at
+    /// the end of the input or at `deadline`.
     async fn process_remaining_input(&mut self, reader: &mut CommandReader, deadline: Instant) {
         self.close_output();
         if self.upstream.is_some() {
@@ -195,12 +195,12 @@ impl Connection {
         }
     }
 
-    /// Closes the connection gracefully and without an error. Executes the commands already received,
-    /// writes their responses and closes the write half of the socket. From then on, an incoming command is
-    /// executed only if it is a send or an ack and requires no response.
+    /// Closes the connection gracefully and without an error. Executes the commands already
+    /// received, writes their responses and closes the write half of the socket. From then on, an
+    /// incoming command is executed only if it is a send or an ack and requires no response.
     ///
-    /// A command that has not completed by `deadline` gets no response, so a failover client will resend it.
-    /// Sending an error instead would raise an exception in the application.
+    /// A command that has not completed by `deadline` gets no response, so a failover client will
+    /// resend it. Sending an error instead would raise an exception in the application.
     async fn finish(&mut self, reader: &mut CommandReader, deadline: Instant) {
         self.deliveries.stop_dispatch();
         if self.upstream.is_some() {
@@ -217,8 +217,8 @@ impl Connection {
         }
     }
 
-    /// Runs the event loop during shutdown, executing only the commands that match `filter`. The loop ends in
-    /// any of these cases:
+    /// Runs the event loop during shutdown, executing only the commands that match `filter`. The
+    /// loop ends in any of these cases:
     /// - The input ends.
     /// - `deadline` passes.
     /// - The loop is idle and `is_done` returns `true`.
@@ -252,7 +252,8 @@ impl Connection {
         }
     }
 
-    /// Processes acks and rejects all other commands until the client disconnects or `deadline` passes.
+    /// Processes acks and rejects all other commands until the client disconnects or `deadline`
+    /// passes.
     async fn process_acks_only(
         &mut self,
         reader: &mut CommandReader,
@@ -315,15 +316,15 @@ impl Connection {
         }
     }
 
-    /// Drops the provider connection. If sends are still blocked by flow control, keeps the provider
-    /// connection open so that the sends can complete, and closes only its sessions.
+    /// Drops the provider connection. If sends are still blocked by flow control, keeps the
+    /// provider connection open so that the sends can complete, and closes only its sessions.
     ///
-    /// Unacknowledged messages are flagged as redelivered, because the application may already have seen
-    /// them.
+    /// Unacknowledged messages are flagged as redelivered, because the application may already have
+    /// seen them.
     ///
-    /// A third-party client does not report which messages reached the application. For such a client, this
-    /// method assumes that each consumer was processing its oldest unacknowledged message, and increments
-    /// that message's delivery count.
+    /// A third-party client does not report which messages reached the application. For such a
+    /// client, this method assumes that each consumer was processing its oldest unacknowledged
+    /// message, and increments that message's delivery count.
     fn release_resources(&mut self, has_orphaned_sends: bool) {
         self.deliveries.stop_dispatch();
         let mut commands = Vec::new();
@@ -370,9 +371,9 @@ impl Connection {
         }
     }
 
-    /// Waits for sends that are blocked by flow control to complete or time out. If the acceptor stops or the
-    /// client reconnects first, drops the provider connection and then waits at most `flush_timeout` for the
-    /// send results.
+    /// Waits for sends that are blocked by flow control to complete or time out. If the acceptor
+    /// stops or the client reconnects first, drops the provider connection and then waits at most
+    /// `flush_timeout` for the send results.
     async fn wait_for_sends(&mut self, stopping: &mut watch::Receiver<bool>) {
         let eviction = self.client.eviction();
         if self.upstream.is_some() {
@@ -400,8 +401,8 @@ impl Connection {
     }
 }
 
-/// Returns whether a command is worth executing on a closing connection. Connecting, opening a consumer and
-/// pulling a message are not, because their effect ends with the connection.
+/// Returns whether a command is worth executing on a closing connection. Connecting, opening a
+/// consumer and pulling a message are not, because their effect ends with the connection.
 fn has_lasting_effect(command: &Structure) -> bool {
     !matches!(
         command,
@@ -409,8 +410,8 @@ fn has_lasting_effect(command: &Structure) -> bool {
     )
 }
 
-/// Returns whether a command is a send or an ack for which the client expects no response. Clients do not
-/// resend such commands after a failover.
+/// Returns whether a command is a send or an ack for which the client expects no response. Clients
+/// do not resend such commands after a failover.
 fn is_oneway(command: &Structure) -> bool {
     matches!(command, Structure::Message(_) | Structure::MessageAck(_))
         && !command.response_required()

@@ -12,7 +12,8 @@ use super::exceptions::Rejection;
 #[derive(Debug, Default)]
 pub(super) struct Transactions {
     open: HashMap<TransactionId, OpenTransaction>,
-    /// Whether a failover client may still be replaying the transactions of its previous connection.
+    /// Whether a failover client may still be replaying the transactions of its previous
+    /// connection.
     is_replaying: bool,
 }
 
@@ -28,8 +29,8 @@ struct OpenTransaction {
     /// The client's number for the session, which only a send or an ack reveals.
     session: Option<i64>,
     may_be_replayed: bool,
-    /// The deliveries acknowledged in this transaction, as `(subscription, first, last)` ranges of delivery
-    /// numbers.
+    /// The deliveries acknowledged in this transaction, as `(subscription, first, last)` ranges of
+    /// delivery numbers.
     ranges: Vec<(SubscriptionId, u64, u64)>,
     /// Whether a commit or rollback is in flight.
     is_ending: bool,
@@ -41,7 +42,8 @@ impl Transactions {
         self.is_replaying = true;
     }
 
-    /// Called for each local commit. A client does not mark the end of its replay, but it never replays a commit.
+    /// Called for each local commit. A client does not mark the end of its replay, but it never
+    /// replays a commit.
     pub(super) fn end_replay(&mut self) {
         self.is_replaying = false;
     }
@@ -57,8 +59,8 @@ impl Transactions {
         is_new
     }
 
-    /// Removes a transaction. Returns the deliveries that were acknowledged in it, as `(subscription, first,
-    /// last)` ranges of delivery numbers.
+    /// Removes a transaction. Returns the deliveries that were acknowledged in it, as
+    /// `(subscription, first, last)` ranges of delivery numbers.
     pub(super) fn remove(
         &mut self,
         transaction: &TransactionId,
@@ -118,8 +120,8 @@ impl Transactions {
         open.map(|(transaction, _)| transaction.clone()).collect()
     }
 
-    /// Returns the number of messages that will be requeued when the consumer's session closes. This includes
-    /// unacknowledged messages and messages acknowledged in an active transaction.
+    /// Returns the number of messages that will be requeued when the consumer's session closes.
+    /// This includes unacknowledged messages and messages acknowledged in an active transaction.
     pub(super) fn requeued_count(&self, subscription: SubscriptionId, consumer: Consumer) -> u64 {
         if consumer.is_browser {
             return 0;

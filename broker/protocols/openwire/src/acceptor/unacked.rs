@@ -10,21 +10,23 @@ use corriere_core::collections::reduced_capacity;
 use corriere_core::provider::{Ack, AckKind, Command, Dispatch};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
 
-/// The value that a client sends in `RemoveInfo.lastDeliveredSequenceId` if it does not know which message
-/// last reached the application.
+/// The value that a client sends in `RemoveInfo.lastDeliveredSequenceId` if it does not know which
+/// message last reached the application.
 pub(super) const LAST_DELIVERED_UNKNOWN: i64 = -2;
 
 /// The unsettled deliveries of one subscription.
 #[derive(Debug, Default)]
 pub(super) struct UnackedDeliveries {
     deliveries: NumberMap<Entry>,
-    /// Maps the `brokerSequenceId` of each delivery to its number. Most clients return that id in their acks.
+    /// Maps the `brokerSequenceId` of each delivery to its number. Most clients return that id in
+    /// their acks.
     by_sequence: NumberMap<u64>,
-    /// The index of message ids. It is built for the first ack that `by_sequence` cannot resolve, and is kept up to
-    /// date from then on.
+    /// The index of message ids. It is built for the first ack that `by_sequence` cannot resolve,
+    /// and is kept up to date from then on.
     by_id: OnceCell<IdIndex>,
     epoch: u32,
-    /// The sequence number of the latest delivery that the client reported as passed to the application.
+    /// The sequence number of the latest delivery that the client reported as passed to the
+    /// application.
     last_delivered: u64,
     /// Whether tracking is off because the client never acknowledges.
     is_disabled: bool,
@@ -34,24 +36,25 @@ pub(super) struct UnackedDeliveries {
 
 type IdIndex = HashMap<MessageId, DeliveryNumbers>;
 
-/// The delivery numbers of all unacknowledged messages that have the same message id. There is more than one
-/// only if a producer reuses an id.
+/// The delivery numbers of all unacknowledged messages that have the same message id. There is more
+/// than one only if a producer reuses an id.
 #[derive(Debug)]
 struct DeliveryNumbers {
     oldest: u64,
-    /// The later deliveries with the same message id. Boxed because duplicates are rare, and small entries
-    /// make the hash table faster.
+    /// The later deliveries with the same message id. Boxed because duplicates are rare, and small
+    /// entries make the hash table faster.
     duplicates: Option<Box<Duplicates>>,
 }
 
-/// An index of the deliveries whose message id duplicates that of an earlier delivery. The index keeps ack
-/// lookups fast even if a producer reuses an id many times.
+/// An index of the deliveries whose message id duplicates that of an earlier delivery. The index
+/// keeps ack lookups fast even if a producer reuses an id many times.
 #[derive(Debug, Default)]
 struct Duplicates {
     /// Maps each delivery number to the `brokerSequenceId` that was sent to the client.
     sequences: BTreeMap<u64, i64>,
     by_sequence: BTreeMap<i64, u64>,
-    /// The delivery numbers of the duplicates that have not been acknowledged in an open transaction.
+    /// The delivery numbers of the duplicates that have not been acknowledged in an open
+    /// transaction.
     unlocked: BTreeSet<u64>,
 }
 
@@ -127,15 +130,17 @@ impl UnackedDeliveries {
         self.deliveries.insert(dispatch.number, entry);
     }
 
-    /// Records that a third-party client has rolled back the deliveries `first..=last`, as reported by an ack
-    /// of type `REDELIVERED`. Returns `true` if the caller must increment their delivery count.
+    /// Records that a third-party client has rolled back the deliveries `first..=last`, as reported
+    /// by an ack of type `REDELIVERED`. Returns `true` if the caller must increment their delivery
+    /// count.
     ///
-    /// The broker itself increments the delivery count once when the consumer releases a message, which
-    /// accounts for one rollback. This method therefore returns `true` only from a message's second rollback
-    /// on this consumer onwards. An earlier rollback is known to have happened in two cases:
+    /// The broker itself increments the delivery count once when the consumer releases a message,
+    /// which accounts for one rollback. This method therefore returns `true` only from a message's
+    /// second rollback on this consumer onwards. An earlier rollback is known to have happened in
+    /// two cases:
     /// - The client has already reported a rollback of the message.
-    /// - The message was dispatched with a redelivery counter of zero, and the client does not report the first
-    ///   rollback of such a message.
+    /// - The message was dispatched with a redelivery counter of zero, and the client does not
+    ///   report the first rollback of such a message.
     pub(super) fn record_rollback(&mut self, first: u64, last: u64, dialect: Dialect) -> bool {
         let omits_first = !dialect.reports_first_rollback();
         let counts = self
@@ -154,13 +159,14 @@ impl UnackedDeliveries {
             .is_some_and(|it| it.is_rolled_back)
     }
 
-    /// Converts the message id range of an ack into at most two ranges of delivery numbers. If `first` is
-    /// `None`, the range starts at the oldest delivery. If only one of the two ids matches a tracked
-    /// delivery, only that delivery is returned.
+    /// Converts the message id range of an ack into at most two ranges of delivery numbers. If
+    /// `first` is `None`, the range starts at the oldest delivery. If only one of the two ids
+    /// matches a tracked delivery, only that delivery is returned.
     ///
-    /// `count` is the ack's message count, or `None` if that count is unreliable. The range can contain more
-    /// than `count` messages when the client reorders messages by priority. The application has then not seen
-    /// every message in the range, so only the first and last deliveries are returned, each as its own range.
+    /// `count` is the ack's message count, or `None` if that count is unreliable. The range can
+    /// contain more than `count` messages when the client reorders messages by priority. The
+    /// application has then not seen every message in the range, so only the first and last
+    /// deliveries are returned, each as its own range.
     pub(super) fn ranges(
         &self,
         first: Option<&wire::MessageId>,
@@ -209,9 +215,9 @@ impl UnackedDeliveries {
 
     /// Returns the delivery number for a message id.
     ///
-    /// If several deliveries have the same message id, prefers the delivery whose broker sequence id matches
-    /// the one in `id`. If none matches, picks the first delivery at or after number `from` that has not been
-    /// acknowledged in a transaction. Falls back to the oldest delivery.
+    /// If several deliveries have the same message id, prefers the delivery whose broker sequence
+    /// id matches the one in `id`. If none matches, picks the first delivery at or after number
+    /// `from` that has not been acknowledged in a transaction. Falls back to the oldest delivery.
     fn find(&self, id: &wire::MessageId, from: u64) -> Option<u64> {
         if let Some(number) = self.find_exact(id) {
             return Some(number);
@@ -236,7 +242,8 @@ impl UnackedDeliveries {
         })
     }
 
-    /// Returns the number of the delivery that has both the message id and the broker sequence id of `id`.
+    /// Returns the number of the delivery that has both the message id and the broker sequence id
+    /// of `id`.
     fn find_exact(&self, id: &wire::MessageId) -> Option<u64> {
         let number = *self
             .by_sequence
@@ -259,8 +266,8 @@ impl UnackedDeliveries {
         let by_id = self.id_index();
         let known = id.to_core().ok().and_then(|id| by_id.get(&id));
         known.or_else(|| {
-            // A non-ActiveMQ producer id arrives as the connection id if `text_view` holds a preserved id, and in
-            // version 9, which has no `text_view`.
+            // A non-ActiveMQ producer id arrives as the connection id if `text_view` holds a
+            // preserved id, and in version 9, which has no `text_view`.
             let producer = id.producer_id.as_ref()?;
             let sequence = u64::try_from(id.producer_sequence_id).ok()?;
             by_id.get(&MessageId::new(producer.connection_id.clone(), sequence))
@@ -272,14 +279,14 @@ impl UnackedDeliveries {
         self.last_delivered = self.last_delivered.max(number);
     }
 
-    /// Removes a range of deliveries, except those acknowledged in an open transaction. Returns the number
-    /// removed.
+    /// Removes a range of deliveries, except those acknowledged in an open transaction. Returns the
+    /// number removed.
     pub(super) fn settle(&mut self, first: u64, last: u64) -> u32 {
         self.remove_where(first, last.max(first), |entry| entry.transaction.is_none())
     }
 
-    /// Marks a range of deliveries as acknowledged in `transaction`, skipping those that already belong to a
-    /// transaction.
+    /// Marks a range of deliveries as acknowledged in `transaction`, skipping those that already
+    /// belong to a transaction.
     pub(super) fn lock(&mut self, first: u64, last: u64, transaction: &TransactionId) {
         for (number, entry) in self.deliveries.range_mut(first..=last.max(first)) {
             if entry.transaction.is_none() {
@@ -293,8 +300,8 @@ impl UnackedDeliveries {
         }
     }
 
-    /// Applies the outcome of `transaction` to a range of deliveries. A commit removes the deliveries. A
-    /// rollback marks them as unacknowledged again.
+    /// Applies the outcome of `transaction` to a range of deliveries. A commit removes the
+    /// deliveries. A rollback marks them as unacknowledged again.
     pub(super) fn end_transaction(
         &mut self,
         first: u64,
@@ -321,7 +328,8 @@ impl UnackedDeliveries {
         }
     }
 
-    /// Returns the number of the oldest delivery, skipping any that were acknowledged in an open transaction.
+    /// Returns the number of the oldest delivery, skipping any that were acknowledged in an open
+    /// transaction.
     pub(super) fn oldest(&self) -> Option<u64> {
         self.deliveries
             .iter()
@@ -329,8 +337,9 @@ impl UnackedDeliveries {
             .map(|(number, _)| number)
     }
 
-    /// Marks the consumer as closed, so that no new deliveries are recorded. Discards the deliveries after
-    /// `last_delivered`, and keeps the rest so that the client can still acknowledge them.
+    /// Marks the consumer as closed, so that no new deliveries are recorded. Discards the
+    /// deliveries after `last_delivered`, and keeps the rest so that the client can still
+    /// acknowledge them.
     pub(super) fn close(&mut self, last_delivered: u64) {
         self.is_closed = true;
         self.remove_after(last_delivered);
@@ -341,7 +350,8 @@ impl UnackedDeliveries {
         self.is_closed && self.deliveries.is_empty()
     }
 
-    /// Returns the delivery number of the last delivery whose broker sequence id is at most `sequence`.
+    /// Returns the delivery number of the last delivery whose broker sequence id is at most
+    /// `sequence`.
     pub(super) fn up_to(&self, sequence: i64) -> Option<u64> {
         self.deliveries
             .iter()
@@ -349,9 +359,9 @@ impl UnackedDeliveries {
             .map(|(number, _)| number)
     }
 
-    /// Builds a command that tells the provider to set the redelivered flag on every delivery whose broker
-    /// sequence id is at most `last`. If `last` is [`LAST_DELIVERED_UNKNOWN`], the command covers all
-    /// deliveries. Returns `None` if no delivery qualifies.
+    /// Builds a command that tells the provider to set the redelivered flag on every delivery whose
+    /// broker sequence id is at most `last`. If `last` is [`LAST_DELIVERED_UNKNOWN`], the command
+    /// covers all deliveries. Returns `None` if no delivery qualifies.
     pub(super) fn flag_up_to(&self, subscription: SubscriptionId, last: i64) -> Option<Command> {
         let last = self.up_to(if last == LAST_DELIVERED_UNKNOWN {
             i64::MAX
@@ -373,8 +383,8 @@ impl UnackedDeliveries {
         self.by_sequence.get(sequence.cast_unsigned()).copied()
     }
 
-    /// Returns the highest delivery number that is known to have reached the application, or 0 if there is
-    /// none.
+    /// Returns the highest delivery number that is known to have reached the application, or 0 if
+    /// there is none.
     pub(super) fn last_delivered(&self) -> u64 {
         self.last_delivered
     }
@@ -406,7 +416,8 @@ impl UnackedDeliveries {
     }
 }
 
-/// Returns the numbers of the deliveries that have the message id of `entry`, if the index has been built.
+/// Returns the numbers of the deliveries that have the message id of `entry`, if the index has been
+/// built.
 fn indexed_numbers<'a>(
     by_id: &'a mut OnceCell<IdIndex>,
     entry: &Entry,
@@ -414,7 +425,8 @@ fn indexed_numbers<'a>(
     by_id.get_mut()?.get_mut(entry.id.as_ref()?)
 }
 
-/// Adds the delivery `number` to the index of message ids. Deliveries must be added in ascending order.
+/// Adds the delivery `number` to the index of message ids. Deliveries must be added in ascending
+/// order.
 fn index(by_id: &mut IdIndex, number: u64, entry: &Entry) {
     let Some(id) = &entry.id else { return };
     by_id

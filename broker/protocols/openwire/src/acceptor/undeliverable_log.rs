@@ -4,18 +4,18 @@ use std::collections::HashSet;
 
 use corriere_core::MessageId;
 
-/// Maximum number of message ids to remember per consumer. This bounds memory use when a DLQ is full of
-/// undeliverable messages.
+/// Maximum number of message ids to remember per consumer. This bounds memory use when a DLQ is
+/// full of undeliverable messages.
 const MAX_TRACKED_IDS: usize = 1_024;
 
-/// The ids of undeliverable messages that have already been logged. This prevents repeated warnings when a
-/// DLQ dispatches the same message again.
+/// The ids of undeliverable messages that have already been logged. This prevents repeated warnings
+/// when a DLQ dispatches the same message again.
 #[derive(Debug, Default)]
 pub(super) struct UndeliverableLog(HashSet<MessageId>);
 
 impl UndeliverableLog {
-    /// Records a message id. Returns `true` if the id has not been seen before, in which case the caller
-    /// should log a warning. Always returns `true` for a message without an id.
+    /// Records a message id. Returns `true` if the id has not been seen before, in which case the
+    /// caller should log a warning. Always returns `true` for a message without an id.
     pub(super) fn should_warn(&mut self, id: Option<&MessageId>) -> bool {
         let Some(id) = id else { return true };
         if self.0.contains(id) {

@@ -1,4 +1,5 @@
-//! Measures the responses that wait for the writer task, so that the reader task can apply backpressure.
+//! Measures the responses that wait for the writer task, so that the reader task can apply
+//! backpressure.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -37,8 +38,8 @@ impl WriteBacklog {
         self.bytes() > MAX_ITEMS * ITEM_BYTES
     }
 
-    /// Waits for the writer task to write an item. Returns immediately if an item has been written since the
-    /// last call.
+    /// Waits for the writer task to write an item. Returns immediately if an item has been written
+    /// since the last call.
     pub(super) async fn changed(&self) {
         self.written.notified().await;
     }

@@ -1,4 +1,5 @@
-//! The writer task, which takes outgoing commands from a connection's outbox and writes them to the socket.
+//! The writer task, which takes outgoing commands from a connection's outbox and writes them to the
+//! socket.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +11,9 @@ use tokio::time::{Instant, sleep_until};
 use super::deliveries::{Deliveries, Outgoing};
 use super::shared::Shared;
 
-/// How long the socket of a reconnecting client stays open at least. ActiveMQ's `FailoverTransport` ignores a failure
-/// between the last command that it restores and the end of `doReconnect`. It notices only when it next writes, which a
-/// waiting consumer never does.
+/// How long the socket of a reconnecting client stays open at least. ActiveMQ's `FailoverTransport`
+/// ignores a failure between the last command that it restores and the end of `doReconnect`. It
+/// notices only when it next writes, which a waiting consumer never does.
 const RESTORE_TIME: Duration = Duration::from_millis(500);
 
 pub(super) struct WriteLoop {

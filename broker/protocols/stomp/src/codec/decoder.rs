@@ -15,8 +15,9 @@ const MAX_COMMAND_BYTES: usize = 11;
 
 /// An incremental STOMP frame decoder.
 ///
-/// The decoder never allocates memory based on a frame's `content-length` header. Each call resumes scanning
-/// where the previous call stopped, so decoding takes linear time even if a frame arrives byte by byte.
+/// The decoder never allocates memory based on a frame's `content-length` header. Each call resumes
+/// scanning where the previous call stopped, so decoding takes linear time even if a frame arrives
+/// byte by byte.
 #[derive(Debug)]
 pub(crate) struct FrameDecoder {
     pub(crate) max_frame_bytes: usize,
@@ -39,8 +40,8 @@ impl FrameDecoder {
         }
     }
 
-    /// Removes the next frame from `buffer`, skipping heartbeats. Returns `None` if more input is needed. The
-    /// caller may only append to `buffer` between two calls.
+    /// Removes the next frame from `buffer`, skipping heartbeats. Returns `None` if more input is
+    /// needed. The caller may only append to `buffer` between two calls.
     pub(crate) fn next_frame(&mut self, buffer: &mut BytesMut) -> Result<Option<RawFrame>> {
         let Some(body_offset) = self.scan_headers(buffer)? else {
             return Ok(None);
@@ -129,14 +130,16 @@ impl FrameDecoder {
     }
 }
 
-/// Skips heartbeats, and the surplus NUL and newline with which ActiveMQ-CPP ends a text that includes its terminator.
+/// Skips heartbeats, and the surplus NUL and newline with which ActiveMQ-CPP ends a text that
+/// includes its terminator.
 fn skip_separators(buffer: &mut BytesMut) {
     while matches!(buffer[..], [b'\n' | b'\r', ..] | [0, b'\n', ..]) {
         buffer.advance(1);
     }
 }
 
-/// Rejects input that cannot start a frame, without waiting for a NUL that a non-STOMP client may never send.
+/// Rejects input that cannot start a frame, without waiting for a NUL that a non-STOMP client may
+/// never send.
 fn check_command(input: &[u8]) -> Result {
     let length = input
         .iter()

@@ -23,11 +23,12 @@ pub(crate) fn first_frame(output: &[u8]) -> Option<&[u8]> {
 #[derive(Debug)]
 pub(crate) struct Encoder {
     pub(crate) buffer: Vec<u8>,
-    /// The STOMP version, which determines how headers are escaped. It stays at 1.0 (no escaping) until the
-    /// `CONNECTED` frame has been encoded, because that frame's headers must not be escaped.
+    /// The STOMP version, which determines how headers are escaped. It stays at 1.0 (no escaping)
+    /// until the `CONNECTED` frame has been encoded, because that frame's headers must not be
+    /// escaped.
     pub(crate) version: Version,
-    /// Whether a line feed follows each frame. STOMP allows that, and clients that were written for ActiveMQ wait
-    /// for it, except over WebSocket.
+    /// Whether a line feed follows each frame. STOMP allows that, and clients that were written for
+    /// ActiveMQ wait for it, except over WebSocket.
     pub(crate) adds_line_feed: bool,
 }
 
@@ -115,8 +116,9 @@ impl FrameBuilder<'_> {
     }
 }
 
-/// Escapes a header name or value. Line feeds and NUL bytes are replaced even if the STOMP version defines no
-/// escape for them. Otherwise a producer could inject headers or frames into a consumer's connection.
+/// Escapes a header name or value. Line feeds and NUL bytes are replaced even if the STOMP version
+/// defines no escape for them. Otherwise a producer could inject headers or frames into a
+/// consumer's connection.
 struct Escaper<'a> {
     buffer: &'a mut Vec<u8>,
     version: Version,

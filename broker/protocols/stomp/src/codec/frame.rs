@@ -72,7 +72,8 @@ impl RawFrame {
                 .headers
                 .push((unescape(name, version), unescape(value, version)));
         }
-        // STOMP 1.0 clients pad values with spaces. In later versions, the spaces belong to the value.
+        // STOMP 1.0 clients pad values with spaces. In later versions, the spaces belong to the
+        // value.
         if version == Version::V1_0 && frame.get("accept-version").is_none() {
             for (_, value) in &mut frame.headers {
                 if let Cow::Borrowed(text) = value {
@@ -98,7 +99,8 @@ impl Frame<'_> {
         self.headers.iter().map(|(name, value)| (&**name, &**value))
     }
 
-    /// Returns the value of a header. If the header is repeated, STOMP specifies that the first value applies.
+    /// Returns the value of a header. If the header is repeated, STOMP specifies that the first
+    /// value applies.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.headers()
             .find_map(|(candidate, value)| (candidate == name).then_some(value))

@@ -26,7 +26,8 @@ pub(super) struct Destinations {
 }
 
 impl Destinations {
-    /// Resolves the name of a destination to send to. As in ActiveMQ, options such as `?x=1` have no effect.
+    /// Resolves the name of a destination to send to. As in ActiveMQ, options such as `?x=1` have
+    /// no effect.
     pub(super) async fn target(&mut self, name: &str, upstream: &Upstream) -> Result<Destination> {
         if let Some((_, destination)) = self.recent.as_ref().filter(|(recent, _)| recent == name) {
             return Ok(destination.clone());
@@ -66,8 +67,8 @@ impl Destinations {
         Ok(destination)
     }
 
-    /// Returns the STOMP name of `destination`, such as `/queue/orders`. For a temporary destination that
-    /// this connection created, returns the alias that the client chose.
+    /// Returns the STOMP name of `destination`, such as `/queue/orders`. For a temporary
+    /// destination that this connection created, returns the alias that the client chose.
     pub(super) fn name(&self, destination: &Destination) -> impl Display {
         let write_single = |f: &mut fmt::Formatter<'_>, single: &Destination| {
             write!(f, "{}{}", destination_prefix(single.kind()), single.name())

@@ -45,7 +45,8 @@ struct Transaction {
 }
 
 impl Transaction {
-    /// Returns whether the transaction already settles the delivery whose `ack` or `message-id` header is `id`.
+    /// Returns whether the transaction already settles the delivery whose `ack` or `message-id`
+    /// header is `id`.
     fn settles(&self, id: &str) -> bool {
         let (delivery, is_match) = (parse_ack_header(id), has_message_id(id));
         self.settlements.iter().any(|settlement| {
@@ -62,8 +63,8 @@ impl Transaction {
 struct Settlement {
     subscription: SubscriptionId,
     deliveries: Vec<Delivery>,
-    /// The ack kind to submit for a `NACK`, or `None` for an `ACK`. A `NACK` is deferred until the commit,
-    /// because the broker cannot roll it back.
+    /// The ack kind to submit for a `NACK`, or `None` for an `ACK`. A `NACK` is deferred until the
+    /// commit, because the broker cannot roll it back.
     nack: Option<AckKind>,
 }
 
@@ -81,8 +82,8 @@ impl Session {
         }
     }
 
-    /// Submits the commands for a frame other than `SEND`. Returns the receipt that confirms the frame, or `None` if there is
-    /// no outcome to wait for.
+    /// Submits the commands for a frame other than `SEND`. Returns the receipt that confirms the
+    /// frame, or `None` if there is no outcome to wait for.
     pub(crate) async fn handle(&mut self, frame: &Frame<'_>) -> Result<Option<Receipt>> {
         match frame.command {
             "ACK" => self.acknowledge(frame, None),
@@ -147,14 +148,16 @@ impl Session {
         Ok((self.upstream.send(message, transaction, timeout), cost))
     }
 
-    /// Keeps the transaction of a refused frame from committing, if it would otherwise be incomplete.
+    /// Keeps the transaction of a refused frame from committing, if it would otherwise be
+    /// incomplete.
     pub(crate) fn fail_transaction(&mut self, frame: &Frame<'_>, error: &Error) {
         let Ok(Some(transaction)) = find_transaction(&mut self.transactions, frame) else {
             return;
         };
         let is_missed = match frame.command {
             "SEND" => true,
-            // A repetition is harmless, and so is a cumulative acknowledgement that comes out of order.
+            // A repetition is harmless, and so is a cumulative acknowledgement that comes out of
+            // order.
             "ACK" | "NACK" => !frame
                 .get("id")
                 .or(frame.get("message-id"))
@@ -190,7 +193,8 @@ impl Session {
             .collect()
     }
 
-    /// Redelivers the messages of a failed commit. The client regards them as settled, so they would stall.
+    /// Redelivers the messages of a failed commit. The client regards them as settled, so they
+    /// would stall.
     pub(crate) fn redeliver(&mut self, deliveries: &[(SubscriptionId, u64)], cause: &Cause) {
         for &(subscription, number) in deliveries {
             // The broker has already requeued the messages of a closed subscription.
@@ -207,8 +211,8 @@ impl Session {
 
     fn acknowledge(&mut self, frame: &Frame<'_>, nack: Option<AckKind>) -> Result<Option<Receipt>> {
         let transaction = find_transaction(&mut self.transactions, frame)?;
-        // A `MESSAGE` can cross the client's `UNSUBSCRIBE`, which has requeued it. A receipt or a commit would claim
-        // that the message is settled, so those frames still fail.
+        // A `MESSAGE` can cross the client's `UNSUBSCRIBE`, which has requeued it. A receipt or a
+        // commit would claim that the message is settled, so those frames still fail.
         if transaction.is_none()
             && frame.get("receipt").is_none()
             && self.subscriptions.has_closed(frame)
@@ -268,8 +272,8 @@ impl Session {
         Ok(self.upstream.submit(Command::Begin { transaction: id }))
     }
 
-    /// Commits or aborts a transaction. As in ActiveMQ, an abort does not redeliver messages: the client
-    /// keeps them and can acknowledge them again.
+    /// Commits or aborts a transaction. As in ActiveMQ, an abort does not redeliver messages: the
+    /// client keeps them and can acknowledge them again.
     fn end(&mut self, name: &str, is_commit: bool) -> Result<Receipt> {
         let Transaction {
             id,
@@ -335,7 +339,8 @@ impl Session {
         self.subscriptions.receive(inbound)
     }
 
-    /// Encodes a batch of deliveries. The caller must call `report_written` after writing the batch.
+    /// Encodes a batch of deliveries. The caller must call `report_written` after writing the
+    /// batch.
     pub(crate) fn encode_deliveries(&mut self, encoder: &mut Encoder, writer: &mut Writer) {
         self.subscriptions
             .encode(encoder, writer, &self.destinations, &self.upstream);
@@ -349,8 +354,8 @@ impl Session {
         self.subscriptions.has_unacked()
     }
 
-    /// Aborts the open transactions. Call this before `close`, which blocked sends can delay, so that the
-    /// transactions' messages are released promptly.
+    /// Aborts the open transactions. Call this before `close`, which blocked sends can delay, so
+    /// that the transactions' messages are released promptly.
     pub(crate) fn abort_transactions(&mut self) {
         while let Some(name) = self.transactions.keys().next().cloned() {
             drop(self.end(&name, false));
@@ -373,8 +378,8 @@ impl Session {
 }
 
 impl Drop for Session {
-    /// Closes the subscriptions, so that their unacknowledged messages are flagged as redelivered even if the
-    /// connection's task is cancelled at shutdown.
+    /// Closes the subscriptions, so that their unacknowledged messages are flagged as redelivered
+    /// even if the connection's task is cancelled at shutdown.
     fn drop(&mut self) {
         self.close_subscriptions();
     }

@@ -26,8 +26,8 @@ const PRIORITY: &str = "activemq.priority";
 const RETROACTIVE: &str = "activemq.retroactive";
 const NO_LOCAL: &str = "activemq.noLocal";
 const DURABLE_NAME: &str = "activemq.subscriptionName";
-/// A misspelling of `activemq.subscriptionName` that early versions of ActiveMQ required, and that client
-/// libraries still send.
+/// A misspelling of `activemq.subscriptionName` that early versions of ActiveMQ required, and that
+/// client libraries still send.
 const LEGACY_DURABLE_NAME: &str = "activemq.subcriptionName";
 /// A header that is accepted but ignored. It only affects threading inside ActiveMQ.
 const DISPATCH_ASYNC: &str = "activemq.dispatchAsync";
@@ -45,8 +45,8 @@ const EXTENSIONS: &[&str] = &[
     PENDING_LIMIT,
 ];
 
-/// Returns the name by which the client identifies a subscription: the frame's `id` header or, failing that,
-/// its `destination` header, as STOMP 1.0 allows.
+/// Returns the name by which the client identifies a subscription: the frame's `id` header or,
+/// failing that, its `destination` header, as STOMP 1.0 allows.
 pub(super) fn name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
     frame.get("id").or_else(|| frame.get("destination"))
 }
@@ -57,8 +57,8 @@ pub(super) fn durable_name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
         .or_else(|| frame.get(LEGACY_DURABLE_NAME))
 }
 
-/// Translates a `SUBSCRIBE` frame. Returns the state of the new subscription, which the client calls `name`,
-/// and the provider command that opens it.
+/// Translates a `SUBSCRIBE` frame. Returns the state of the new subscription, which the client
+/// calls `name`, and the provider command that opens it.
 pub(super) fn translate(
     frame: &Frame<'_>,
     name: &str,

@@ -94,7 +94,8 @@ impl Subscription {
     }
 
     /// Records that a message has been encoded into the connection's output buffer. In the client
-    /// acknowledgement modes, also tracks the message as unacknowledged. Returns its `message-id` header.
+    /// acknowledgement modes, also tracks the message as unacknowledged. Returns its `message-id`
+    /// header.
     ///
     /// If the preserved id `is_ambiguous` in an acknowledgement, the header is the id of the send.
     pub(super) fn record<'a>(
@@ -131,8 +132,8 @@ impl Subscription {
         }
     }
 
-    /// Tells the broker that all encoded deliveries have been written to the socket, so that it can dispatch
-    /// more. In `auto` mode, this acknowledges the deliveries.
+    /// Tells the broker that all encoded deliveries have been written to the socket, so that it can
+    /// dispatch more. In `auto` mode, this acknowledges the deliveries.
     pub(super) fn report_written(&mut self, upstream: &Upstream) {
         let Some((first, last)) = self.unreported() else {
             return;
@@ -162,7 +163,8 @@ impl Subscription {
         !self.unacked.is_empty() || self.transacted > 0
     }
 
-    /// Returns the number of the oldest unacknowledged delivery whose `message-id` header is `text`.
+    /// Returns the number of the oldest unacknowledged delivery whose `message-id` header is
+    /// `text`.
     pub(super) fn find(&self, text: &str) -> Option<u64> {
         let is_match = has_message_id(text);
         self.unacked
@@ -171,8 +173,8 @@ impl Subscription {
             .map(|(number, _)| *number)
     }
 
-    /// Removes the deliveries that an `ACK` or `NACK` for delivery `number` covers. Returns `None` if that
-    /// delivery is not awaiting an acknowledgement.
+    /// Removes the deliveries that an `ACK` or `NACK` for delivery `number` covers. Returns `None`
+    /// if that delivery is not awaiting an acknowledgement.
     pub(super) fn take(&mut self, number: u64) -> Option<Vec<Delivery>> {
         match self.mode {
             Mode::Browse => Some(Vec::new()),
@@ -191,8 +193,9 @@ impl Subscription {
         self.unacked.extend(deliveries);
     }
 
-    /// Updates the number of deliveries acknowledged in open transactions, and extends the prefetch window by
-    /// that number. Otherwise a transaction could never receive more messages than the prefetch size.
+    /// Updates the number of deliveries acknowledged in open transactions, and extends the prefetch
+    /// window by that number. Otherwise a transaction could never receive more messages than the
+    /// prefetch size.
     pub(super) fn update_transacted(
         &mut self,
         upstream: &Upstream,
@@ -219,7 +222,8 @@ impl Subscription {
         let mut commands = Vec::with_capacity(1);
         for run in deliveries.chunk_by(|earlier, later| earlier.0 + 1 == later.0) {
             if matches!(kind, AckKind::Redelivered { .. }) {
-                // The broker recalls all undelivered messages, but STOMP cannot recall messages from a client.
+                // The broker recalls all undelivered messages, but STOMP cannot recall messages
+                // from a client.
                 commands.push(Command::MarkDelivered {
                     subscription: self.id,
                     number: self.last_encoded,
@@ -250,9 +254,9 @@ impl Subscription {
         })
     }
 
-    /// Closes the subscription and requeues its unacknowledged messages. They are flagged as redelivered, because
-    /// STOMP does not tell which of them the application saw. Unless the client requested the close, the oldest
-    /// one also counts as a failed attempt.
+    /// Closes the subscription and requeues its unacknowledged messages. They are flagged as
+    /// redelivered, because STOMP does not tell which of them the application saw. Unless the
+    /// client requested the close, the oldest one also counts as a failed attempt.
     pub(super) fn close(self, upstream: &Upstream, is_requested: bool) -> Receipt {
         let unacked = match self.mode {
             Mode::Browse => {

@@ -33,7 +33,8 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Opens a subscription and waits for the broker, so that the `RECEIPT` precedes the first `MESSAGE`.
+    /// Opens a subscription and waits for the broker, so that the `RECEIPT` precedes the first
+    /// `MESSAGE`.
     pub(super) async fn subscribe(
         &mut self,
         frame: &Frame<'_>,
@@ -63,7 +64,8 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Closes a subscription. If the frame names a durable subscription, also deletes that subscription.
+    /// Closes a subscription. If the frame names a durable subscription, also deletes that
+    /// subscription.
     pub(super) fn unsubscribe(
         &mut self,
         frame: &Frame<'_>,
@@ -105,9 +107,11 @@ impl Subscriptions {
         self.open.values().any(Subscription::has_unacked)
     }
 
-    /// Returns whether an `ACK` or `NACK` frame belongs to a subscription that the client has closed.
+    /// Returns whether an `ACK` or `NACK` frame belongs to a subscription that the client has
+    /// closed.
     pub(super) fn has_closed(&self, frame: &Frame<'_>) -> bool {
-        // The names of closed subscriptions are not kept, so any unknown name or message counts once there is one.
+        // The names of closed subscriptions are not kept, so any unknown name or message counts
+        // once there is one.
         let Some(id) = frame.get("id") else {
             return self.has_closed_any
                 && match frame.get("subscription") {
@@ -125,7 +129,8 @@ impl Subscriptions {
         })
     }
 
-    /// Removes the deliveries that an `ACK` or `NACK` frame covers, and returns them with their subscription.
+    /// Removes the deliveries that an `ACK` or `NACK` frame covers, and returns them with their
+    /// subscription.
     pub(super) fn take(&mut self, frame: &Frame<'_>) -> Result<(&mut Subscription, Vec<Delivery>)> {
         let id = frame
             .require("id")
@@ -145,9 +150,9 @@ impl Subscriptions {
         })
     }
 
-    /// Returns the subscription and the delivery number that `id` refers to. `id` may be the value of a
-    /// message's `ack` header or its message id, because clients confuse the two. If `name` is given, a
-    /// message id is looked up only in the subscription with that name.
+    /// Returns the subscription and the delivery number that `id` refers to. `id` may be the value
+    /// of a message's `ack` header or its message id, because clients confuse the two. If `name` is
+    /// given, a message id is looked up only in the subscription with that name.
     fn locate(&self, id: &str, name: Option<&str>) -> Option<(SubscriptionId, u64)> {
         if let Some(delivery) = parse_ack_header(id) {
             return Some(delivery);
@@ -164,7 +169,8 @@ impl Subscriptions {
         })
     }
 
-    /// Returns whether an unacknowledged message on this connection has the same preserved id as `dispatch`.
+    /// Returns whether an unacknowledged message on this connection has the same preserved id as
+    /// `dispatch`.
     fn is_id_in_use(&self, dispatch: &Dispatch) -> bool {
         let Some(id) = &dispatch.message.headers().preserved_id else {
             return false;
@@ -223,7 +229,8 @@ impl Subscriptions {
                 writer.try_reserve(next.as_ref().map_or(0, |next| next.message.size()))
             })
         {
-            // Without an `ack` header, the client acknowledges by message id, and may omit the subscription.
+            // Without an `ack` header, the client acknowledges by message id, and may omit the
+            // subscription.
             let is_ambiguous =
                 !has_ack_header && dispatch.as_ref().is_some_and(|it| self.is_id_in_use(it));
             let Some(subscription) = self.open.get_mut(&id) else {

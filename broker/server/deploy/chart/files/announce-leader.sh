@@ -1,6 +1,7 @@
 # Points the clients' Service at this pod while its member leads.
 #
-# Readiness cannot select the leader: rolling upgrades and the disruption budget need the followers to be ready too.
+# Readiness cannot select the leader: rolling upgrades and the disruption budget need the followers
+# to be ready too.
 # The update is repeated, which corrects a late update from the previous leader.
 trap exit TERM
 account=/etc/corriere/account

@@ -102,7 +102,8 @@ spec:
             failureThreshold: 6
           readinessProbe:
             {{- if $isCluster }}
-            # Succeeds once this member has caught up. Exit code 3 means that only another member has not.
+            # Succeeds once this member has caught up. Exit code 3 means that only another member
+            # has not.
             exec:
               command:
                 - sh

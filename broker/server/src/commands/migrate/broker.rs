@@ -99,7 +99,8 @@ impl Translator {
             self.set(store, "broker.store", "archive_data_logs = true");
         }
 
-        // An ActiveMQ broker waits for a locked store by default, which is how a slave is configured.
+        // An ActiveMQ broker waits for a locked store by default, which is how a slave is
+        // configured.
         let lockers = store.all("locker/shared-file-locker|database-locker|lease-database-locker");
         let locker = lockers.first().copied().unwrap_or(store);
         if !self.is_set(locker, "failIfLocked") && !is_journaled {
@@ -115,8 +116,8 @@ impl Translator {
         database.is_none() || is_journaled
     }
 
-    /// Returns a directory on the same volume as ActiveMQ's store, if the file says where that is. It is not inside
-    /// the old store, which will be deleted one day.
+    /// Returns a directory on the same volume as ActiveMQ's store, if the file says where that is.
+    /// It is not inside the old store, which will be deleted one day.
     fn data_directory(&self, broker: &Element, store: &Element) -> PathBuf {
         let candidates = [
             store.attribute("directory"),

@@ -9,7 +9,8 @@ use super::output::{array, check, quote};
 use super::translator::{Access, Translator, encode, everything, split_list};
 use super::xml::Element;
 
-/// URL options that only tune the Java implementation, without their `transport.` or `wireFormat.` prefix.
+/// URL options that only tune the Java implementation, without their `transport.` or `wireFormat.`
+/// prefix.
 const TUNING_OPTIONS: &str = "backlog cacheEnabled cacheSize closeAsync connectionTimeout daemon ioBufferSize keepAlive \
     initialReconnectDelay maxReconnectAttempts maxReconnectDelay useExponentialBackOff backOffMultiplier randomize \
     reuseAddress socketBufferSize soLinger soTimeout soWriteTimeout tcpNoDelay threadName tightEncodingEnabled trace \
@@ -48,7 +49,8 @@ impl Translator {
                 openwire.push(*connector);
             }
         }
-        // A broker announces only its first OpenWire address. The attributes of other connectors get reported.
+        // A broker announces only its first OpenWire address. The attributes of other connectors
+        // get reported.
         let Some(first) = openwire.first() else {
             return;
         };
@@ -62,7 +64,8 @@ impl Translator {
         }
     }
 
-    /// Adds `[broker.tls]` and returns it. Validation rejects it and the TLS addresses until the files exist.
+    /// Adds `[broker.tls]` and returns it. Validation rejects it and the TLS addresses until the
+    /// files exist.
     fn tls(&mut self, broker: &Element, verifies_clients: bool) -> String {
         let source = broker.first("sslContext/sslContext").unwrap_or(broker);
         let (certificate, ca) = (
@@ -71,7 +74,8 @@ impl Translator {
         );
         let mut lines = format!("certificate = {}", quote(&certificate.to_string_lossy()));
         if !certificate.exists() {
-            // `keytool` reads both JKS and PKCS#12, including the old ciphers that OpenSSL 3 refuses.
+            // `keytool` reads both JKS and PKCS#12, including the old ciphers that OpenSSL 3
+            // refuses.
             let (store, pem) = (
                 self.store_path(source, "keyStore"),
                 shell_word(&certificate),
@@ -97,7 +101,8 @@ impl Translator {
         table
     }
 
-    /// Returns the path of a key store or trust store for use in a shell, or a placeholder if the file does not give it.
+    /// Returns the path of a key store or trust store for use in a shell, or a placeholder if the
+    /// file does not give it.
     fn store_path(&self, context: &Element, attribute: &str) -> String {
         match context
             .peek(attribute)
@@ -286,7 +291,8 @@ impl Translator {
                     let advice = "if one of these addresses is this broker's, delete its bridge, which would repeat messages";
                     self.change(connector, "uri", advice);
                 }
-                // Two bridges would deliver a virtual topic's message twice, if one has the topics and one the queues.
+                // Two bridges would deliver a virtual topic's message twice, if one has the topics
+                // and one the queues.
                 if let Some(earlier) = bridges.iter_mut().find(|it| it.url == url) {
                     if !earlier.keys.merge(&keys) {
                         let advice = format!(
@@ -318,7 +324,8 @@ impl Translator {
         } in bridges
         {
             let table = self.new_table("bridges", &name);
-            // Names only keep messages and demand from returning, which they cannot do after a single hop.
+            // Names only keep messages and demand from returning, which they cannot do after a
+            // single hop.
             if keys.max_hops > 1 && !url.starts_with("discovery:") {
                 let advice = format!(
                     "if {url} has bridges of its own, rename `[{table}]` to its `brokerName`"
@@ -429,7 +436,8 @@ impl Translator {
             dynamic.clear();
         }
         let mut excluded = self.destinations(connector, "excludedDestinations");
-        // Without the patterns that cancel each other, a connector for queues can be merged with one for topics.
+        // Without the patterns that cancel each other, a connector for queues can be merged with
+        // one for topics.
         dynamic.retain(|it| {
             !excluded
                 .iter()
@@ -490,7 +498,8 @@ struct BridgeKeys {
 }
 
 impl BridgeKeys {
-    /// Adds the destinations of another connector to the same broker. Returns whether one bridge does what both did.
+    /// Adds the destinations of another connector to the same broker. Returns whether one bridge
+    /// does what both did.
     fn merge(&mut self, other: &Self) -> bool {
         let restricts = |a: &Self, b: &Self| {
             a.excluded

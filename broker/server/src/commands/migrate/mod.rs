@@ -1,7 +1,8 @@
-//! The `corriere migrate` command, which translates an `activemq.xml`. Its `--drain` option is in [`drain`].
+//! The `corriere migrate` command, which translates an `activemq.xml`. Its `--drain` option is in
+//! [`drain`].
 //!
-//! The modules named after parts of that file read what they can translate. `unread` then judges everything else,
-//! so nothing is ignored by accident.
+//! The modules named after parts of that file read what they can translate. `unread` then judges
+//! everything else, so nothing is ignored by accident.
 
 mod broker;
 mod connectors;
@@ -32,14 +33,16 @@ const USERS_FILE: &str = "users.toml";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// ActiveMQ's configuration file. The translation goes to standard output, and the report to standard error.
+    /// ActiveMQ's configuration file. The translation goes to standard output, and the report to
+    /// standard error.
     #[arg(
         value_name = "activemq.xml",
         required_unless_present = "drain",
         conflicts_with = "drain"
     )]
     file: Option<PathBuf>,
-    /// Value of a `${NAME}` placeholder; may be repeated. Overrides the properties files and the environment.
+    /// Value of a `${NAME}` placeholder; may be repeated. Overrides the properties files and the
+    /// environment.
     #[arg(short = 'D', value_name = "NAME=VALUE", conflicts_with = "drain")]
     define: Vec<String>,
     /// Directory for the users file, passwords and certificates that the configuration refers to.

@@ -1,7 +1,7 @@
 //! The configuration that is being written.
 //!
-//! The translation does not repeat the broker's rules for valid settings. It asks the validator of `corriere check`,
-//! and turns each setting that the validator rejects into a comment.
+//! The translation does not repeat the broker's rules for valid settings. It asks the validator of
+//! `corriere check`, and turns each setting that the validator rejects into a comment.
 
 use anyhow::{Result, ensure};
 use corriere::Application;
@@ -22,8 +22,8 @@ pub(super) struct Setting {
     pub(super) is_rejected: bool,
 }
 
-/// Rejects settings until the rest is valid, and returns their indexes with the reasons. A setting must come after
-/// those that it needs.
+/// Rejects settings until the rest is valid, and returns their indexes with the reasons. A setting
+/// must come after those that it needs.
 pub(super) fn reject_invalid(settings: &mut [Setting]) -> Result<Vec<(usize, String)>> {
     let mut rejected = Vec::new();
     while let Err(mut reason) = check(&render(settings)) {

@@ -1,7 +1,8 @@
 //! Authorization.
 //!
-//! ActiveMQ combines all entries that match a destination, whereas Corriere applies the most specific rule. Each rule
-//! therefore gets the groups of all entries that cover it, and each overlap of entries gets a rule of its own.
+//! ActiveMQ combines all entries that match a destination, whereas Corriere applies the most
+//! specific rule. Each rule therefore gets the groups of all entries that cover it, and each
+//! overlap of entries gets a rule of its own.
 
 use std::collections::BTreeSet;
 
@@ -60,7 +61,8 @@ impl Translator {
             .map(|map| self.authorization_entries(map))
             .unwrap_or_default();
 
-        // These names have built-in rights in Corriere, which their members must not gain by accident.
+        // These names have built-in rights in Corriere, which their members must not gain by
+        // accident.
         let admins_have_everything = everything().iter().all(|pattern| {
             let Grants { read, write, admin } = combined(&entries, pattern);
             [read, write, admin]

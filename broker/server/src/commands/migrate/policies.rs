@@ -1,4 +1,5 @@
-//! Destination policies. Like Corriere, ActiveMQ applies one entry to a destination and inherits nothing from others.
+//! Destination policies. Like Corriere, ActiveMQ applies one entry to a destination and inherits
+//! nothing from others.
 
 use corriere_core::DestinationPattern;
 
@@ -109,7 +110,8 @@ impl Translator {
             && limit >= 0
             && is_topic
         {
-            // Both brokers count beyond the prefetch, which is much smaller here for STOMP and MQTT.
+            // Both brokers count beyond the prefetch, which is much smaller here for STOMP and
+            // MQTT.
             let total = limit.saturating_add(prefetch.unwrap_or(TOPIC_PREFETCH));
             self.set(strategy, &table, format!("pending_limit = {total}"));
             self.note(

@@ -40,7 +40,8 @@ impl Translator {
         }
     }
 
-    /// Returns the path of a Spring resource. ActiveMQ has its configuration directory on the class path.
+    /// Returns the path of a Spring resource. ActiveMQ has its configuration directory on the class
+    /// path.
     pub(super) fn locate(&self, location: &str) -> Result<PathBuf> {
         let base = self
             .source_directory

@@ -16,7 +16,8 @@ use super::xml::Element;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Severity {
-    /// Clients or their messages would be treated differently than by ActiveMQ, so the user must decide.
+    /// Clients or their messages would be treated differently than by ActiveMQ, so the user must
+    /// decide.
     Change,
     /// The difference loses no message and gives nobody more access.
     Note,
@@ -151,7 +152,8 @@ impl Translator {
         table
     }
 
-    /// Moves the `password` attribute to a private file, and returns a placeholder for use in a URL.
+    /// Moves the `password` attribute to a private file, and returns a placeholder for use in a
+    /// URL.
     pub(super) fn password_placeholder(
         &mut self,
         element: &Element,
@@ -177,7 +179,8 @@ impl Translator {
         Some(placeholder)
     }
 
-    /// Returns the value of an attribute. Reports it and returns `None` if a placeholder cannot be resolved.
+    /// Returns the value of an attribute. Reports it and returns `None` if a placeholder cannot be
+    /// resolved.
     pub(super) fn text(&mut self, element: &Element, name: &str) -> Option<String> {
         match self.resolve(&element.attribute(name)?.value, &[]) {
             Ok(value) => Some(value),
@@ -274,7 +277,8 @@ impl Translator {
         patterns
     }
 
-    /// Returns the destinations of the `<queue>` and `<topic>` elements in the children called `list`.
+    /// Returns the destinations of the `<queue>` and `<topic>` elements in the children called
+    /// `list`.
     pub(super) fn destinations(&mut self, parent: &Element, list: &str) -> Vec<DestinationPattern> {
         let mut destinations = Vec::new();
         for element in parent.all(&format!("{list}/queue|topic")) {

@@ -1,5 +1,5 @@
-//! What to say about the elements and attributes that the translation has not read. Anything that is not listed here
-//! counts as a change.
+//! What to say about the elements and attributes that the translation has not read. Anything that
+//! is not listed here counts as a change.
 
 use super::translator::Translator;
 use super::xml::Element;
@@ -121,7 +121,8 @@ const ELEMENTS: &[(&str, Verdict)] = &[
     ),
 ];
 
-/// Element names or `*`, attributes, and their verdict. `name=value` matches only that value. The first match applies.
+/// Element names or `*`, attributes, and their verdict. `name=value` matches only that value. The
+/// first match applies.
 const ATTRIBUTES: &[(&str, &str, Verdict)] = &[
     (
         "*",
@@ -310,7 +311,8 @@ const ATTRIBUTES: &[(&str, &str, Verdict)] = &[
 ];
 
 impl Translator {
-    /// Reports the unread attributes and children of `element`. Values can be secrets, so only names are reported.
+    /// Reports the unread attributes and children of `element`. Values can be secrets, so only
+    /// names are reported.
     pub(super) fn report_unread(&mut self, element: &Element) {
         for attribute in element.attributes.iter().filter(|it| !it.is_read.get()) {
             let value = self
@@ -348,7 +350,8 @@ impl Translator {
     }
 }
 
-/// Returns the first plugin that has not been read and that may restrict access. Call it after reading the plugins.
+/// Returns the first plugin that has not been read and that may restrict access. Call it after
+/// reading the plugins.
 pub(super) fn unknown_plugin(broker: &Element) -> Option<&Element> {
     // Spring can also set these by reference, or as a property.
     for name in ["plugins", "messageAuthorizationPolicy"] {

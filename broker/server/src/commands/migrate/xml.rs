@@ -53,7 +53,8 @@ impl Element {
         Some(attribute)
     }
 
-    /// Returns the first element at a path such as `plugins/authorizationPlugin`, and marks the path as read.
+    /// Returns the first element at a path such as `plugins/authorizationPlugin`, and marks the
+    /// path as read.
     pub(super) fn first(&self, path: &str) -> Option<&Self> {
         let mut element = self;
         for name in path.split('/') {
@@ -63,7 +64,8 @@ impl Element {
         Some(element)
     }
 
-    /// Returns all elements at a path, and marks them as read. A step such as `queue|topic` has alternatives.
+    /// Returns all elements at a path, and marks them as read. A step such as `queue|topic` has
+    /// alternatives.
     pub(super) fn all(&self, path: &str) -> Vec<&Self> {
         let mut elements = vec![self];
         for names in path.split('/') {
@@ -89,7 +91,8 @@ impl Element {
         }
     }
 
-    /// Adds a child. Spring's `<property name="a" value="b"/>` means the same as `a="b"`, and becomes that.
+    /// Adds a child. Spring's `<property name="a" value="b"/>` means the same as `a="b"`, and
+    /// becomes that.
     fn push(&mut self, child: Self) {
         if child.name == "property"
             && let Some(name) = child.peek("name")

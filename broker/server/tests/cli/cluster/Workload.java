@@ -20,9 +20,9 @@ import org.apache.activemq.transport.DefaultTransportListener;
 /**
  * Producers and consumers on ActiveMQ's client, which report what they see to the history checker.
  *
- * <p>Usage: {@code java Workload.java URL}. Each number on standard input permits that many sends or transactions. At
- * the end of the input, the program drains its queues and exits. It prints these lines, in which an id is
- * {@code PRODUCER:NUMBER}:
+ * <p>Usage: {@code java Workload.java URL}. Each number on standard input permits that many sends
+ * or transactions. At the end of the input, the program drains its queues and exits. It prints
+ * these lines, in which an id is {@code PRODUCER:NUMBER}:
  *
  * <pre>
  * sent confirmed|failed|unknown QUEUE=ID...
@@ -106,7 +106,8 @@ public final class Workload {
 
     private static ActiveMQConnection connect() throws JMSException {
         ActiveMQConnectionFactory factory = new ActiveMQConnectionFactory(url);
-        // A message can be in flight during any number of faults, and a dead letter would look lost.
+        // A message can be in flight during any number of faults, and a dead letter would look
+        // lost.
         factory.getRedeliveryPolicy().setMaximumRedeliveries(-1);
         factory.getRedeliveryPolicy().setInitialRedeliveryDelay(0);
         factory.getRedeliveryPolicy().setRedeliveryDelay(0);
@@ -176,7 +177,8 @@ public final class Workload {
                     outcome = "confirmed";
                 }
             } catch (JMSException error) {
-                // The client also reports a rollback if the answer to a commit was lost. Only the text differs.
+                // The client also reports a rollback if the answer to a commit was lost. Only the
+                // text differs.
                 boolean isRolledBack =
                         error instanceof TransactionRolledBackException && !error.getMessage().contains("in doubt");
                 if (!mustRollBack && !isRolledBack) outcome = "unknown";
@@ -186,8 +188,8 @@ public final class Workload {
     }
 
     /**
-     * The only consumer of a queue. It is a listener, because {@code receive} can return a message from the old
-     * connection after the client has discarded the prefetched messages before it.
+     * The only consumer of a queue. It is a listener, because {@code receive} can return a message
+     * from the old connection after the client has discarded the prefetched messages before it.
      */
     private static final class Consumer extends DefaultTransportListener implements MessageListener {
         private final ActiveMQConnection connection = connect();
@@ -199,8 +201,9 @@ public final class Workload {
         private final AtomicInteger changes = new AtomicInteger();
         private final List<String> batch = new ArrayList<>();
         /**
-         * The messages of the batches that a failover has interrupted. The client reports success for acks that it
-         * drops while it is disconnected, and it may hold a copy from each connection, so no ack of these is certain.
+         * The messages of the batches that a failover has interrupted. The client reports success
+         * for acks that it drops while it is disconnected, and it may hold a copy from each
+         * connection, so no ack of these is certain.
          */
         private final Set<String> interrupted = new HashSet<>();
         private int changesBeforeBatch;
@@ -210,8 +213,9 @@ public final class Workload {
             this.queue = queue;
             this.mode = mode;
             if (mode == Session.CLIENT_ACKNOWLEDGE) {
-                // This consumer sees every duplicate. The others keep the defaults, and reject the duplicates that
-                // they recognise, which the checker then finds in a dead-letter queue.
+                // This consumer sees every duplicate. The others keep the defaults, and reject the
+                // duplicates that they recognise, which the checker then finds in a dead-letter
+                // queue.
                 connection.setCheckForDuplicates(false);
                 connection.setSendAcksAsync(false);
             }
@@ -266,7 +270,8 @@ public final class Workload {
             try {
                 if (mode == Session.CLIENT_ACKNOWLEDGE) {
                     last.acknowledge();
-                    // The client drops acks even before it reports the lost connection. This request waits for both.
+                    // The client drops acks even before it reports the lost connection. This
+                    // request waits for both.
                     session.createProducer(null).close();
                 } else if (++batches % TRANSACTIONS_PER_ROLLBACK == 0) {
                     session.rollback();

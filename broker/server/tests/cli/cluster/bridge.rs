@@ -37,7 +37,8 @@ async fn send(brokers: &[String], numbers: Range<usize>) {
     _ = session.connection().close().await;
 }
 
-/// Returns the numbers in the next `count` messages. They are sorted, because a bridge may reorder after a failure.
+/// Returns the numbers in the next `count` messages. They are sorted, because a bridge may reorder
+/// after a failure.
 async fn receive(brokers: &[String], count: usize) -> Vec<usize> {
     let session = open_session(&failover(brokers), AcknowledgeMode::Client).await;
     let consumer = session
@@ -85,7 +86,8 @@ fn bridge_continues_on_the_next_leader_and_delivers_each_message_once() {
     run(send(&source, 0..1));
     assert_eq!(run(receive(&target, 1)), [0]);
 
-    // The paused broker confirms no transfer, so the next leader repeats those that wait in its socket.
+    // The paused broker confirms no transfer, so the next leader repeats those that wait in its
+    // socket.
     remote.signal(Signal::SIGSTOP);
     run(send(&source, 1..20));
     let leader = members.settle();

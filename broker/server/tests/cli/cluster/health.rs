@@ -1,4 +1,5 @@
-//! Faults that slow or stall replication while heartbeats arrive, and checks of what the probes say.
+//! Faults that slow or stall replication while heartbeats arrive, and checks of what the probes
+//! say.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
@@ -9,8 +10,8 @@ use super::workload::{confirm, send_bulk, wait_for, wait_until};
 use super::{get, get_from};
 use crate::support::corriere;
 
-/// How long a leader may stay ready while it applies none of its outstanding entries. No transfer in these tests
-/// takes that long.
+/// How long a leader may stay ready while it applies none of its outstanding entries. No transfer
+/// in these tests takes that long.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -74,8 +75,8 @@ fn gauges<const N: usize>(address: &str, names: [&str; N]) -> [Option<u64>; N] {
     })
 }
 
-/// Sends a message whose two copies occupy the leader's uplink for longer than a stall may last. The leader must
-/// stay ready throughout.
+/// Sends a message whose two copies occupy the leader's uplink for longer than a stall may last.
+/// The leader must stay ready throughout.
 pub(super) fn limit_bandwidth(members: &Members) {
     let namespaces = members.namespaces.as_ref().unwrap();
     (0..3).for_each(|index| namespaces.limit_uplink(index, "rate 4mbit burst 16kb latency 1s"));
@@ -98,7 +99,8 @@ pub(super) fn limit_bandwidth(members: &Members) {
     purge_bulk(members);
 }
 
-/// Drops the victim's packets above 1,400 bytes. If it leads, the message is confirmed only after it has given way.
+/// Drops the victim's packets above 1,400 bytes. If it leads, the message is confirmed only after
+/// it has given way.
 pub(super) fn limit_packet_size(members: &Members, victim: usize) {
     let namespaces = members.namespaces.as_ref().unwrap();
     // The filter silently drops what does not fit in its bucket.

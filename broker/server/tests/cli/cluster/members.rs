@@ -141,7 +141,8 @@ impl Members {
         }
     }
 
-    /// Gives the members other client ports from their next start on, and returns the previous ports.
+    /// Gives the members other client ports from their next start on, and returns the previous
+    /// ports.
     pub(super) fn hide_from_clients(&mut self) -> Vec<Ports> {
         let mut fresh = std::mem::take(&mut Self::new(self.ports.len(), None).ports);
         for (new, old) in fresh.iter_mut().zip(&self.ports) {
@@ -179,7 +180,8 @@ impl Members {
             &format!("127.0.0.1:{}", ports.admin),
         ]);
         command.arg(format!("--listen=mqtt://127.0.0.1:{}", ports.mqtt));
-        // Proton's blocking producer sends no heartbeats while it waits for the end of a long fault.
+        // Proton's blocking producer sends no heartbeats while it waits for the end of a long
+        // fault.
         command.arg(format!(
             "--listen={}?wireFormat.idleTimeout=0",
             self.amqp_url(index)
@@ -282,7 +284,8 @@ impl Members {
         )
     }
 
-    /// Repeats a command until its output contains `expected`, because an election can interrupt it.
+    /// Repeats a command until its output contains `expected`, because an election can interrupt
+    /// it.
     #[track_caller]
     pub(super) fn operate_until(&self, arguments: &str, expected: &str) {
         wait_until(arguments, || self.operate(arguments).1.contains(expected));

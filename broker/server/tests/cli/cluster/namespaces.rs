@@ -1,5 +1,6 @@
-//! Gives each member a network namespace. The test's own namespace routes between them, and can drop packets.
-//! The test also has a mount namespace, in which it gives each member a disk that can be filled.
+//! Gives each member a network namespace. The test's own namespace routes between them, and can
+//! drop packets. The test also has a mount namespace, in which it gives each member a disk that can
+//! be filled.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -30,7 +31,8 @@ fn succeeds(script: &str) -> bool {
 }
 
 impl Namespaces {
-    /// Runs the test `name` again in a new namespace, so that it does not change the host's network and mounts.
+    /// Runs the test `name` again in a new namespace, so that it does not change the host's network
+    /// and mounts.
     pub(super) fn isolate(name: &str, count: usize) -> Isolation {
         if std::env::var_os(INSIDE_VARIABLE).is_some() {
             return Isolation::Inside(Self::create(count));
@@ -108,7 +110,8 @@ impl Namespaces {
         )));
     }
 
-    /// Passes all packets that a member sends through a token bucket filter with the given options of `tc`.
+    /// Passes all packets that a member sends through a token bucket filter with the given options
+    /// of `tc`.
     pub(super) fn limit_uplink(&self, index: usize, options: &str) {
         assert!(succeeds(&format!(
             "nsenter -t {} -n tc qdisc add dev eth0 root tbf {options}",

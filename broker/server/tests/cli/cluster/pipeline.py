@@ -46,7 +46,8 @@ def numbers_to_send():
     numbers = itertools.count(1)
     for line in sys.stdin:
         yield from itertools.islice(numbers, int(line))
-    # The pipeline is empty once its newest message has left. If that stays in doubt, another message follows.
+    # The pipeline is empty once its newest message has left. If that stays in doubt, another
+    # message follows.
     for number in numbers:
         yield number
         for _ in range(200):

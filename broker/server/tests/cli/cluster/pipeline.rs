@@ -1,8 +1,10 @@
-//! A pipeline that shows whether transactions are atomic, and whether every client finds each new leader.
+//! A pipeline that shows whether transactions are atomic, and whether every client finds each new
+//! leader.
 //!
-//! An AMQP client sends to `pipeline.java`. From there a Java, a Rust and an AMQP client pass each message on to
-//! `pipeline.end`, each in a transaction that receives and sends. If only the send of a transaction takes effect, the
-//! checker finds the message stored twice. If only the acknowledgement does, the message is lost.
+//! An AMQP client sends to `pipeline.java`. From there a Java, a Rust and an AMQP client pass each
+//! message on to `pipeline.end`, each in a transaction that receives and sends. If only the send of
+//! a transaction takes effect, the checker finds the message stored twice. If only the
+//! acknowledgement does, the message is lost.
 
 use std::process::Command;
 

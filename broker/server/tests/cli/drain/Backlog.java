@@ -16,8 +16,8 @@ import org.apache.activemq.store.kahadb.KahaDBPersistenceAdapter;
 import org.apache.activemq.util.ByteSequence;
 
 /**
- * Runs ActiveMQ with KahaDB and the scheduler in the given directory. Prints its URL, and then executes one command per
- * line of standard input and confirms it with "done".
+ * Runs ActiveMQ with KahaDB and the scheduler in the given directory. Prints its URL, and then
+ * executes one command per line of standard input and confirms it with "done".
  */
 public final class Backlog {
     static final int BULK_MESSAGES = 3500;
@@ -66,7 +66,9 @@ public final class Backlog {
         Runtime.getRuntime().halt(0);
     }
 
-    /** Makes ActiveMQ keep messages that the drain has already copied, and denies access to a queue. */
+    /**
+     * Makes ActiveMQ keep messages that the drain has already copied, and denies access to a queue.
+     */
     static final class Faults extends BrokerPluginSupport {
         volatile boolean isSabotaging;
         volatile boolean isDenying;
@@ -346,7 +348,10 @@ public final class Backlog {
         }
     }
 
-    /** Schedules a message that ActiveMQ delivers after Corriere has stored it, just before the drain removes it. */
+    /**
+     * Schedules a message that ActiveMQ delivers after Corriere has stored it, just before the
+     * drain removes it.
+     */
     static void race() throws Exception {
         Connection connection = connect(factory, null);
         Session session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
@@ -357,7 +362,10 @@ public final class Backlog {
         faults.isRacing = true;
     }
 
-    /** Checks that ActiveMQ is empty, and that Corriere has each message once, unchanged and in order. */
+    /**
+     * Checks that ActiveMQ is empty, and that Corriere has each message once, unchanged and in
+     * order.
+     */
     static void verify(ActiveMQConnectionFactory corriere) throws Exception {
         for (var queue : broker.getRegionBroker().getDestinationMap().entrySet()) {
             if (queue.getKey().isQueue() && queue.getValue().getMessageStore().getMessageCount() > 0) {

@@ -90,7 +90,8 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
         Server::start(target.path(), ""),
     );
     activemq.execute("fill");
-    // ActiveMQ keeps a job and a subscription's batch that Corriere has stored, and then stalls in a queue's batch.
+    // ActiveMQ keeps a job and a subscription's batch that Corriere has stored, and then stalls in
+    // a queue's batch.
     activemq.execute("sabotage");
     let mut drain = server.command(&activemq.drain_arguments);
     let mut drain = drain
@@ -151,7 +152,8 @@ fn drain_moves_each_message_once_although_the_command_and_both_brokers_are_kille
     // The first pass finds nothing to move, but turns this message into a dead letter.
     activemq.execute("expire");
     server.run(&activemq.drain_arguments, 0);
-    // ActiveMQ delivers a job that Corriere already has. The delivery leaves ActiveMQ, but only the job remains.
+    // ActiveMQ delivers a job that Corriere already has. The delivery leaves ActiveMQ, but only the
+    // job remains.
     activemq.execute("race");
     let report = server.run(&activemq.drain_arguments, 0);
     assert!(report.contains("queue://raced"), "{report}");

@@ -5,9 +5,11 @@ import org.apache.activemq.broker.BrokerFactory;
 import org.apache.activemq.broker.BrokerService;
 
 /**
- * Takes pairs of a directory with an activemq.xml and the URL of a Corriere broker. Starts ActiveMQ with each file,
- * runs the same scenarios against both brokers, and writes what it observes to activemq.txt and corriere.txt.
- * No scenario waits for something not to arrive: queues are browsed, and topics are read up to a marker.
+ * Takes pairs of a directory with an activemq.xml and the URL of a Corriere broker. Starts ActiveMQ
+ * with each file, runs the same scenarios against both brokers, and writes what it observes to
+ * activemq.txt and corriere.txt.
+ * No scenario waits for something not to arrive: queues are browsed, and topics are read up to a
+ * marker.
  */
 public class Scenarios {
     private static final long TIMEOUT_MILLIS = 60_000;

@@ -44,7 +44,8 @@ fn every_packaged_configuration_is_translated() {
     Migration::run(tempdir().unwrap().path(), MAIN).assert_changes(&[]);
 }
 
-/// Copies a configuration with its properties, so that it opens one free port on the loopback interface.
+/// Copies a configuration with its properties, so that it opens one free port on the loopback
+/// interface.
 fn copy_rebound(file: &Path, directory: &Path) {
     for neighbour in files_in(file.parent().unwrap()) {
         if neighbour
@@ -59,7 +60,8 @@ fn copy_rebound(file: &Path, directory: &Path) {
         ("0.0.0.0:61616", "127.0.0.1:0"),
         ("127.0.0.1:61616", "127.0.0.1:0"),
         ("createConnector=\"true\"", "createConnector=\"false\""),
-        // The security example needs Jetty and Jasypt's Spring support, which Debian's broker lacks.
+        // The security example needs Jetty and Jasypt's Spring support, which Debian's broker
+        // lacks.
         ("<import resource=\"jetty-demo.xml\"/>", ""),
         (
             "org.jasypt.spring4.properties.Encryptable",

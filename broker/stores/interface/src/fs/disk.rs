@@ -10,8 +10,8 @@ use super::latency::FSYNC_LATENCY;
 use super::platform::{self, PathCheck};
 use super::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
 
-/// A [`FileSystem`] backed by the operating system. On Unix, only their owner can access the files and directories
-/// that it creates. On Windows, they inherit the permissions of their parent.
+/// A [`FileSystem`] backed by the operating system. On Unix, only their owner can access the files
+/// and directories that it creates. On Windows, they inherit the permissions of their parent.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Disk;
 
@@ -155,7 +155,8 @@ impl Drop for DiskLock {
 fn open_locked(path: &Path, options: &mut OpenOptions) -> Result<File, LockError> {
     match platform::open_locked(path, options) {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-            // A mandatory lock, as on SMB, hides the text. A standby must still learn that the lock is held.
+            // A mandatory lock, as on SMB, hides the text. A standby must still learn that the lock
+            // is held.
             let holder = fs::read_to_string(path).unwrap_or_else(|_| "another process".to_owned());
             Err(LockError::Held { holder })
         }
@@ -190,8 +191,8 @@ fn non_directory_error(path: &Path) -> Option<io::Error> {
     (!ancestor.is_dir()).then(|| io::Error::new(io::ErrorKind::NotADirectory, message))
 }
 
-/// Returns an error if `path` exists but is not a regular file, because opening a special file such as a pipe
-/// could block forever.
+/// Returns an error if `path` exists but is not a regular file, because opening a special file such
+/// as a pipe could block forever.
 fn check_is_file(path: &Path) -> io::Result<()> {
     let Ok(metadata) = fs::metadata(path) else {
         return Ok(());

@@ -27,7 +27,8 @@ impl Latency {
             .fetch_add(duration.as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// Returns each bucket's upper bound in seconds, and the number of durations between the previous bound and it.
+    /// Returns each bucket's upper bound in seconds, and the number of durations between the
+    /// previous bound and it.
     pub fn buckets(&self) -> impl Iterator<Item = (f64, u64)> {
         BOUNDS.into_iter().zip(
             self.counts

@@ -1,5 +1,5 @@
-//! The file system abstraction used by the store, and its real implementation. `corriere-broker-simulation` has a
-//! simulated one for crash tests.
+//! The file system abstraction used by the store, and its real implementation.
+//! `corriere-broker-simulation` has a simulated one for crash tests.
 
 mod disk;
 mod latency;
@@ -17,15 +17,15 @@ pub use latency::{FSYNC_LATENCY, Latency};
 
 /// File and directory operations.
 ///
-/// [`DataFile::sync_data`] makes file contents durable, and [`FileSystem::sync_directory`] makes directory
-/// entries durable. A power failure may lose any subset of the unsynced changes, regardless of the order in
-/// which they were made.
+/// [`DataFile::sync_data`] makes file contents durable, and [`FileSystem::sync_directory`] makes
+/// directory entries durable. A power failure may lose any subset of the unsynced changes,
+/// regardless of the order in which they were made.
 pub trait FileSystem: Debug + Send + Sync {
     /// Durably creates a directory and its missing parents. Does nothing if the directory exists.
     ///
     /// # Errors
-    /// Returns [`io::ErrorKind::NotADirectory`] if a path component is not a directory, or the underlying I/O
-    /// error.
+    /// Returns [`io::ErrorKind::NotADirectory`] if a path component is not a directory, or the
+    /// underlying I/O error.
     fn create_directory(&self, path: &Path) -> io::Result<()>;
 
     /// Lists the regular files in a directory, sorted by name.
@@ -34,7 +34,8 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Returns the underlying I/O error.
     fn list(&self, directory: &Path) -> io::Result<Vec<FileEntry>>;
 
-    /// Lists the entries that are not regular files, such as directories, links and pipes, sorted by name.
+    /// Lists the entries that are not regular files, such as directories, links and pipes, sorted
+    /// by name.
     ///
     /// # Errors
     /// Returns the underlying I/O error.
@@ -70,8 +71,9 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Returns the underlying I/O error.
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
 
-    /// Locks the file at `path`, creating the file if necessary. Writes `holder`, a description of the lock's
-    /// owner, to the file. The lock is released when the returned guard is dropped or the process exits.
+    /// Locks the file at `path`, creating the file if necessary. Writes `holder`, a description of
+    /// the lock's owner, to the file. The lock is released when the returned guard is dropped or
+    /// the process exits.
     ///
     /// # Errors
     /// Returns [`LockError::Held`] if the file is already locked.
@@ -83,11 +85,13 @@ pub trait FileSystem: Debug + Send + Sync {
     /// See [`FileSystem::lock`].
     fn lock_read_only(&self, path: &Path) -> Result<Box<dyn Lock>, LockError>;
 
-    /// Locks a directory itself, so that deleting a file in it does not release the lock. Returns `None` if the
-    /// file system cannot lock directories. On NFS, the lock excludes only the processes of this machine.
+    /// Locks a directory itself, so that deleting a file in it does not release the lock. Returns
+    /// `None` if the file system cannot lock directories. On NFS, the lock excludes only the
+    /// processes of this machine.
     ///
     /// # Errors
-    /// Returns [`io::ErrorKind::WouldBlock`] if the directory is already locked, or the underlying I/O error.
+    /// Returns [`io::ErrorKind::WouldBlock`] if the directory is already locked, or the underlying
+    /// I/O error.
     fn lock_directory(&self, directory: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 }
 
@@ -97,7 +101,8 @@ pub trait Lock: Debug + Send + Sync {}
 /// Several locks, which are released in order.
 impl Lock for Vec<Box<dyn Lock>> {}
 
-/// An open file. Every read and write takes an explicit offset, so multiple threads can share the file.
+/// An open file. Every read and write takes an explicit offset, so multiple threads can share the
+/// file.
 pub trait DataFile: Debug + Send + Sync {
     /// Returns the file length in bytes.
     ///
@@ -122,11 +127,12 @@ pub trait DataFile: Debug + Send + Sync {
     /// Fills `buffer` with the bytes at `offset`.
     ///
     /// # Errors
-    /// Returns [`io::ErrorKind::UnexpectedEof`] if the file is too short, or the underlying I/O error.
+    /// Returns [`io::ErrorKind::UnexpectedEof`] if the file is too short, or the underlying I/O
+    /// error.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Like [`DataFile::read_exact_at`], but reads the medium instead of the operating system's cache where that is
-    /// possible. The cache keeps its copy.
+    /// Like [`DataFile::read_exact_at`], but reads the medium instead of the operating system's
+    /// cache where that is possible. The cache keeps its copy.
     ///
     /// # Errors
     /// See [`DataFile::read_exact_at`].
@@ -143,8 +149,8 @@ pub trait DataFile: Debug + Send + Sync {
     /// Makes the file's contents and length durable (`fdatasync`).
     ///
     /// # Errors
-    /// Returns the underlying I/O error. After an error, any write since the last successful sync may or may
-    /// not be durable.
+    /// Returns the underlying I/O error. After an error, any write since the last successful sync
+    /// may or may not be durable.
     fn sync_data(&self) -> io::Result<()>;
 
     /// Returns `true` if `path` still refers to this file.
@@ -153,10 +159,12 @@ pub trait DataFile: Debug + Send + Sync {
     /// Returns the underlying I/O error. A missing path is not an error.
     fn is_at(&self, path: &Path) -> io::Result<bool>;
 
-    /// Locks the file through this handle. Windows and SMB deny all other handles access to a locked file.
+    /// Locks the file through this handle. Windows and SMB deny all other handles access to a
+    /// locked file.
     ///
     /// # Errors
-    /// Returns [`io::ErrorKind::WouldBlock`] if the file is already locked, or the underlying I/O error.
+    /// Returns [`io::ErrorKind::WouldBlock`] if the file is already locked, or the underlying I/O
+    /// error.
     fn try_lock(self: Arc<Self>) -> io::Result<Box<dyn Lock>>;
 }
 
@@ -219,8 +227,8 @@ impl FileId {
     }
 }
 
-/// Returns `true` if `error` indicates a full disk or an exceeded quota. The caller can recover from such an
-/// error if the failed operation wrote no data.
+/// Returns `true` if `error` indicates a full disk or an exceeded quota. The caller can recover
+/// from such an error if the failed operation wrote no data.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -228,16 +236,16 @@ pub fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Returns `true` if `error` indicates too many open files in the process or system. In that case, the failed
-/// operation had no effect and can be retried.
+/// Returns `true` if `error` indicates too many open files in the process or system. In that case,
+/// the failed operation had no effect and can be retried.
 pub fn is_out_of_handles(error: &io::Error) -> bool {
     // `EMFILE` and `ENFILE` have no `ErrorKind`. Windows has no comparable limit.
     cfg!(unix) && matches!(error.raw_os_error(), Some(23 | 24))
 }
 
-/// Reads a byte range of `file` and writes it back unchanged, so that the next fsync flushes the range. This
-/// is needed after a failed fsync, because the kernel marks pages as clean even though they never reached the
-/// disk.
+/// Reads a byte range of `file` and writes it back unchanged, so that the next fsync flushes the
+/// range. This is needed after a failed fsync, because the kernel marks pages as clean even though
+/// they never reached the disk.
 pub fn rewrite(file: &dyn DataFile, range: std::ops::Range<u64>) -> io::Result<()> {
     const CHUNK_BYTES: u64 = 1024 * 1024;
     let mut offset = range.start;
@@ -251,11 +259,11 @@ pub fn rewrite(file: &dyn DataFile, range: std::ops::Range<u64>) -> io::Result<(
     Ok(())
 }
 
-/// Preallocates a byte range of `file` by writing zeros, so that later writes to the range succeed even if
-/// the disk is full.
+/// Preallocates a byte range of `file` by writing zeros, so that later writes to the range succeed
+/// even if the disk is full.
 pub fn fill_with_zeros(file: &dyn DataFile, from: u64, to: u64) -> io::Result<()> {
-    // Large writes create large page cache folios, and ext4 walks every block of a folio on each write and
-    // fsync. With 1 MiB chunks, a single producer was 25% slower.
+    // Large writes create large page cache folios, and ext4 walks every block of a folio on each
+    // write and fsync. With 1 MiB chunks, a single producer was 25% slower.
     const CHUNK_BYTES: u64 = 16 * 1024;
     let zeros = vec![0; CHUNK_BYTES.min(to.saturating_sub(from)) as usize];
     let mut offset = from;

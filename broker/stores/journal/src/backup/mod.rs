@@ -1,7 +1,7 @@
 //! Online backups of a journal.
 //!
-//! A backup is the [`Export`] that a replica's snapshot also consists of, as one stream of bytes. See
-//! `docs/journal-format.md` for its layout.
+//! A backup is the [`Export`] that a replica's snapshot also consists of, as one stream of bytes.
+//! See `docs/journal-format.md` for its layout.
 
 pub(crate) mod reader;
 mod verifier;
@@ -31,11 +31,12 @@ use crate::segments::Segments;
 const MAGIC: &[u8; 16] = b"corriere backup\n";
 const ATTEMPTS_PATH: &str = "attempts";
 const CHUNK_BYTES: usize = 256 << 10;
-/// The number of segments whose end may be left out: the one with the checkpoint's tail, and the next one. The limit
-/// keeps a small file from filling a disk with zeros.
+/// The number of segments whose end may be left out: the one with the checkpoint's tail, and the
+/// next one. The limit keeps a small file from filling a disk with zeros.
 const MAX_PADDED_SEGMENTS: usize = 2;
 
-/// A backup that is being read from a running journal. It ends with an error at a damaged live record.
+/// A backup that is being read from a running journal. It ends with an error at a damaged live
+/// record.
 ///
 /// The journal reclaims no file until this value is dropped.
 #[derive(Debug)]
@@ -135,7 +136,8 @@ impl JournalBackup {
                 let rest = range.start + chunk.len() as u64..range.end;
                 (Bytes::from(chunk), Part::File(path, rest, base))
             }
-            // The next owner of the directory may have replaced or reused the files while they were read.
+            // The next owner of the directory may have replaced or reused the files while they were
+            // read.
             Part::Checksum if self.dir_lock.is_released() => {
                 return Err(io::Error::other(StoreError::Closed));
             }

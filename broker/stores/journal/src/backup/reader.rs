@@ -29,7 +29,8 @@ pub(crate) struct Entry {
     pub(crate) is_segment: bool,
 }
 
-/// Call [`Reader::read_contents`] after each [`Reader::next_entry`]. Nothing is verified until that returns `None`.
+/// Call [`Reader::read_contents`] after each [`Reader::next_entry`]. Nothing is verified until that
+/// returns `None`.
 pub(crate) struct Reader<R> {
     input: R,
     checksum: u32,

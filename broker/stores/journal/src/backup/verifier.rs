@@ -1,4 +1,5 @@
-//! Verifies the live records of a backup while its segments are copied, so that a backup that completes can be restored.
+//! Verifies the live records of a backup while its segments are copied, so that a backup that
+//! completes can be restored.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,7 +50,8 @@ impl Verifier {
         }
     }
 
-    /// Verifies the records that begin before the end of `chunk`, which is the journal from `start` on.
+    /// Verifies the records that begin before the end of `chunk`, which is the journal from `start`
+    /// on.
     pub(super) fn verify(&mut self, start: Lsn, chunk: &[u8]) -> Result<(), StoreError> {
         let end = Lsn(start.0 + chunk.len() as u64);
         while let Some((key, page)) = self
@@ -71,7 +73,8 @@ impl Verifier {
             if matches!(copied, Some(Ok(_))) && reference.large.is_none() {
                 continue;
             }
-            // This covers a record that extends beyond the chunk and a large file, and it locates the damage.
+            // This covers a record that extends beyond the chunk and a large file, and it locates
+            // the damage.
             read_message(&self.segments, stored, &reference)?;
             if let Some(Err(reason)) = copied {
                 let location = format!("message {} at {}", stored.0, reference.lsn);

@@ -7,8 +7,8 @@ use redb::StorageBackend;
 
 use super::extent::Extent;
 
-/// A redb storage backend for the checkpoint file. It does not lock the file, because the store already locks
-/// the whole data directory.
+/// A redb storage backend for the checkpoint file. It does not lock the file, because the store
+/// already locks the whole data directory.
 #[derive(Debug)]
 pub(super) struct Backend(pub(super) Arc<Extent>);
 

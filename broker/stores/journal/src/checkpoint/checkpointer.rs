@@ -29,18 +29,19 @@ pub(crate) struct Checkpointer {
     pub(crate) reserve: Arc<CheckpointReserve>,
     pub(crate) status: Arc<Status>,
     pub(crate) archive: Option<PathBuf>,
-    /// The IDs of removed large messages. Their files are deleted once the next checkpoint is durable.
+    /// The IDs of removed large messages. Their files are deleted once the next checkpoint is
+    /// durable.
     pub(crate) dead_large: Vec<StoredId>,
     /// Each [`Export`](crate::replica::Export) holds a clone.
     pub(crate) exports: Arc<()>,
 }
 
 impl Checkpointer {
-    /// Writes a checkpoint containing the index changes made since the previous checkpoint, then reclaims
-    /// obsolete files.
+    /// Writes a checkpoint containing the index changes made since the previous checkpoint, then
+    /// reclaims obsolete files.
     ///
-    /// `sync_journal` must make the journal durable up to the given LSN. If writing the checkpoint fails,
-    /// `on_error` converts the I/O error into the returned error.
+    /// `sync_journal` must make the journal durable up to the given LSN. If writing the checkpoint
+    /// fails, `on_error` converts the I/O error into the returned error.
     pub(crate) fn checkpoint(
         &mut self,
         sync_journal: impl FnOnce(Lsn) -> Result<(), StoreError>,
@@ -89,8 +90,9 @@ impl Checkpointer {
 
     /// Shrinks the checkpoint file if it has more preallocated space than it needs.
     ///
-    /// The required space is normally estimated. An overestimate can block sends needlessly on a nearly full
-    /// disk. In that case, this method first measures the database and corrects the estimate.
+    /// The required space is normally estimated. An overestimate can block sends needlessly on a
+    /// nearly full disk. In that case, this method first measures the database and corrects the
+    /// estimate.
     fn adjust_reserve(&mut self, size: SizeEstimate) -> io::Result<()> {
         let reserve_is_short = self.status.full().is_some() && !self.reserve.has_space();
         if reserve_is_short && self.segments.has_space() && !self.reserve.is_measured() {
@@ -104,8 +106,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Recycles the journal segments that had no live records when the checkpoint was taken. Also deletes the
-    /// files of large messages that have been removed.
+    /// Recycles the journal segments that had no live records when the checkpoint was taken. Also
+    /// deletes the files of large messages that have been removed.
     pub(crate) fn reclaim(&mut self, dead_segments: &[Lsn]) {
         if Arc::strong_count(&self.exports) > 1 {
             return;
@@ -137,9 +139,9 @@ impl Checkpointer {
 
 /// Writes a checkpoint, with retries if the disk is full.
 ///
-/// The first retry reopens the database so that redb can use the space preallocated in its file. The second
-/// first releases the pages of the previous checkpoint. Each further retry first deletes a spare journal segment to
-/// free disk space. At least `min_spares` spare segments are kept.
+/// The first retry reopens the database so that redb can use the space preallocated in its file.
+/// The second first releases the pages of the previous checkpoint. Each further retry first deletes
+/// a spare journal segment to free disk space. At least `min_spares` spare segments are kept.
 pub(crate) fn write_checkpoint(
     checkpoint: &mut Checkpoint,
     segments: &Segments,

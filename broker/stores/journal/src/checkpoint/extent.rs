@@ -1,5 +1,5 @@
-//! A wrapper that preallocates disk space for the checkpoint file. The file can therefore be longer on disk
-//! than the length that the wrapper reports to redb.
+//! A wrapper that preallocates disk space for the checkpoint file. The file can therefore be longer
+//! on disk than the length that the wrapper reports to redb.
 
 use std::io;
 use std::sync::Arc;
@@ -13,19 +13,19 @@ pub(super) const PAGE_BYTES: u64 = 4_096;
 
 /// The checkpoint file, with a physical length on disk and a logical length reported to redb.
 ///
-/// The space between the two lengths is preallocated, so that the database can grow even if the disk is full.
-/// Reopening the database sets the logical length to the physical length.
+/// The space between the two lengths is preallocated, so that the database can grow even if the
+/// disk is full. Reopening the database sets the logical length to the physical length.
 #[derive(Debug)]
 pub(crate) struct Extent {
     file: Arc<dyn DataFile>,
-    /// Set if the store is dropped without being closed, which is treated as a crash. Once the flag is set,
-    /// all writes to the file fail.
+    /// Set if the store is dropped without being closed, which is treated as a crash. Once the flag
+    /// is set, all writes to the file fail.
     crashed: Arc<AtomicBool>,
-    /// Whether a write or fsync has failed. The failure must be remembered here because the kernel reports it
-    /// only once.
+    /// Whether a write or fsync has failed. The failure must be remembered here because the kernel
+    /// reports it only once.
     in_doubt: AtomicBool,
-    /// The file length on disk. Updates require the `logical_len` lock, but the journal writer reads the
-    /// value without locking.
+    /// The file length on disk. Updates require the `logical_len` lock, but the journal writer
+    /// reads the value without locking.
     physical_len: AtomicU64,
     /// The file length reported to redb, which can differ from the length on disk.
     logical_len: Mutex<u64>,
@@ -81,8 +81,8 @@ impl Extent {
         Ok(())
     }
 
-    /// Prepares for reopening the database. Sets the logical length to the physical length, so that redb can
-    /// use the preallocated space.
+    /// Prepares for reopening the database. Sets the logical length to the physical length, so that
+    /// redb can use the preallocated space.
     pub(super) fn reopen(&self) {
         *self.logical_len.lock() = self.physical_len();
         self.in_doubt.store(false, Ordering::Relaxed);
@@ -96,13 +96,14 @@ impl Extent {
         *self.logical_len.lock()
     }
 
-    /// Sets the file length reported to redb. The file on disk is extended only if the preallocated space is
-    /// too small, and is never truncated.
+    /// Sets the file length reported to redb. The file on disk is extended only if the preallocated
+    /// space is too small, and is never truncated.
     pub(super) fn set_logical_len(&self, bytes: u64) -> io::Result<()> {
         let mut logical_len = self.logical_len.lock();
         self.writable_file()?;
         if bytes > self.physical_len() {
-            // Write zeros instead of calling `set_len`: writes to a sparse file can fail on a full disk.
+            // Write zeros instead of calling `set_len`: writes to a sparse file can fail on a full
+            // disk.
             self.extend(bytes)?;
             self.physical_len.store(bytes, Ordering::Release);
         }

@@ -1,7 +1,7 @@
 //! The checkpoint: a snapshot of the index at one journal position, stored in a redb file.
 //!
-//! Checkpoints are incremental, and each is written in a single transaction. Journal records before the
-//! checkpoint are never replayed; they are read only to load messages.
+//! Checkpoints are incremental, and each is written in a single transaction. Journal records before
+//! the checkpoint are never replayed; they are read only to load messages.
 
 mod backend;
 pub(super) mod checkpointer;
@@ -37,7 +37,8 @@ use self::error::{io_error, is_corruption, unreadable};
 use super::format::lsn::Lsn;
 use super::index::{Changes, Snapshot};
 
-/// The size of redb's page cache. A small cache is enough because the checkpoint is read only at startup.
+/// The size of redb's page cache. A small cache is enough because the checkpoint is read only at
+/// startup.
 const CACHE_BYTES: usize = 6 << 20;
 
 /// The open checkpoint database.
@@ -48,10 +49,11 @@ pub(crate) struct Checkpoint {
     extent: Arc<Extent>,
     /// The redb database. A failed write sets this to `None` until the database is reopened.
     database: Option<Database>,
-    /// Index changes that have not been written to the file yet, each with its journal position. There is
-    /// more than one entry only after a failed write.
+    /// Index changes that have not been written to the file yet, each with its journal position.
+    /// There is more than one entry only after a failed write.
     unwritten: Vec<(Changes, CheckpointPosition)>,
-    /// The lock on the file, until the store takes it. Declared last, because `database` writes on drop.
+    /// The lock on the file, until the store takes it. Declared last, because `database` writes on
+    /// drop.
     pub(super) lock: Option<Box<dyn Lock>>,
 }
 
@@ -62,19 +64,19 @@ pub(crate) struct CheckpointPosition {
     pub(crate) epoch: u64,
     /// The LSN at which journal replay starts. The checkpoint already reflects all earlier records.
     pub(crate) tail: Lsn,
-    /// The LSN up to which the journal was known to be durable when the checkpoint was written. Never less
-    /// than `tail`.
+    /// The LSN up to which the journal was known to be durable when the checkpoint was written.
+    /// Never less than `tail`.
     pub(crate) durable: Lsn,
-    /// The least length of the segments that this epoch writes to, in bytes, or 0 if it is unknown. The next startup
-    /// may have another `max_file_length`.
+    /// The least length of the segments that this epoch writes to, in bytes, or 0 if it is unknown.
+    /// The next startup may have another `max_file_length`.
     pub(crate) segment_bytes: u64,
 }
 
 impl Checkpoint {
     /// Opens and locks the checkpoint file, and reads its contents.
     ///
-    /// `crashed` is a flag shared with the store. Once the flag is set, all writes to the file fail,
-    /// including the writes that redb makes on drop.
+    /// `crashed` is a flag shared with the store. Once the flag is set, all writes to the file
+    /// fail, including the writes that redb makes on drop.
     ///
     /// # Errors
     /// See [`CheckpointError`].
@@ -135,8 +137,8 @@ impl Checkpoint {
     /// Durably writes `changes`, together with any changes that earlier calls failed to write.
     ///
     /// # Errors
-    /// Returns the underlying I/O error. The changes are retained for [`Checkpoint::retry_write`] or the next
-    /// call.
+    /// Returns the underlying I/O error. The changes are retained for [`Checkpoint::retry_write`]
+    /// or the next call.
     pub(crate) fn write(
         &mut self,
         changes: Changes,
@@ -146,7 +148,8 @@ impl Checkpoint {
         self.retry_write()
     }
 
-    /// Tries again to write the index changes that earlier [`Checkpoint::write`] calls failed to write.
+    /// Tries again to write the index changes that earlier [`Checkpoint::write`] calls failed to
+    /// write.
     ///
     /// # Errors
     /// See [`Checkpoint::write`].
@@ -155,8 +158,9 @@ impl Checkpoint {
         self.mark_if_doubtful(written)
     }
 
-    /// Makes the pages of the previous checkpoint reusable. After a crash or a failed write, redb releases them only
-    /// in its next commit, which would therefore need space for three checkpoints.
+    /// Makes the pages of the previous checkpoint reusable. After a crash or a failed write, redb
+    /// releases them only in its next commit, which would therefore need space for three
+    /// checkpoints.
     ///
     /// # Errors
     /// Returns the underlying I/O error. Committed data is not affected.
@@ -166,7 +170,8 @@ impl Checkpoint {
             transaction
                 .commit()
                 .map_err(|error| io_error(error.into()))?;
-            // The commit may have shrunk the database. The next write reopens it at its full length.
+            // The commit may have shrunk the database. The next write reopens it at its full
+            // length.
             database.close().map_err(|error| io_error(error.into()))
         });
         self.mark_if_doubtful(released)
@@ -212,8 +217,8 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Creates a marker file after a failed write or fsync. The marker tells the next startup to rewrite the
-    /// checkpoint file, because some of its data may exist only in the page cache.
+    /// Creates a marker file after a failed write or fsync. The marker tells the next startup to
+    /// rewrite the checkpoint file, because some of its data may exist only in the page cache.
     fn mark_doubtful(&self) {
         let directory = self.path.parent().unwrap_or_else(|| Path::new("."));
         let created = self
@@ -229,8 +234,8 @@ impl Checkpoint {
         &self.extent
     }
 
-    /// Returns the total size, in bytes, of the database pages used by the message reference table. Requires
-    /// a full table scan.
+    /// Returns the total size, in bytes, of the database pages used by the message reference table.
+    /// Requires a full table scan.
     ///
     /// # Errors
     /// Returns the underlying I/O error.
@@ -280,7 +285,8 @@ impl Checkpoint {
     }
 }
 
-/// Takes the open database. redb is unusable after an error, so a failed operation drops it, and it is reopened here.
+/// Takes the open database. redb is unusable after an error, so a failed operation drops it, and it
+/// is reopened here.
 fn take_or_reopen(database: &mut Option<Database>, extent: &Arc<Extent>) -> io::Result<Database> {
     if let Some(database) = database.take() {
         return Ok(database);
@@ -297,8 +303,8 @@ fn doubtful_marker_path(path: &Path) -> PathBuf {
     path.with_extension("doubtful")
 }
 
-/// Rewrites and fsyncs the whole checkpoint file if an earlier fsync failed. Another fsync alone would not be
-/// enough, because the kernel marks unwritten pages as clean after a failure.
+/// Rewrites and fsyncs the whole checkpoint file if an earlier fsync failed. Another fsync alone
+/// would not be enough, because the kernel marks unwritten pages as clean after a failure.
 fn make_durable(files: &dyn FileSystem, path: &Path) -> io::Result<()> {
     let marker = doubtful_marker_path(path);
     match files.open(&marker, OpenMode::Existing) {

@@ -13,7 +13,8 @@ const PAGE: usize = PAGE_BYTES as usize;
 const FLAGS_OFFSET: usize = 9;
 /// Where each of the two commits has the page number of its list of tables.
 const ROOT_OFFSETS: [usize; 2] = [72, 200];
-/// Where a table's definition has the page number of its root. The byte before it is 0 if the table is empty.
+/// Where a table's definition has the page number of its root. The byte before it is 0 if the table
+/// is empty.
 const TABLE_ROOT_OFFSET: usize = 10;
 const BRANCH: u8 = 2;
 /// The largest page in which a flipped bit is searched. The search takes quadratic time.
@@ -33,7 +34,8 @@ pub(super) struct Row {
 pub(super) struct RawFile<'a>(pub(super) &'a [u8]);
 
 impl RawFile<'_> {
-    /// Returns the rows of the last commit in the order of the tree. `None` stands for any number of unreadable rows.
+    /// Returns the rows of the last commit in the order of the tree. `None` stands for any number
+    /// of unreadable rows.
     pub(super) fn rows(&self, table: Table) -> Vec<Option<Row>> {
         let Some(definition) = self.definition(table) else {
             return vec![None];
@@ -50,7 +52,8 @@ impl RawFile<'_> {
             };
             match page {
                 Some(page) if page[0] == BRANCH => {
-                    // A header of 8 bytes and a checksum of 16 bytes for each child precede the page numbers.
+                    // A header of 8 bytes and a checksum of 16 bytes for each child precede the
+                    // page numbers.
                     let children = count(page) + 1;
                     pending.extend(
                         (0..children)
@@ -65,7 +68,8 @@ impl RawFile<'_> {
         rows
     }
 
-    /// Returns the rows of every page, including free pages, whose rows may have been changed or deleted since.
+    /// Returns the rows of every page, including free pages, whose rows may have been changed or
+    /// deleted since.
     pub(super) fn strays(&self, table: Table) -> impl Iterator<Item = Row> {
         (PAGE..self.0.len()).step_by(PAGE).flat_map(move |start| {
             let page = &self.0[start..];
@@ -102,7 +106,8 @@ fn count(page: &[u8]) -> usize {
         .map_or(0, |count| u16::from_le_bytes(*count).into())
 }
 
-/// Returns a key and its value. A leaf has the end of each key, the end of each value, the keys and the values.
+/// Returns a key and its value. A leaf has the end of each key, the end of each value, the keys and
+/// the values.
 fn entry(leaf: &[u8], index: usize) -> Option<(&[u8], &[u8])> {
     let count = count(leaf);
     let end = |field: usize| {

@@ -17,7 +17,8 @@ use crate::index::Snapshot;
 #[derive(Debug, Default)]
 pub(crate) struct Remains {
     pub(crate) snapshot: Snapshot,
-    /// `None` if the position is lost. The snapshot then has no messages, and the whole journal must be replayed.
+    /// `None` if the position is lost. The snapshot then has no messages, and the whole journal
+    /// must be replayed.
     pub(crate) position: Option<CheckpointPosition>,
     /// The ids of the messages that the snapshot may lack.
     pub(crate) doubtful: Vec<RangeInclusive<StoredId>>,
@@ -92,7 +93,8 @@ impl Remains {
         for gap in &gaps {
             self.report_gap(table, gap);
         }
-        // The journal may no longer have these, and a backlog is of no use without its subscription or session.
+        // The journal may no longer have these, and a backlog is of no use without its subscription
+        // or session.
         if !gaps.is_empty() && matches!(table, Table::Queues | Table::Subscriptions | Table::Facts)
         {
             for row in file
@@ -170,7 +172,8 @@ impl Remains {
         }
     }
 
-    /// Makes the queues agree with the messages, although some rows are older copies or are missing.
+    /// Makes the queues agree with the messages, although some rows are older copies or are
+    /// missing.
     fn reconcile_queues(&mut self) {
         let Snapshot {
             queues,

@@ -1,7 +1,8 @@
 //! The checkpoint's tables, and the checksum of a row.
 //!
-//! redb verifies its pages only when it opens the file. If it later reads a damaged page in order to change another
-//! row, it gives the damage a valid page checksum. Each row therefore ends with a checksum of its own.
+//! redb verifies its pages only when it opens the file. If it later reads a damaged page in order
+//! to change another row, it gives the damage a valid page checksum. Each row therefore ends with a
+//! checksum of its own.
 
 use redb::TableDefinition;
 
@@ -22,7 +23,8 @@ pub(super) enum Table {
     Position = 8,
 }
 
-/// The XOR of the checksums of each table in [`Table::CONTENTS`], which reveals a missing or outdated row.
+/// The XOR of the checksums of each table in [`Table::CONTENTS`], which reveals a missing or
+/// outdated row.
 pub(super) type Digests = [u32; Table::CONTENTS.len()];
 
 impl Table {
@@ -52,7 +54,8 @@ impl Table {
         }
     }
 
-    /// Keys are bytes, because redb panics on a damaged string. Numbers are big-endian, so that they keep their order.
+    /// Keys are bytes, because redb panics on a damaged string. Numbers are big-endian, so that
+    /// they keep their order.
     pub(super) fn definition(self) -> TableDefinition<'static, &'static [u8], &'static [u8]> {
         TableDefinition::new(self.name())
     }

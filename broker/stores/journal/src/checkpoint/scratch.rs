@@ -28,7 +28,8 @@ impl Scratch {
         Self::open(copy)
     }
 
-    /// Verifies the `contents` of a checkpoint file that was last written at `expected`, and returns its rows.
+    /// Verifies the `contents` of a checkpoint file that was last written at `expected`, and
+    /// returns its rows.
     pub(crate) fn verify(
         contents: Vec<u8>,
         expected: CheckpointPosition,

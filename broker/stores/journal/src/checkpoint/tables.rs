@@ -22,8 +22,9 @@ use crate::index::{
 pub(super) const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 const POSITION_KEY: &[u8] = b"position";
 
-/// Begins a transaction that commits in two phases. Otherwise redb would take damage in the last commit for a torn
-/// write, and silently return to the previous one, whose segments may have been reclaimed.
+/// Begins a transaction that commits in two phases. Otherwise redb would take damage in the last
+/// commit for a torn write, and silently return to the previous one, whose segments may have been
+/// reclaimed.
 pub(super) fn begin_write(database: &Database) -> Result<WriteTransaction, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_two_phase_commit(true);
@@ -258,7 +259,8 @@ pub(super) fn read(
     Ok((snapshot, position))
 }
 
-/// Decodes a verified row into `snapshot`, whose queues and transactions must be sorted by their numbers.
+/// Decodes a verified row into `snapshot`, whose queues and transactions must be sorted by their
+/// numbers.
 pub(super) fn add_row(
     snapshot: &mut Snapshot,
     table: Table,

@@ -106,8 +106,8 @@ fn put_reference(out: &mut Vec<u8>, stored: StoredId, reference: &Reference) {
     }
 }
 
-/// Encodes a message reference and pads its delivery state to the maximum size, so that later state updates
-/// never enlarge the checkpoint row.
+/// Encodes a message reference and pads its delivery state to the maximum size, so that later state
+/// updates never enlarge the checkpoint row.
 pub(super) fn put_padded_reference(out: &mut Vec<u8>, stored: StoredId, reference: &Reference) {
     put_reference(out, stored, reference);
     (0..padding_words(&reference.state)).for_each(|_| put_u64(out, 0));
@@ -400,7 +400,8 @@ fn put_optional_u64(out: &mut Vec<u8>, number: Option<u64>) {
     }
 }
 
-/// Appends a length-prefixed name. Names come from journal records, so their length always fits in a `u32`.
+/// Appends a length-prefixed name. Names come from journal records, so their length always fits in
+/// a `u32`.
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_u32(out, u32::try_from(bytes.len()).unwrap_or(u32::MAX));
     out.extend_from_slice(bytes);

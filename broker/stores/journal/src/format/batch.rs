@@ -1,16 +1,16 @@
-//! The on-disk format of a batch: a header followed by records. Each batch is appended to the journal in a
-//! single write.
+//! The on-disk format of a batch: a header followed by records. Each batch is appended to the
+//! journal in a single write.
 
 use super::lsn::Lsn;
 
-/// The disk sector size. Batches are aligned to sectors because a power failure can tear a write at any
-/// sector boundary.
+/// The disk sector size. Batches are aligned to sectors because a power failure can tear a write at
+/// any sector boundary.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
 pub(crate) const HEADER_BYTES: usize = 64;
 
-/// Maximum segment size in bytes. The limit exists because a batch can be as long as a segment, and the batch
-/// length is stored as a `u32`.
+/// Maximum segment size in bytes. The limit exists because a batch can be as long as a segment, and
+/// the batch length is stored as a `u32`.
 pub(crate) const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 pub(crate) const MIN_SEGMENT_BYTES: u64 = 8 * SECTOR_BYTES;
 const MAGIC: [u8; 4] = *b"CRJB";
@@ -55,14 +55,14 @@ impl BatchHeader {
         Lsn(self.lsn.0 + u64::from(self.length).next_multiple_of(SECTOR_BYTES))
     }
 
-    /// Returns the LSN up to which the journal was durable when this batch was written. The result never
-    /// exceeds the batch's own LSN.
+    /// Returns the LSN up to which the journal was durable when this batch was written. The result
+    /// never exceeds the batch's own LSN.
     pub(crate) fn known_durable(&self) -> Lsn {
         self.durable.min(self.lsn)
     }
 
-    /// Finalizes an encoded batch. Writes the header and checksum into the space reserved at the start of
-    /// `bytes`, then pads `bytes` to a sector boundary.
+    /// Finalizes an encoded batch. Writes the header and checksum into the space reserved at the
+    /// start of `bytes`, then pads `bytes` to a sector boundary.
     pub(crate) fn seal(&self, bytes: &mut Vec<u8>) {
         let mut header = [0; HEADER_BYTES];
         header[..4].copy_from_slice(&MAGIC);

@@ -61,8 +61,8 @@ pub(crate) enum Change {
 }
 
 impl Change {
-    /// Returns the transaction that this change is part of, if any. The journal has no begin record, so the
-    /// first change in a transaction implicitly opens the transaction.
+    /// Returns the transaction that this change is part of, if any. The journal has no begin
+    /// record, so the first change in a transaction implicitly opens the transaction.
     pub(crate) fn opened_transaction(&self) -> Option<StoreTransaction> {
         match self {
             Self::Append(appended) => appended.transaction.clone(),
@@ -76,8 +76,8 @@ impl Change {
 /// The separate file that holds a large message's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LargeFile {
-    /// The stored id that the file is named after. For a message with several recipients, this is the first
-    /// recipient's id.
+    /// The stored id that the file is named after. For a message with several recipients, this is
+    /// the first recipient's id.
     pub(crate) id: StoredId,
     /// File length in bytes.
     pub(crate) length: u64,
@@ -86,8 +86,8 @@ pub(crate) struct LargeFile {
 /// Metadata of a message appended to queues and durable subscriptions.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct AppendMeta {
-    /// The message's first id in the store. A message has one id for each recipient (a queue or durable
-    /// subscription), and the ids are consecutive.
+    /// The message's first id in the store. A message has one id for each recipient (a queue or
+    /// durable subscription), and the ids are consecutive.
     pub(crate) stored: StoredId,
     pub(crate) recipients: Arc<[Addressee]>,
     pub(crate) enqueue_reason: EnqueueReason,

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// A log sequence number: a byte offset from the start of the journal, independent of the file that holds it.
+/// A log sequence number: a byte offset from the start of the journal, independent of the file that
+/// holds it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Lsn(pub(crate) u64);
 

@@ -7,8 +7,8 @@ pub(super) mod page;
 pub(super) mod recipients;
 pub(super) mod record;
 
-/// The version of a store's directory and of a backup. After a release, raise it with any change that the release
-/// could not read, including in the replication log.
+/// The version of a store's directory and of a backup. After a release, raise it with any change
+/// that the release could not read, including in the replication log.
 pub(super) const STORE_VERSION: u32 = 2;
 
 /// The checkpoint schema version, independent of redb's file format version.

@@ -1,5 +1,5 @@
-//! The on-disk format of index pages. An index page is a journal record that holds index entries evicted from
-//! memory.
+//! The on-disk format of index pages. An index page is a journal record that holds index entries
+//! evicted from memory.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use super::lsn::Lsn;
 
 /// The maximum number of consecutive message sequence numbers that one index page can cover.
 pub(crate) const MAX_SPAN: u64 = 1_024;
-/// Upper bound on the encoded size of one message's row in an index page, including amortized per-page
-/// overhead.
+/// Upper bound on the encoded size of one message's row in an index page, including amortized
+/// per-page overhead.
 pub(crate) const MAX_ROW_BYTES: u64 = 64;
 
 /// The index entries for a range of messages in one queue. The messages have sequence numbers in
@@ -30,7 +30,8 @@ pub(crate) struct IndexPage {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct PageRow {
     pub(crate) stored: StoredId,
-    /// The message's sequence number, stored as an offset from the first sequence number of the index page.
+    /// The message's sequence number, stored as an offset from the first sequence number of the
+    /// index page.
     pub(crate) slot: u16,
     pub(crate) lsn: Lsn,
     pub(crate) length: u32,

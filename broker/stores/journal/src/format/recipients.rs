@@ -36,8 +36,8 @@ pub(super) fn put_recipients(out: &mut Vec<u8>, recipients: &[Addressee]) -> Res
     Ok(())
 }
 
-/// A recipient list whose names have not been parsed. Loading a message needs only one of the names, and
-/// parsing them all for each recipient would be quadratic.
+/// A recipient list whose names have not been parsed. Loading a message needs only one of the
+/// names, and parsing them all for each recipient would be quadratic.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RecipientList<'a>(pub(super) &'a [u8]);
 

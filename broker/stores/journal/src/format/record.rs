@@ -49,8 +49,8 @@ const REMOVE_QUEUE: u8 = 11;
 const INDEX_PAGE: u8 = 12;
 const PUT_FACT: u8 = 13;
 const DELETE_FACT: u8 = 14;
-/// Record kinds at or above this value are optional: a reader skips them if it does not recognize them.
-/// Adding a record kind below this value requires a new store format.
+/// Record kinds at or above this value are optional: a reader skips them if it does not recognize
+/// them. Adding a record kind below this value requires a new store format.
 const FIRST_OPTIONAL: u8 = 128;
 const UNKNOWN_KIND: DecodeError = "unknown record kind";
 
@@ -61,10 +61,11 @@ pub(crate) struct LargePayload {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Encodes an operation as a journal record. The caller must finalize the record with [`bind_to_lsn`].
+/// Encodes an operation as a journal record. The caller must finalize the record with
+/// [`bind_to_lsn`].
 ///
-/// If the record would exceed `large_threshold` bytes, the message payload is left out of the record and
-/// returned, so that the caller can write the payload to a separate file.
+/// If the record would exceed `large_threshold` bytes, the message payload is left out of the
+/// record and returned, so that the caller can write the payload to a separate file.
 pub(crate) fn put_record(
     out: &mut Vec<u8>,
     operation: &StoreOperation,
@@ -222,8 +223,8 @@ pub(crate) fn put_page(out: &mut Vec<u8>, page: &IndexPage) -> Result<(), TooLon
     seal(&mut out[start..], INDEX_PAGE)
 }
 
-/// Copies a message record to `out` and marks the copy as relocated by compaction. `record` must have been
-/// validated by [`record_at`].
+/// Copies a message record to `out` and marks the copy as relocated by compaction. `record` must
+/// have been validated by [`record_at`].
 pub(crate) fn put_relocated(out: &mut Vec<u8>, record: &[u8]) -> Result<(), TooLong> {
     let start = out.len();
     out.extend_from_slice(record);
@@ -242,7 +243,8 @@ fn seal(record: &mut [u8], kind: u8) -> Result<(), TooLong> {
     Ok(())
 }
 
-/// Mixes `lsn` into a record's checksum, so that the checksum matches only if the record is read at that LSN.
+/// Mixes `lsn` into a record's checksum, so that the checksum matches only if the record is read at
+/// that LSN.
 pub(crate) fn bind_to_lsn(record: &mut [u8], lsn: Lsn) {
     let lsn_checksum = lsn_checksum(lsn).to_le_bytes();
     record
@@ -252,8 +254,8 @@ pub(crate) fn bind_to_lsn(record: &mut [u8], lsn: Lsn) {
         .for_each(|(byte, mask)| *byte ^= mask);
 }
 
-/// Validates and returns the record at the start of `bytes`. `lsn` must be the record's journal position,
-/// because the checksum depends on the position.
+/// Validates and returns the record at the start of `bytes`. `lsn` must be the record's journal
+/// position, because the checksum depends on the position.
 pub(crate) fn record_at(bytes: &[u8], lsn: Lsn) -> Result<&[u8], DecodeError> {
     let header = bytes
         .first_chunk::<HEADER_BYTES>()
@@ -274,10 +276,11 @@ pub(crate) fn record_at(bytes: &[u8], lsn: Lsn) -> Result<&[u8], DecodeError> {
     Ok(record)
 }
 
-/// Returns the record at the start of `bytes` if flipping one bit makes it valid, and it is not a message.
+/// Returns the record at the start of `bytes` if flipping one bit makes it valid, and it is not a
+/// message.
 ///
-/// The loss of such a record would affect others. Without its selector, for example, a subscription loses its backlog
-/// when the subscriber returns.
+/// The loss of such a record would affect others. Without its selector, for example, a subscription
+/// loses its backlog when the subscriber returns.
 pub(crate) fn correct(bytes: &[u8], lsn: Lsn) -> Option<Vec<u8>> {
     /// The search takes quadratic time.
     const MAX_BYTES: usize = 16 << 10;
@@ -299,8 +302,8 @@ pub(crate) fn correct(bytes: &[u8], lsn: Lsn) -> Option<Vec<u8>> {
     None
 }
 
-/// Reads the length and stored id of the record at the start of `bytes`. The checksum is not verified, so
-/// both values may be corrupt.
+/// Reads the length and stored id of the record at the start of `bytes`. The checksum is not
+/// verified, so both values may be corrupt.
 pub(crate) fn peek_unchecked(bytes: &[u8]) -> Option<(u32, Option<StoredId>)> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     let length = read_u32(header, 4);
@@ -315,8 +318,8 @@ pub(crate) fn peek_unchecked(bytes: &[u8]) -> Option<(u32, Option<StoredId>)> {
     ))
 }
 
-/// Decodes a record into the change that it makes to the index. `record` must have been validated by
-/// [`record_at`].
+/// Decodes a record into the change that it makes to the index. `record` must have been validated
+/// by [`record_at`].
 pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
     let kind = record.get(2).copied().unwrap_or_default();
     let fields = &mut FieldReader::new(record.get(HEADER_BYTES..).unwrap_or_default());
@@ -392,7 +395,8 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
     Ok(change)
 }
 
-/// Returns the record kinds that [`read_change`] decodes. It asks the decoder, so that a new kind cannot be forgotten.
+/// Returns the record kinds that [`read_change`] decodes. It asks the decoder, so that a new kind
+/// cannot be forgotten.
 pub(crate) fn known_kinds() -> Vec<u8> {
     let is_known = |kind: &u8| {
         !matches!(
@@ -525,8 +529,8 @@ impl StoredMessage {
         ))
     }
 
-    /// Decodes the message. If the payload is stored in a separate file, calls `read_large` to read that
-    /// file. The callback receives the name and the expected length of the file.
+    /// Decodes the message. If the payload is stored in a separate file, calls `read_large` to read
+    /// that file. The callback receives the name and the expected length of the file.
     pub(crate) fn message<E: From<DecodeError>>(
         &self,
         read_large: impl FnOnce(StoredId, u64) -> Result<Vec<u8>, E>,
@@ -574,8 +578,8 @@ fn read_u32(header: &[u8; HEADER_BYTES], offset: usize) -> u32 {
 
 /// Encodes the fields of the message record that begins at offset `start` in `out`.
 ///
-/// If the record would exceed `large_threshold` bytes, the message payload is left out of the record and
-/// returned, so that the caller can write the payload to a separate file.
+/// If the record would exceed `large_threshold` bytes, the message payload is left out of the
+/// record and returned, so that the caller can write the payload to a separate file.
 fn put_message(
     out: &mut Vec<u8>,
     start: usize,
@@ -650,8 +654,8 @@ fn put_message(
 
 type Large = (u64, u32);
 
-/// Decodes the metadata of a message record, but not the payload. The recipients are returned separately, and
-/// are left empty in the [`AppendMeta`].
+/// Decodes the metadata of a message record, but not the payload. The recipients are returned
+/// separately, and are left empty in the [`AppendMeta`].
 fn read_append<'a>(
     fields: &mut FieldReader<'a>,
 ) -> Result<(AppendMeta, RecipientList<'a>, Summary, Option<Large>), DecodeError> {

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::format::lsn::Lsn;
 
-/// A copy of the index changes made since the last checkpoint. Copying lets the checkpointer write the
-/// changes without holding the index lock.
+/// A copy of the index changes made since the last checkpoint. Copying lets the checkpointer write
+/// the changes without holding the index lock.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) counters: Counters,
@@ -25,8 +25,8 @@ pub(crate) struct Changes {
     pub(crate) facts: Vec<(Arc<str>, Option<Fact>)>,
     /// Changes to transaction state, in the order in which they must be written to the checkpoint.
     pub(crate) transactions: Vec<TransactionChange>,
-    /// The base LSNs of the segments that have no live records. Such a segment can be reclaimed once a
-    /// durable checkpoint includes all of its records.
+    /// The base LSNs of the segments that have no live records. Such a segment can be reclaimed
+    /// once a durable checkpoint includes all of its records.
     pub(crate) dead_segments: Vec<Lsn>,
     /// The ids of the large-message files that can be deleted once these changes are durable.
     pub(crate) dead_large: Vec<StoredId>,
@@ -38,8 +38,8 @@ pub(crate) struct Changes {
 #[derive(Clone, Debug)]
 pub(crate) enum TransactionChange {
     /// The transaction is open or prepared. `operations` holds the operations added since the last
-    /// checkpoint, and `from` is the number of operations that the checkpoint already contains. For a
-    /// prepared transaction, `prepared` is its position in the order of prepares.
+    /// checkpoint, and `from` is the number of operations that the checkpoint already contains. For
+    /// a prepared transaction, `prepared` is its position in the order of prepares.
     Open {
         number: u64,
         id: StoreTransaction,
@@ -47,8 +47,8 @@ pub(crate) enum TransactionChange {
         from: usize,
         operations: Vec<Operation>,
     },
-    /// The transaction identified by `number` was committed or rolled back. `operations` is how many of its
-    /// operations must be deleted from the checkpoint.
+    /// The transaction identified by `number` was committed or rolled back. `operations` is how
+    /// many of its operations must be deleted from the checkpoint.
     Ended { number: u64, operations: usize },
 }
 
@@ -154,8 +154,8 @@ impl Index {
             .collect()
     }
 
-    /// Returns the index changes made since the previous call. Each change is returned only once, so the
-    /// caller must write all returned changes to the checkpoint, in order.
+    /// Returns the index changes made since the previous call. Each change is returned only once,
+    /// so the caller must write all returned changes to the checkpoint, in order.
     pub(crate) fn take_changes(&mut self) -> Changes {
         // A checkpoint must not contain messages of removed subscriptions.
         while self.purge_orphans(usize::MAX) {}

@@ -1,4 +1,5 @@
-//! The facts. Like subscriptions, they are kept in memory and in the checkpoint, so they pin no segment.
+//! The facts. Like subscriptions, they are kept in memory and in the checkpoint, so they pin no
+//! segment.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use super::size_estimate;
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     by_key: BTreeMap<Arc<str>, Fact>,
-    /// The keys that have changed since the last checkpoint, each with whether the checkpoint has a row for it.
+    /// The keys that have changed since the last checkpoint, each with whether the checkpoint has a
+    /// row for it.
     changed: BTreeMap<Arc<str>, bool>,
     /// The estimated size in a checkpoint, in bytes.
     size: u64,

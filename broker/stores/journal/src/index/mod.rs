@@ -1,8 +1,10 @@
-//! The index, built by applying journal records. It tracks live messages, transactions, statistics, producers
-//! and the number of live records in each segment. Its only I/O is reading index [`pages`].
+//! The index, built by applying journal records. It tracks live messages, transactions, statistics,
+//! producers and the number of live records in each segment. Its only I/O is reading index
+//! [`pages`].
 //!
-//! Several queues and durable subscriptions can share one message record. Each holds its own reference to the
-//! record, so the record's segment and payload file are kept until the last reference is released.
+//! Several queues and durable subscriptions can share one message record. Each holds its own
+//! reference to the record, so the record's segment and payload file are kept until the last
+//! reference is released.
 
 mod changes;
 mod facts;
@@ -46,19 +48,20 @@ use super::attempts::InFlight;
 use super::format::change::{AppendMeta, Change, Entry, LargeFile};
 use super::format::lsn::Lsn;
 
-/// An in-memory index of the store's live messages and transactions. It is built by applying journal records
-/// in LSN order.
+/// An in-memory index of the store's live messages and transactions. It is built by applying
+/// journal records in LSN order.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    /// The index entries held in memory, keyed by message id. Ids roughly follow journal order, so new
-    /// entries go at the end of the map, and iteration visits the journal almost sequentially.
+    /// The index entries held in memory, keyed by message id. Ids roughly follow journal order, so
+    /// new entries go at the end of the map, and iteration visits the journal almost sequentially.
     references: BTreeMap<StoredId, Reference>,
     /// Queues and durable subscriptions.
     queues: BTreeMap<u32, Queue>,
     queue_numbers: HashMap<Destination, u32, DefaultHashBuilder>,
     subscription_numbers: HashMap<SubscriptionName, u32>,
-    /// Durable subscriptions that were recreated during a repair. A subscription is recreated if its creation
-    /// record was lost but messages still refer to it. `None` unless the index is in repair mode.
+    /// Durable subscriptions that were recreated during a repair. A subscription is recreated if
+    /// its creation record was lost but messages still refer to it. `None` unless the index is in
+    /// repair mode.
     inferred: Option<Vec<SubscriptionName>>,
     transactions: HashMap<StoreTransaction, Transaction, DefaultHashBuilder>,
     /// Messages sent by open or prepared transactions.
@@ -66,14 +69,15 @@ pub(crate) struct Index {
     producers: Producers,
     facts: Facts,
     pages: Pages,
-    /// Paged messages that were in flight during a crash, and whose flag did not fit in the checkpoint.
-    /// [`Index::scan`] reports them as possibly delivered.
+    /// Paged messages that were in flight during a crash, and whose flag did not fit in the
+    /// checkpoint. [`Index::scan`] reports them as possibly delivered.
     flagged_in_memory: BTreeSet<StoredId>,
     /// Number of live records in each segment, keyed by the segment's base LSN.
     segments: BTreeMap<u64, u64>,
     counters: Counters,
-    /// The messages that changed since the last checkpoint. The value is `true` if the checkpoint database
-    /// already contains the message. If it does not, removing the message requires no checkpoint write.
+    /// The messages that changed since the last checkpoint. The value is `true` if the checkpoint
+    /// database already contains the message. If it does not, removing the message requires no
+    /// checkpoint write.
     changed: BTreeMap<StoredId, bool>,
     ended_transactions: Vec<TransactionChange>,
     removed_queues: Vec<u32>,
@@ -108,8 +112,8 @@ pub(crate) struct Reference {
     pub(crate) length: u32,
     /// The numeric id of the queue or durable subscription that holds the message.
     pub(crate) queue: u32,
-    /// The message's sequence number within its queue. The value is 0 while the sending transaction is
-    /// uncommitted.
+    /// The message's sequence number within its queue. The value is 0 while the sending transaction
+    /// is uncommitted.
     pub(crate) sequence: u64,
     pub(crate) group: Option<u32>,
     pub(crate) size: u64,
@@ -140,8 +144,8 @@ struct Transaction {
     number: u64,
     prepared: Option<u64>,
     operations: Vec<Operation>,
-    /// How many of this transaction's operations have been written to the checkpoint, or `None` if the
-    /// transaction has never been checkpointed.
+    /// How many of this transaction's operations have been written to the checkpoint, or `None` if
+    /// the transaction has never been checkpointed.
     checkpointed_ops: Option<usize>,
     changed: bool,
     /// Whether compaction has moved sends whose `operations` still have the old location.
@@ -164,8 +168,8 @@ impl Index {
             .retain(|base, _| bases.binary_search(&Lsn(*base)).is_ok());
     }
 
-    /// Returns the number of live records in each segment, keyed by base LSN. The records of uncommitted
-    /// messages are considered live.
+    /// Returns the number of live records in each segment, keyed by base LSN. The records of
+    /// uncommitted messages are considered live.
     #[cfg(test)]
     pub(crate) fn segments(&self) -> &BTreeMap<u64, u64> {
         &self.segments
@@ -182,15 +186,15 @@ impl Index {
         }
     }
 
-    /// Applies the next journal record to the index. A record that updates an unknown message or transaction
-    /// is ignored.
+    /// Applies the next journal record to the index. A record that updates an unknown message or
+    /// transaction is ignored.
     pub(crate) fn apply(&mut self, entry: Entry) {
         self.page_in_for(&entry.change, false);
         self.apply_resident(entry);
     }
 
-    /// Applies a journal record to the index. Call [`Index::page_in_for`] first, so that the affected index
-    /// entries are in memory.
+    /// Applies a journal record to the index. Call [`Index::page_in_for`] first, so that the
+    /// affected index entries are in memory.
     fn apply_resident(&mut self, entry: Entry) {
         match entry.change {
             Change::Append(appended) => self.append(entry.lsn, entry.length, &appended),
@@ -247,16 +251,16 @@ impl Index {
         }
     }
 
-    /// Looks up a message's index entry in memory. Finds uncommitted messages, but does not search index
-    /// pages on disk.
+    /// Looks up a message's index entry in memory. Finds uncommitted messages, but does not search
+    /// index pages on disk.
     pub(crate) fn find(&self, stored: StoredId) -> Option<Reference> {
         self.visible(stored)
             .or_else(|| self.uncommitted.get(&stored))
             .copied()
     }
 
-    /// Returns the index entries held in memory, including entries for uncommitted messages, in no particular
-    /// order.
+    /// Returns the index entries held in memory, including entries for uncommitted messages, in no
+    /// particular order.
     pub(crate) fn live(&self) -> impl Iterator<Item = (StoredId, Reference)> {
         let visible = self
             .references
@@ -273,8 +277,8 @@ impl Index {
             - self.orphans.iter().map(BTreeMap::len).sum::<usize>()
     }
 
-    /// Rolls back all open transactions except prepared XA transactions, because only prepared transactions
-    /// can be completed after a restart.
+    /// Rolls back all open transactions except prepared XA transactions, because only prepared
+    /// transactions can be completed after a restart.
     pub(crate) fn drop_open(&mut self) {
         for id in self.open_transactions() {
             self.roll_back(&id);
@@ -290,7 +294,8 @@ impl Index {
         open.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Pages in the messages that prepared transactions acknowledge, because the broker needs them at startup.
+    /// Pages in the messages that prepared transactions acknowledge, because the broker needs them
+    /// at startup.
     pub(crate) fn page_in_prepared_acks(&mut self) {
         let prepared = self
             .transactions
@@ -304,9 +309,9 @@ impl Index {
         }
     }
 
-    /// Updates the messages that were in flight when the broker crashed. Each recorded delivery attempt is
-    /// treated as a failed delivery. Dispatched messages with no failed delivery are only flagged as
-    /// redelivered.
+    /// Updates the messages that were in flight when the broker crashed. Each recorded delivery
+    /// attempt is treated as a failed delivery. Dispatched messages with no failed delivery are
+    /// only flagged as redelivered.
     pub(crate) fn apply_in_flight(
         &mut self,
         InFlight {
@@ -335,8 +340,9 @@ impl Index {
         }
     }
 
-    /// Returns the size that the index will have once the `dispatched` messages are paged in, or `None` if none of
-    /// them is paged. The size omits the allowance for such messages, which they are about to use.
+    /// Returns the size that the index will have once the `dispatched` messages are paged in, or
+    /// `None` if none of them is paged. The size omits the allowance for such messages, which they
+    /// are about to use.
     pub(crate) fn size_with_in_flight(
         &self,
         dispatched: &BTreeSet<StoredId>,
@@ -358,7 +364,8 @@ impl Index {
         Some(size)
     }
 
-    /// Takes the paged messages out of `dispatched`, and flags them as redelivered without changing the checkpoint.
+    /// Takes the paged messages out of `dispatched`, and flags them as redelivered without changing
+    /// the checkpoint.
     pub(crate) fn flag_in_memory(&mut self, dispatched: &mut BTreeSet<StoredId>) {
         let (resident, paged): (BTreeSet<_>, BTreeSet<_>) = dispatched
             .iter()
@@ -368,8 +375,8 @@ impl Index {
         self.flagged_in_memory = paged;
     }
 
-    /// Updates a message's delivery count after a crash interrupted its delivery. Does nothing if the message
-    /// no longer exists.
+    /// Updates a message's delivery count after a crash interrupted its delivery. Does nothing if
+    /// the message no longer exists.
     fn apply_attempt(&mut self, attempt: Attempt) {
         self.page_in(attempt.stored);
         let Some(reference) = self.visible(attempt.stored) else {
@@ -382,7 +389,8 @@ impl Index {
         }
     }
 
-    /// Returns the operations that have the effect of [`Index::drop_open`] and [`Index::apply_in_flight`].
+    /// Returns the operations that have the effect of [`Index::drop_open`] and
+    /// [`Index::apply_in_flight`].
     pub(crate) fn recovery_operations(
         &mut self,
         InFlight {
@@ -513,8 +521,8 @@ impl Index {
         }
     }
 
-    /// Adds a message to a queue or subscription. If the message was sent in a transaction, it becomes
-    /// visible only when the transaction commits.
+    /// Adds a message to a queue or subscription. If the message was sent in a transaction, it
+    /// becomes visible only when the transaction commits.
     fn add_reference(&mut self, stored: StoredId, reference: Reference, appended: &AppendMeta) {
         self.retain_record(&reference);
         match &appended.transaction {
@@ -546,8 +554,8 @@ impl Index {
         }
     }
 
-    /// Adds a committed message to its queue or subscription. If the subscription has been removed, releases
-    /// the message's journal record instead.
+    /// Adds a committed message to its queue or subscription. If the subscription has been removed,
+    /// releases the message's journal record instead.
     fn make_visible(
         &mut self,
         stored: StoredId,
@@ -565,8 +573,8 @@ impl Index {
         self.insert_reference(stored, reference);
     }
 
-    /// Inserts a committed message's entry into the in-memory index. The caller must already have called
-    /// `retain_record` for the message.
+    /// Inserts a committed message's entry into the in-memory index. The caller must already have
+    /// called `retain_record` for the message.
     fn insert_reference(&mut self, stored: StoredId, reference: Reference) {
         if let Some(queue) = self.queues.get_mut(&reference.queue) {
             queue.messages.insert(reference.sequence, stored);
@@ -684,8 +692,8 @@ impl Index {
         transaction.operations
     }
 
-    /// Increments the reference count of the segment that holds a message. For a large message, also
-    /// increments the reference count of its payload file.
+    /// Increments the reference count of the segment that holds a message. For a large message,
+    /// also increments the reference count of its payload file.
     fn retain_record(&mut self, reference: &Reference) {
         self.adjust_live_count(reference.lsn, 1);
         if let Some(large) = reference.large {
@@ -693,8 +701,8 @@ impl Index {
         }
     }
 
-    /// Decrements the reference count of the segment that holds a message. For a large message, also
-    /// decrements the reference count of its payload file.
+    /// Decrements the reference count of the segment that holds a message. For a large message,
+    /// also decrements the reference count of its payload file.
     fn release_record(&mut self, reference: Reference) {
         self.adjust_live_count(reference.lsn, -1);
         if let Some(large) = reference.large
@@ -737,8 +745,8 @@ impl Index {
 }
 
 impl AppendMeta {
-    /// Builds the message's index entry for one recipient. `queue` is the numeric id of the receiving queue
-    /// or durable subscription.
+    /// Builds the message's index entry for one recipient. `queue` is the numeric id of the
+    /// receiving queue or durable subscription.
     fn reference(&self, lsn: Lsn, length: u32, queue: u32) -> Reference {
         Reference {
             lsn,

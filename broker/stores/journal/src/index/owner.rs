@@ -42,7 +42,8 @@ pub(super) struct Queue {
     pub(super) owner: Owner,
     pub(super) state: QueueState,
     pub(super) changed: bool,
-    /// Maps the sequence number of each message in this queue to the message's key in `Index::references`.
+    /// Maps the sequence number of each message in this queue to the message's key in
+    /// `Index::references`.
     pub(super) messages: BTreeMap<u64, StoredId>,
 }
 
@@ -167,11 +168,12 @@ impl Index {
         known.unwrap_or_else(|| self.add_queue(Owner::Queue(destination.clone())))
     }
 
-    /// Returns a subscription's numeric id, or `None` if the subscription does not exist or is not subscribed
-    /// to `topic`.
+    /// Returns a subscription's numeric id, or `None` if the subscription does not exist or is not
+    /// subscribed to `topic`.
     ///
-    /// If a client resubscribes to a new topic and storing that change fails, the index still holds the old
-    /// subscription. The topic check keeps the new topic's messages out of the old subscription.
+    /// If a client resubscribes to a new topic and storing that change fails, the index still holds
+    /// the old subscription. The topic check keeps the new topic's messages out of the old
+    /// subscription.
     pub(super) fn subscription_number(
         &mut self,
         topic: &Destination,
@@ -210,8 +212,8 @@ impl Index {
         self.inferred = Some(Vec::new());
     }
 
-    /// Returns the unknown subscriptions that repair mode recreated because messages referred to them. Omits
-    /// those that a later journal record removed.
+    /// Returns the unknown subscriptions that repair mode recreated because messages referred to
+    /// them. Omits those that a later journal record removed.
     pub(crate) fn inferred_subscriptions(&self) -> impl Iterator<Item = &SubscriptionName> {
         let inferred = self.inferred.iter().flatten();
         inferred.filter(|name| self.subscription_numbers.contains_key(name))
@@ -282,8 +284,8 @@ impl Index {
         Ok(found)
     }
 
-    /// Returns the in-memory index entries of `queue` whose sequence numbers are in `sequences`, in ascending
-    /// order.
+    /// Returns the in-memory index entries of `queue` whose sequence numbers are in `sequences`, in
+    /// ascending order.
     pub(super) fn resident(
         &self,
         queue: u32,
@@ -297,8 +299,9 @@ impl Index {
         ids.filter_map(|(_, stored)| Some((*stored, *self.references.get(stored)?)))
     }
 
-    /// Removes a queue or subscription. Its committed messages are purged later by [`Index::purge_orphans`].
-    /// Its uncommitted messages stay in the index until their transactions end.
+    /// Removes a queue or subscription. Its committed messages are purged later by
+    /// [`Index::purge_orphans`]. Its uncommitted messages stay in the index until their
+    /// transactions end.
     pub(super) fn remove_owner(&mut self, recipient: &Recipient) {
         let number = match recipient {
             Recipient::Queue(queue) => self.queue_numbers.remove(queue),
@@ -316,8 +319,8 @@ impl Index {
         self.removed_queues.push(number);
     }
 
-    /// Removes up to `max` messages that belonged to deleted queues or subscriptions. Returns `false` if
-    /// there was nothing to remove.
+    /// Removes up to `max` messages that belonged to deleted queues or subscriptions. Returns
+    /// `false` if there was nothing to remove.
     pub(crate) fn purge_orphans(&mut self, max: usize) -> bool {
         for purged in 0..max {
             while self.orphans.last().is_some_and(BTreeMap::is_empty) {

@@ -1,13 +1,15 @@
-//! Moves index entries to disk in pages, to limit the size of the in-memory index and of the checkpoint.
+//! Moves index entries to disk in pages, to limit the size of the in-memory index and of the
+//! checkpoint.
 //!
-//! A committed message is either *resident* or *paged*. A resident message has an index entry in memory and
-//! in the checkpoint. A paged message instead has a row in an immutable [`IndexPage`] journal record. For
-//! each page, only a summary ([`Page`]) stays in memory. Before the index updates a paged message, it makes
-//! the message resident again.
+//! A committed message is either *resident* or *paged*. A resident message has an index entry in
+//! memory and in the checkpoint. A paged message instead has a row in an immutable [`IndexPage`]
+//! journal record. For each page, only a summary ([`Page`]) stays in memory. Before the index
+//! updates a paged message, it makes the message resident again.
 //!
-//! Messages become paged only when the page record is applied to the index. The index ignores the row of any
-//! message that has changed since the page was built, so pages can safely be written concurrently with other
-//! records. If a page write is lost, the messages in that page stay resident.
+//! Messages become paged only when the page record is applied to the index. The index ignores the
+//! row of any message that has changed since the page was built, so pages can safely be written
+//! concurrently with other records. If a page write is lost, the messages in that page stay
+//! resident.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,16 +28,17 @@ use crate::format::lsn::Lsn;
 use crate::format::page::{IndexPage, MAX_SPAN, PageRow};
 use crate::segments::Segments;
 
-/// Minimum capacity of the index page cache. The capacity is two pages per queue, clamped between this value
-/// and `MAX_CACHED_PAGES`.
+/// Minimum capacity of the index page cache. The capacity is two pages per queue, clamped between
+/// this value and `MAX_CACHED_PAGES`.
 const MIN_CACHED_PAGES: usize = 64;
 const MAX_CACHED_PAGES: usize = 512;
-/// Maximum total number of rows in `Pages::excerpts` (about 4 MiB). The limit is split evenly among all index
-/// pages.
+/// Maximum total number of rows in `Pages::excerpts` (about 4 MiB). The limit is split evenly among
+/// all index pages.
 const EXCERPT_ROWS: usize = 65_536;
 const MAX_PAGES_PER_WRITE: usize = 64;
 
-/// Identifies an index page by the numeric id of its queue and the first sequence number that it covers.
+/// Identifies an index page by the numeric id of its queue and the first sequence number that it
+/// covers.
 pub(crate) type PageKey = (u32, u64);
 
 /// In-memory metadata for an index page that is stored in the journal.
@@ -47,39 +50,41 @@ pub(crate) struct Page {
     pub(crate) min_id: StoredId,
     pub(crate) max_id: StoredId,
     pub(crate) earliest_expiration: Option<Timestamp>,
-    /// A bitmap of the page's valid rows, indexed by `PageRow::slot`. A row's bit is cleared when its index
-    /// entry is loaded back into memory.
+    /// A bitmap of the page's valid rows, indexed by `PageRow::slot`. A row's bit is cleared when
+    /// its index entry is loaded back into memory.
     pub(crate) slots: [u64; MAX_SPAN as usize / 64],
     /// Number of messages still paged out in this page, indexed by message priority.
     pub(crate) counts: [u32; 10],
-    /// The segments that hold this page's messages, as sorted `(base LSN, total size of the message records)`
-    /// pairs. A segment cannot be reclaimed while it is listed here.
+    /// The segments that hold this page's messages, as sorted
+    /// `(base LSN, total size of the message records)` pairs. A segment cannot be reclaimed while
+    /// it is listed here.
     pub(crate) segments: Vec<(Lsn, u64)>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Pages {
-    /// The journal segments from which index pages are read. If `None`, paging is disabled and all index
-    /// entries stay in memory.
+    /// The journal segments from which index pages are read. If `None`, paging is disabled and all
+    /// index entries stay in memory.
     source: Option<Arc<Segments>>,
     pub(super) summaries: BTreeMap<PageKey, Page>,
     /// The keys of the index pages that were added, modified or removed since the last checkpoint.
     pub(super) changed: BTreeSet<PageKey>,
     /// Cached index pages, most recently used first.
     cache: VecDeque<IndexPage>,
-    /// The earliest-expiring rows of each page that was evicted from `cache`. Scheduled and expiring messages
-    /// are removed in time order, not page order, so without these rows each removal would read a page from
-    /// disk.
+    /// The earliest-expiring rows of each page that was evicted from `cache`. Scheduled and
+    /// expiring messages are removed in time order, not page order, so without these rows each
+    /// removal would read a page from disk.
     excerpts: LookupMap<PageKey, IndexPage>,
     /// Number of messages whose index entries are paged out to disk.
     pub(super) messages: u64,
-    /// Number of entries added to the in-memory index since `plan_pages` last finished a scan. Used to limit
-    /// how often that scan runs.
+    /// Number of entries added to the in-memory index since `plan_pages` last finished a scan. Used
+    /// to limit how often that scan runs.
     pub(super) new_residents: usize,
-    /// Set if a journal record could not be applied to the index because reading an index page failed.
+    /// Set if a journal record could not be applied to the index because reading an index page
+    /// failed.
     failure: Option<StoreError>,
-    /// The error that is temporarily blocking index updates. Set when a journal record needs an index page
-    /// that cannot be read because the process has run out of file descriptors.
+    /// The error that is temporarily blocking index updates. Set when a journal record needs an
+    /// index page that cannot be read because the process has run out of file descriptors.
     stall: Option<StoreError>,
 }
 
@@ -104,8 +109,8 @@ impl Page {
         self.counts.iter().sum::<u32>().into()
     }
 
-    /// Returns LSNs that identify the segments pinned by this page: the segments that hold its messages, and
-    /// the segment that holds the page record itself.
+    /// Returns LSNs that identify the segments pinned by this page: the segments that hold its
+    /// messages, and the segment that holds the page record itself.
     pub(crate) fn pins(&self) -> impl Iterator<Item = Lsn> {
         self.segments
             .iter()
@@ -182,8 +187,8 @@ impl Pages {
         self.cache.remove(self.cache.iter().position(predicate)?)
     }
 
-    /// Saves the earliest-expiring rows of `page` in `excerpts`, so that they can be looked up without a disk
-    /// read. The [`EXCERPT_ROWS`] limit is split evenly among all pages.
+    /// Saves the earliest-expiring rows of `page` in `excerpts`, so that they can be looked up
+    /// without a disk read. The [`EXCERPT_ROWS`] limit is split evenly among all pages.
     fn keep_excerpt(&mut self, page: &IndexPage) {
         let Some(summary) = self
             .summaries
@@ -218,8 +223,8 @@ impl Pages {
             .find_map(|(key, excerpt)| Some((*key, excerpt.row(stored)?)))
     }
 
-    /// Returns the keys of the index pages of `queue` that cover any sequence number in `sequences`. The
-    /// range must not be empty.
+    /// Returns the keys of the index pages of `queue` that cover any sequence number in
+    /// `sequences`. The range must not be empty.
     pub(super) fn overlapping(&self, queue: u32, sequences: RangeInclusive<u64>) -> Vec<PageKey> {
         let (from, to) = sequences.into_inner();
         let near = self
@@ -258,9 +263,9 @@ impl Index {
 
     /// Checks that no index update has failed.
     ///
-    /// Returns an error if an unreadable index page prevented a journal record from being applied. The index
-    /// is then out of date, so it must not be checkpointed. [`StoreError::Full`] indicates a temporary
-    /// failure: the record will be retried.
+    /// Returns an error if an unreadable index page prevented a journal record from being applied.
+    /// The index is then out of date, so it must not be checkpointed. [`StoreError::Full`]
+    /// indicates a temporary failure: the record will be retried.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         self.pages
             .failure
@@ -301,8 +306,8 @@ impl Index {
             .map(|row| (key, row)))
     }
 
-    /// Searches the uncached index pages for the page that contains message `stored`. The search continues
-    /// past unreadable pages, and returns a read error only if the message is not found.
+    /// Searches the uncached index pages for the page that contains message `stored`. The search
+    /// continues past unreadable pages, and returns a read error only if the message is not found.
     fn search(&mut self, stored: StoredId) -> Result<Option<IndexPage>, StoreError> {
         let candidates = self.pages().filter(|(key, page)| {
             (page.min_id..=page.max_id).contains(&stored)
@@ -330,8 +335,8 @@ impl Index {
         }
     }
 
-    /// Reads the given index pages and returns the id and index entry of each message that is still paged
-    /// out.
+    /// Reads the given index pages and returns the id and index entry of each message that is still
+    /// paged out.
     pub(super) fn paged(
         &mut self,
         keys: &[PageKey],
@@ -354,8 +359,8 @@ impl Index {
 
     /// Loads the index entries affected by `change` into memory, so that the change can be applied.
     ///
-    /// Returns `false` if the process has run out of file descriptors and `can_retry` is set. The caller must
-    /// then retry this change before applying any other.
+    /// Returns `false` if the process has run out of file descriptors and `can_retry` is set. The
+    /// caller must then retry this change before applying any other.
     pub(super) fn page_in_for(&mut self, change: &Change, can_retry: bool) -> bool {
         self.pages.stall = None;
         let result = match change {
@@ -400,8 +405,8 @@ impl Index {
         self.pages.stall.is_none()
     }
 
-    /// Loads a message's index entry back into memory if the entry is paged out. A read error is saved and
-    /// reported later by [`Index::check`].
+    /// Loads a message's index entry back into memory if the entry is paged out. A read error is
+    /// saved and reported later by [`Index::check`].
     pub(super) fn page_in(&mut self, stored: StoredId) {
         if let Err(error) = self.try_page_in(stored) {
             self.pages.failure = Some(error);
@@ -410,8 +415,8 @@ impl Index {
 
     /// Loads the paged-out index entries for `ids` into memory, reading each page at most once.
     ///
-    /// Corrupt pages are skipped here, because the broker quarantines them when it later tries to load them.
-    /// Any other read error is saved and reported by [`Index::check`].
+    /// Corrupt pages are skipped here, because the broker quarantines them when it later tries to
+    /// load them. Any other read error is saved and reported by [`Index::check`].
     pub(super) fn page_in_all(&mut self, ids: &BTreeSet<StoredId>) {
         let has_candidate = |page: &Page| {
             ids.range(page.min_id..)
@@ -467,7 +472,8 @@ impl Index {
         Ok(())
     }
 
-    /// Moves all entries of the given index pages back into memory, then removes the pages from the index.
+    /// Moves all entries of the given index pages back into memory, then removes the pages from the
+    /// index.
     pub(crate) fn dissolve(&mut self, keys: &[PageKey]) -> Result<(), StoreError> {
         for (stored, reference) in self.paged(keys)? {
             self.retain_record(&reference);
@@ -496,8 +502,8 @@ impl Index {
         self.pages.changed.insert(key);
     }
 
-    /// Applies an index page record. The entries listed in the page are evicted from memory. The new page
-    /// replaces any existing pages whose sequence ranges overlap its own.
+    /// Applies an index page record. The entries listed in the page are evicted from memory. The
+    /// new page replaces any existing pages whose sequence ranges overlap its own.
     pub(super) fn apply_page(&mut self, lsn: Lsn, length: u32, record: &IndexPage) {
         let &IndexPage {
             queue, first, span, ..
@@ -550,8 +556,8 @@ impl Index {
         }
     }
 
-    /// Builds the index page for the part of a queue that includes `sequence`. Each page covers `span`
-    /// consecutive sequence numbers.
+    /// Builds the index page for the part of a queue that includes `sequence`. Each page covers
+    /// `span` consecutive sequence numbers.
     pub(crate) fn build_page(
         &mut self,
         (queue, sequence): PageKey,
@@ -596,8 +602,9 @@ impl Index {
         })
     }
 
-    /// Chooses which index pages to write in order to reduce the number of in-memory entries to `limit`. Each
-    /// page covers `span` sequence numbers. Entries at the tail of the longest queue are paged out first.
+    /// Chooses which index pages to write in order to reduce the number of in-memory entries to
+    /// `limit`. Each page covers `span` sequence numbers. Entries at the tail of the longest queue
+    /// are paged out first.
     pub(crate) fn plan_pages(&mut self, limit: usize, span: u64) -> Vec<PageKey> {
         let (mut excess, mut planned) = (self.references.len().saturating_sub(limit), Vec::new());
         // The search may visit every resident message in vain, so amortize it.

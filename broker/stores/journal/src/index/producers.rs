@@ -1,4 +1,5 @@
-//! Tracks the stored sequence numbers of each recently active producer, so that duplicate sends can be detected.
+//! Tracks the stored sequence numbers of each recently active producer, so that duplicate sends can
+//! be detected.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -30,8 +31,8 @@ pub(super) struct Producers {
 }
 
 impl Producers {
-    /// Records the sequence number of a message sent by producer `name`. Evicts the least recently used
-    /// producer if the table is full.
+    /// Records the sequence number of a message sent by producer `name`. Evicts the least recently
+    /// used producer if the table is full.
     pub(super) fn record(&mut self, name: Arc<str>, sequence: u64) {
         self.clock += 1;
         let evicted = self.known.touch(&name, |producer| {
@@ -46,8 +47,8 @@ impl Producers {
         self.changed.insert(name);
     }
 
-    /// Inserts a producer loaded from a checkpoint as the most recently used entry. The entry is not marked
-    /// dirty, because the checkpoint already contains it.
+    /// Inserts a producer loaded from a checkpoint as the most recently used entry. The entry is
+    /// not marked dirty, because the checkpoint already contains it.
     pub(super) fn restore(&mut self, name: &Arc<str>, producer: Producer) {
         self.clock = self.clock.max(producer.last_used);
         self.size += producer.size(name);
@@ -74,8 +75,8 @@ impl Producers {
             .map(|(name, producer)| (Arc::clone(name), producer.sequences.clone()))
     }
 
-    /// Returns the name and new state of each producer that changed since the previous call. The state is
-    /// `None` if the producer was evicted.
+    /// Returns the name and new state of each producer that changed since the previous call. The
+    /// state is `None` if the producer was evicted.
     pub(super) fn take_changes(&mut self) -> Vec<(Arc<str>, Option<Producer>)> {
         let changed = self.changed.drain();
         changed

@@ -23,8 +23,8 @@ use crate::segments::Segments;
 
 /// Maximum size of a coalesced read, which fetches several journal records with one system call.
 const MAX_SPAN_BYTES: u64 = 256 << 10;
-/// Maximum gap between two records that are fetched in one coalesced read. For a larger gap, a second system
-/// call is cheaper than reading the unneeded bytes.
+/// Maximum gap between two records that are fetched in one coalesced read. For a larger gap, a
+/// second system call is cheaper than reading the unneeded bytes.
 const MAX_GAP_BYTES: u64 = 4 << 10;
 
 /// A message record that was read for one of its recipients.
@@ -48,8 +48,8 @@ impl Decoded {
     }
 }
 
-/// A read-ahead buffer that holds a contiguous range of the journal, so that several messages can be loaded
-/// with one system call.
+/// A read-ahead buffer that holds a contiguous range of the journal, so that several messages can
+/// be loaded with one system call.
 #[derive(Debug, Default)]
 pub(super) struct Span {
     start: u64,
@@ -58,11 +58,11 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// Decodes a message from this read-ahead buffer. If the message's record is not buffered, refills the
-    /// buffer with that record and any nearby records from `following`.
+    /// Decodes a message from this read-ahead buffer. If the message's record is not buffered,
+    /// refills the buffer with that record and any nearby records from `following`.
     ///
-    /// Returns `None` if a refill finds no nearby record, if the payload is in a separate file, or if an
-    /// error occurs. The caller must then fall back to [`decode`].
+    /// Returns `None` if a refill finds no nearby record, if the payload is in a separate file, or
+    /// if an error occurs. The caller must then fall back to [`decode`].
     pub(super) fn message<'a>(
         &mut self,
         segments: &Segments,
@@ -119,8 +119,8 @@ impl Span {
     }
 }
 
-/// Makes `headers` share its destination and producer id with `previous`, if the values are equal. Sharing
-/// saves two deallocations on the thread that later drops the message.
+/// Makes `headers` share its destination and producer id with `previous`, if the values are equal.
+/// Sharing saves two deallocations on the thread that later drops the message.
 fn share_names(headers: &mut Headers, previous: &Headers) {
     if headers.destination == previous.destination {
         headers.destination.clone_from(&previous.destination);
@@ -169,8 +169,9 @@ pub(crate) fn decode(
     Decoded::new(record, message, stored).map_err(|error| read_error(error.into()))
 }
 
-/// Reads and validates the journal record at `lsn`. Returns the record's bytes, the path of its segment file
-/// and its offset in that file. `contents` is a description of the record for error messages.
+/// Reads and validates the journal record at `lsn`. Returns the record's bytes, the path of its
+/// segment file and its offset in that file. `contents` is a description of the record for error
+/// messages.
 pub(crate) fn read_record(
     segments: &Segments,
     lsn: Lsn,

@@ -1,5 +1,5 @@
-//! Index support for journal compaction: finds the live records in a segment, and updates index entries after
-//! those records are copied.
+//! Index support for journal compaction: finds the live records in a segment, and updates index
+//! entries after those records are copied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +11,9 @@ use crate::format::change::AppendMeta;
 use crate::format::lsn::Lsn;
 use crate::segments::Segment;
 
-/// Lower and upper bounds on the total size of a segment's live records. The exact size is unknown, because
-/// several recipients can share a record and the in-memory metadata of the index pages does not show which
-/// records are shared.
+/// Lower and upper bounds on the total size of a segment's live records. The exact size is unknown,
+/// because several recipients can share a record and the in-memory metadata of the index pages does
+/// not show which records are shared.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LiveBytes {
     /// Total size of the live index pages stored in the segment, in bytes.
@@ -42,8 +42,8 @@ impl Index {
             .map(|(base, _)| Lsn(*base))
     }
 
-    /// Estimates the size of the live records in each segment, keyed by base LSN, without reading any pages.
-    /// Segments without live records are omitted.
+    /// Estimates the size of the live records in each segment, keyed by base LSN, without reading
+    /// any pages. Segments without live records are omitted.
     pub(crate) fn live_bytes(&self) -> LookupMap<Lsn, LiveBytes> {
         let mut live = LookupMap::<_, LiveBytes>::new();
         // The references to a shared record have consecutive ids.
@@ -88,9 +88,9 @@ impl Index {
         Ok(records)
     }
 
-    /// Updates the index after compaction has copied a message record to `lsn`. Every entry that refers to
-    /// the original record is redirected to the copy. Messages that were removed in the meantime are not
-    /// restored.
+    /// Updates the index after compaction has copied a message record to `lsn`. Every entry that
+    /// refers to the original record is redirected to the copy. Messages that were removed in the
+    /// meantime are not restored.
     pub(super) fn relocate(&mut self, lsn: Lsn, copy: &AppendMeta) {
         for stored in copy.ids() {
             let reference = if let Some(reference) = self.references.get_mut(&stored) {
@@ -115,8 +115,8 @@ impl Index {
 }
 
 impl Transaction {
-    /// Copies the locations of relocated sends from `uncommitted`, and returns whether there were any. A search for
-    /// each relocated record would take quadratic time in a large transaction.
+    /// Copies the locations of relocated sends from `uncommitted`, and returns whether there were
+    /// any. A search for each relocated record would take quadratic time in a large transaction.
     pub(super) fn update_locations(&mut self, uncommitted: &BTreeMap<StoredId, Reference>) -> bool {
         if !std::mem::take(&mut self.is_relocated) {
             return false;

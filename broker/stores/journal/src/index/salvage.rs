@@ -1,5 +1,5 @@
-//! Recovers the entries of a corrupt index page. The index keeps a separate summary of every page, so the
-//! entries can be rebuilt by scanning the journal for messages that match the summary.
+//! Recovers the entries of a corrupt index page. The index keeps a separate summary of every page,
+//! so the entries can be rebuilt by scanning the journal for messages that match the summary.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use corriere_broker_store::{DeliveryState, StoredId};
 use super::{Index, Page, PageKey, Reference};
 use crate::format::change::{Change, Entry};
 
-/// The recovery state of an unreadable index page. Collects *candidates*: messages found in the journal that
-/// may have belonged to the page.
+/// The recovery state of an unreadable index page. Collects *candidates*: messages found in the
+/// journal that may have belonged to the page.
 #[derive(Debug)]
 pub(crate) struct CorruptPage {
     pub(crate) key: PageKey,
@@ -26,8 +26,8 @@ impl CorruptPage {
         }
     }
 
-    /// Updates the set of messages that may have belonged to the corrupt page. Call this for each journal
-    /// record that precedes the checkpoint, in order.
+    /// Updates the set of messages that may have belonged to the corrupt page. Call this for each
+    /// journal record that precedes the checkpoint, in order.
     pub(crate) fn observe(&mut self, index: &Index, entry: &Entry) {
         let (queue, page) = (self.key.0, &self.summary);
         match &entry.change {
@@ -61,11 +61,11 @@ impl CorruptPage {
         }
     }
 
-    /// Removes the corrupt page from the index and inserts the recovered messages in id order. Returns the
-    /// number of messages restored.
+    /// Removes the corrupt page from the index and inserts the recovered messages in id order.
+    /// Returns the number of messages restored.
     ///
-    /// The caller must first move the entries of all readable pages into memory, so that messages that are
-    /// already indexed are not added twice.
+    /// The caller must first move the entries of all readable pages into memory, so that messages
+    /// that are already indexed are not added twice.
     pub(crate) fn restore(mut self, index: &mut Index) -> u64 {
         let ((number, first), page) = (self.key, &self.summary);
         index.remove_page(self.key);

@@ -1,4 +1,5 @@
-//! Index support for the scrubber: lists the live messages in small steps, so that the index is locked only briefly.
+//! Index support for the scrubber: lists the live messages in small steps, so that the index is
+//! locked only briefly.
 
 use std::ops::RangeInclusive;
 
@@ -14,7 +15,8 @@ impl Index {
         self.counters.last_id
     }
 
-    /// Returns the first `count` entries in memory whose id is in `ids`, including those of uncommitted messages.
+    /// Returns the first `count` entries in memory whose id is in `ids`, including those of
+    /// uncommitted messages.
     pub(crate) fn first_resident(
         &self,
         ids: RangeInclusive<StoredId>,
@@ -47,7 +49,8 @@ impl Index {
 }
 
 impl Page {
-    /// Reads the entries of the page's messages from the journal. The index's cache would hide damage.
+    /// Reads the entries of the page's messages from the journal. The index's cache would hide
+    /// damage.
     pub(crate) fn read_entries(
         &self,
         key: PageKey,

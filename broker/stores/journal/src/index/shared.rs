@@ -1,6 +1,6 @@
-//! Shares the index between threads. The journal writer does not update the index directly. Instead, it adds
-//! each written record to a queue. The queued records are applied by the index thread, or by any other thread
-//! that locks the index first.
+//! Shares the index between threads. The journal writer does not update the index directly.
+//! Instead, it adds each written record to a queue. The queued records are applied by the index
+//! thread, or by any other thread that locks the index first.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,8 +21,8 @@ use crate::segments::Segments;
 /// Number of queued records at which the index thread is woken.
 const WAKE_THRESHOLD_RECORDS: usize = 4_096;
 
-/// Maximum number of journal records waiting to be applied to the index. At this limit, the journal writer
-/// applies the records itself so that the queue stays bounded.
+/// Maximum number of journal records waiting to be applied to the index. At this limit, the journal
+/// writer applies the records itself so that the queue stays bounded.
 const MAX_UNAPPLIED_RECORDS: usize = 65_536;
 
 /// Maximum number of messages to purge from removed subscriptions each time the index is locked.
@@ -31,8 +31,8 @@ const PURGE_BATCH_MESSAGES: usize = 1_024;
 /// Delay before retrying a message read that failed because the process had too many open files.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A thread-safe wrapper around the index, with one queue for unapplied journal records and another for read
-/// requests.
+/// A thread-safe wrapper around the index, with one queue for unapplied journal records and another
+/// for read requests.
 #[derive(Debug)]
 pub(crate) struct SharedIndex {
     /// The index state. When both locks are needed, lock `index` before `inbox`.
@@ -54,16 +54,18 @@ pub(crate) struct IndexState {
 
 #[derive(Debug, Default)]
 struct Inbox {
-    /// Journal records that have not been applied to the index yet. Each journal write adds its own `Vec`, so
-    /// that no entries are copied.
+    /// Journal records that have not been applied to the index yet. Each journal write adds its own
+    /// `Vec`, so that no entries are copied.
     written: Vec<Vec<Entry>>,
     /// Total number of records in `written`.
     unapplied: usize,
-    /// Number of records written since the index thread last ran. Includes records that other threads have
-    /// already applied, because the index thread must still wake up to page out the new index entries.
+    /// Number of records written since the index thread last ran. Includes records that other
+    /// threads have already applied, because the index thread must still wake up to page out the
+    /// new index entries.
     unseen: usize,
     end: Lsn,
-    /// The estimated size of the index, excluding the queued records that have not been applied to it yet.
+    /// The estimated size of the index, excluding the queued records that have not been applied to
+    /// it yet.
     size: SizeEstimate,
     added: SizeEstimate,
     loads: Vec<ReadRequest>,
@@ -95,8 +97,8 @@ impl SharedIndex {
         }
     }
 
-    /// Queues newly written journal records to be applied to the index. `end` is the LSN after the last
-    /// record. `added` is an upper bound on the resulting growth of the index.
+    /// Queues newly written journal records to be applied to the index. `end` is the LSN after the
+    /// last record. `added` is an upper bound on the resulting growth of the index.
     pub(crate) fn push(&self, entries: Vec<Entry>, end: Lsn, added: SizeEstimate) {
         let mut inbox = self.inbox.lock();
         inbox.unapplied += entries.len();
@@ -116,9 +118,9 @@ impl SharedIndex {
         }
     }
 
-    /// Locks the index and applies all queued records. Stops early if an index page cannot be read for lack
-    /// of file descriptors. The remaining records then stay queued, and [`Index::check`] fails until they are
-    /// applied.
+    /// Locks the index and applies all queued records. Stops early if an index page cannot be read
+    /// for lack of file descriptors. The remaining records then stay queued, and [`Index::check`]
+    /// fails until they are applied.
     pub(crate) fn lock_current(&self) -> MutexGuard<'_, IndexState> {
         let mut state = self.index.lock();
         let (written, end, added) = {
@@ -149,8 +151,9 @@ impl SharedIndex {
         state
     }
 
-    /// Like `lock_current`, but first purges the messages of removed subscriptions. Purges in batches and
-    /// releases the lock after each batch, so that other threads are not blocked for long.
+    /// Like `lock_current`, but first purges the messages of removed subscriptions. Purges in
+    /// batches and releases the lock after each batch, so that other threads are not blocked for
+    /// long.
     pub(crate) fn lock_purged(&self) -> MutexGuard<'_, IndexState> {
         loop {
             let mut state = self.lock_current();
@@ -173,8 +176,8 @@ impl SharedIndex {
         self.index.lock().index.forget_segment(base);
     }
 
-    /// Queues a read request, which [`SharedIndex::run_loads`] executes later. Rejects the request if the
-    /// store has stopped.
+    /// Queues a read request, which [`SharedIndex::run_loads`] executes later. Rejects the request
+    /// if the store has stopped.
     pub(crate) fn request(&self, request: ReadRequest) {
         let mut inbox = self.inbox.lock();
         if inbox.stopped {
@@ -225,7 +228,8 @@ impl SharedIndex {
                 .collect()
         };
         let mut span = Span::default();
-        // The recipients of one record must share its body, or one request could need many times the memory limit.
+        // The recipients of one record must share its body, or one request could need many times
+        // the memory limit.
         let mut shared = LookupMap::<Lsn, Decoded>::new();
         let messages = found.iter().enumerate().map(|(index, (stored, location))| {
             let mut references = found[index..]
@@ -272,7 +276,8 @@ impl SharedIndex {
                 return message;
             }
             let is_retryable = self.should_retry(&message, may_wait);
-            // The message may have been removed or relocated, and its segment recycled, during the read.
+            // The message may have been removed or relocated, and its segment recycled, during the
+            // read.
             found = self.lock_current().index.locate(stored);
             if !is_retryable && found == Ok(Some(reference)) {
                 return message;
@@ -280,9 +285,9 @@ impl SharedIndex {
         }
     }
 
-    /// Returns whether to retry a read that produced `result`. A read is retried if it ran out of file
-    /// descriptors, `may_wait` is set and the store is not stopping. Sleeps before returning `true`, so the
-    /// caller must not hold the index lock.
+    /// Returns whether to retry a read that produced `result`. A read is retried if it ran out of
+    /// file descriptors, `may_wait` is set and the store is not stopping. Sleeps before returning
+    /// `true`, so the caller must not hold the index lock.
     fn should_retry<T>(&self, result: &Result<T, StoreError>, may_wait: bool) -> bool {
         may_wait && matches!(result, Err(StoreError::Full { .. })) && self.pause()
     }
@@ -297,8 +302,8 @@ impl SharedIndex {
         !inbox.stopped
     }
 
-    /// The main loop of the index thread. It applies queued journal records, serves read requests and purges
-    /// the messages of removed subscriptions.
+    /// The main loop of the index thread. It applies queued journal records, serves read requests
+    /// and purges the messages of removed subscriptions.
     pub(crate) fn run(&self, page_out: impl Fn()) {
         let mut has_orphans = false;
         loop {

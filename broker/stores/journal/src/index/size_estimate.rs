@@ -14,37 +14,40 @@ pub(crate) struct SizeEstimate {
     pub(crate) references: u64,
     /// The part of `references` that has not been written to a checkpoint yet.
     pub(crate) unwritten: u64,
-    /// Size of the checkpoint's other rows, which describe queues, facts, producers and transactions.
+    /// Size of the checkpoint's other rows, which describe queues, facts, producers and
+    /// transactions.
     pub(crate) others: u64,
 }
 
-/// The bytes of a row apart from its value: a numeric key, the checksum, and the offsets that redb stores in its pages.
+/// The bytes of a row apart from its value: a numeric key, the checksum, and the offsets that redb
+/// stores in its pages.
 const ROW_OVERHEAD_BYTES: u64 = 24;
 
-/// Encoded size of the mandatory fields of a message's index entry (`Reference`), assuming the largest
-/// possible delivery state.
+/// Encoded size of the mandatory fields of a message's index entry (`Reference`), assuming the
+/// largest possible delivery state.
 const REFERENCE_BYTES: u64 = 58;
 
 pub(super) fn of_reference(reference: &Reference) -> u64 {
-    // Allow two words for a large message: the file length, and the file id in case recipients share the
-    // file.
+    // Allow two words for a large message: the file length, and the file id in case recipients
+    // share the file.
     let optional =
         u64::from(reference.expiration.is_some()) + 2 * u64::from(reference.large.is_some());
     ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 8 * optional + 4 * u64::from(reference.group.is_some())
 }
 
-/// Size in bytes that the summary of one index page occupies in the checkpoint, excluding its variable-length
-/// list of segments.
+/// Size in bytes that the summary of one index page occupies in the checkpoint, excluding its
+/// variable-length list of segments.
 pub(super) const PAGE_BYTES: u64 = ROW_OVERHEAD_BYTES + 225;
 pub(super) const PAGE_SEGMENT_BYTES: u64 = 16;
 
-/// Checkpoint space needed when a delivery state update loads a paged-out index entry back into memory. The
-/// row size is doubled, because insertions into the middle of a table leave redb's pages half full.
+/// Checkpoint space needed when a delivery state update loads a paged-out index entry back into
+/// memory. The row size is doubled, because insertions into the middle of a table leave redb's
+/// pages half full.
 pub(super) const PAGE_IN_BYTES: u64 = 2 * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 12);
 
-/// Returns the checkpoint space to reserve for the index entries that crash recovery may page in. Recovery
-/// pages in an entry to flag its message as redelivered, and the entry must then be written to the
-/// checkpoint.
+/// Returns the checkpoint space to reserve for the index entries that crash recovery may page in.
+/// Recovery pages in an entry to flag its message as redelivered, and the entry must then be
+/// written to the checkpoint.
 pub(super) fn of_page_ins(paged_messages: u64) -> u64 {
     paged_messages.min(8_192) * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES) / 2
 }
@@ -98,8 +101,8 @@ pub(super) fn of_operation(operation: &Operation) -> u64 {
         }
 }
 
-/// Returns an upper bound on the checkpoint space needed for `change`. If the change opens a transaction, the
-/// caller must add `max_transaction_size` for the transaction's own row.
+/// Returns an upper bound on the checkpoint space needed for `change`. If the change opens a
+/// transaction, the caller must add `max_transaction_size` for the transaction's own row.
 pub(crate) fn max_change_size(change: &Change) -> SizeEstimate {
     match change {
         Change::Append(appended) => of_appended(appended),

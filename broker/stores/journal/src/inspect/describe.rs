@@ -18,8 +18,8 @@ impl Snapshot {
             .map_or_else(|| format!("removed queue {queue}"), ToString::to_string)
     }
 
-    /// Looks up a queue or subscription by its numeric id. Returns `None` if it has been removed, which can
-    /// happen while a transaction still refers to it.
+    /// Looks up a queue or subscription by its numeric id. Returns `None` if it has been removed,
+    /// which can happen while a transaction still refers to it.
     pub(super) fn owner(&self, queue: u32) -> Option<&Owner> {
         self.queues
             .iter()

@@ -19,13 +19,13 @@ use crate::index::{Operation, Owner, Reference};
 pub struct DumpReport {
     /// Number of messages dumped.
     pub messages: u64,
-    /// The number of messages that could not be read. The JSON line for such a message has an `error` field
-    /// instead of the headers and body.
+    /// The number of messages that could not be read. The JSON line for such a message has an
+    /// `error` field instead of the headers and body.
     pub unreadable: u64,
 }
 
-/// Writes each live message to `out` as one line of JSON. Messages in queues come first, followed by messages
-/// in durable subscriptions and then in prepared transactions. The facts come last.
+/// Writes each live message to `out` as one line of JSON. Messages in queues come first, followed
+/// by messages in durable subscriptions and then in prepared transactions. The facts come last.
 ///
 /// # Errors
 /// Fails if the directory cannot be opened or recovered, or if writing to `out` fails.

@@ -19,8 +19,8 @@ use crate::index::{Operation, Owner, Reference, Snapshot};
 use crate::recovery::scan::ScanResult;
 use crate::segments::Segment;
 
-/// Writes a report to `out` that lists each journal segment, its LSN range and the reasons why it has not
-/// been reclaimed.
+/// Writes a report to `out` that lists each journal segment, its LSN range and the reasons why it
+/// has not been reclaimed.
 ///
 /// # Errors
 /// Fails if the directory cannot be opened or recovered, or if writing to `out` fails.

@@ -1,5 +1,5 @@
-//! Offline tools for a broker's data directory. They verify the directory, dump its messages, list its
-//! segments or write a repaired copy.
+//! Offline tools for a broker's data directory. They verify the directory, dump its messages, list
+//! its segments or write a repaired copy.
 //!
 //! Each tool locks the directory. No tool modifies the original data.
 
@@ -77,7 +77,8 @@ pub enum InspectError {
         /// The destination directory.
         directory: PathBuf,
     },
-    /// The directory cannot be opened, for example because it is locked, is corrupt or has a newer format.
+    /// The directory cannot be opened, for example because it is locked, is corrupt or has a newer
+    /// format.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The report could not be written.

@@ -43,17 +43,17 @@ pub struct RepairReport {
     pub notes: Vec<Finding>,
 }
 
-/// Copies all readable live messages to a new store in `dest`, which must be empty or not exist. Preserves
-/// message order, delivery state, statistics, facts and prepared transactions. A corrupt record is skipped, and
-/// copying continues with the next intact record.
+/// Copies all readable live messages to a new store in `dest`, which must be empty or not exist.
+/// Preserves message order, delivery state, statistics, facts and prepared transactions. A corrupt
+/// record is skipped, and copying continues with the next intact record.
 ///
-/// Messages whose rows in the checkpoint or whose index page are unreadable are searched in the journal. In that case,
-/// messages that were already consumed may reappear. If the settings of a durable subscription may be lost, it is marked
-/// so that its next subscriber keeps the messages.
+/// Messages whose rows in the checkpoint or whose index page are unreadable are searched in the
+/// journal. In that case, messages that were already consumed may reappear. If the settings of a
+/// durable subscription may be lost, it is marked so that its next subscriber keeps the messages.
 ///
 /// # Errors
-/// Fails if the source cannot be opened, `dest` is not empty, or an I/O error occurs. A broker cannot use the
-/// partial output of a failed repair.
+/// Fails if the source cannot be opened, `dest` is not empty, or an I/O error occurs. A broker
+/// cannot use the partial output of a failed repair.
 pub fn repair(
     files: &Arc<dyn FileSystem>,
     directory: &Path,
@@ -146,8 +146,8 @@ struct Salvage {
     index: Index,
     epoch: u64,
     has_checkpoint: bool,
-    /// Whether any journal records after the checkpoint were lost. If so, a transaction that appears to be
-    /// open may in fact have committed.
+    /// Whether any journal records after the checkpoint were lost. If so, a transaction that
+    /// appears to be open may in fact have committed.
     has_gaps: bool,
 }
 
@@ -193,8 +193,8 @@ impl Salvage {
         })
     }
 
-    /// Replays the intact journal records into the index. Replay starts at the checkpoint, or at the
-    /// beginning of the journal if there is no checkpoint.
+    /// Replays the intact journal records into the index. Replay starts at the checkpoint, or at
+    /// the beginning of the journal if there is no checkpoint.
     fn replay_journal(
         &mut self,
         view: &DirectoryView,
@@ -267,7 +267,8 @@ impl Salvage {
         self.index.apply(entry);
     }
 
-    /// Returns the snapshot to write to the new directory. Its LSNs still refer to the source journal.
+    /// Returns the snapshot to write to the new directory. Its LSNs still refer to the source
+    /// journal.
     fn finish(
         mut self,
         view: &DirectoryView,
@@ -316,8 +317,8 @@ impl Salvage {
     }
 }
 
-/// Loads all paged-out index entries into memory and returns the resulting index changes. Corrupt index pages
-/// are rebuilt from the journal.
+/// Loads all paged-out index entries into memory and returns the resulting index changes. Corrupt
+/// index pages are rebuilt from the journal.
 fn expand_pages(
     view: &DirectoryView,
     snapshot: Snapshot,
@@ -387,8 +388,8 @@ fn expand_pages(
     Ok(index.take_changes())
 }
 
-/// Adds the messages of `journal` that `snapshot` lacks and whose ids are `doubtful`. Each goes before the first message
-/// of its queue that has a higher id.
+/// Adds the messages of `journal` that `snapshot` lacks and whose ids are `doubtful`. Each goes
+/// before the first message of its queue that has a higher id.
 fn add_doubtful(
     snapshot: &mut Snapshot,
     mut journal: Snapshot,
@@ -516,8 +517,8 @@ fn drop_unowned_retained(snapshot: &mut Snapshot, view: &DirectoryView, report: 
     }
 }
 
-/// Returns the highest message id that has a large-message file, or 0 if there is none. The repaired store
-/// must not reuse that id.
+/// Returns the highest message id that has a large-message file, or 0 if there is none. The
+/// repaired store must not reuse that id.
 fn last_large_id(segments: &Segments) -> StoredId {
     segments
         .large_files()
@@ -621,7 +622,8 @@ impl Target {
         })
     }
 
-    /// Copies the messages in `snapshot` to the new journal, then writes the new store's checkpoint.
+    /// Copies the messages in `snapshot` to the new journal, then writes the new store's
+    /// checkpoint.
     fn write(
         self,
         view: &DirectoryView,
@@ -722,8 +724,8 @@ impl Target {
     }
 }
 
-/// Creates a marker file that stops a broker from opening the destination directory until the repair
-/// completes.
+/// Creates a marker file that stops a broker from opening the destination directory until the
+/// repair completes.
 fn mark_unfinished(files: &dyn FileSystem, directory: &Directory, source: &Path) -> io::Result<()> {
     let marker = files.open(&directory.repair_marker(), OpenMode::CreateNew)?;
     marker.write_all_at(source.display().to_string().as_bytes(), 0)?;
@@ -750,8 +752,8 @@ struct Copier<'a> {
     bytes: usize,
     /// The location of each copied record in the new journal, keyed by its LSN in the old journal.
     locations: HashMap<Lsn, NewLocation>,
-    /// The outcome of reading each source record, keyed by LSN. Several recipients can share a record, so
-    /// this cache prevents the record from being copied twice.
+    /// The outcome of reading each source record, keyed by LSN. Several recipients can share a
+    /// record, so this cache prevents the record from being copied twice.
     read_results: HashMap<Lsn, Result<(), String>>,
 }
 
@@ -791,8 +793,8 @@ impl Copier<'_> {
         }
     }
 
-    /// Reads a message record from the old journal and encodes it for the new journal. The message keeps its
-    /// stored ids.
+    /// Reads a message record from the old journal and encodes it for the new journal. The message
+    /// keeps its stored ids.
     fn encode(
         &mut self,
         stored: StoredId,

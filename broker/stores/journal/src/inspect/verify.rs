@@ -27,8 +27,8 @@ pub struct VerifyReport {
     pub messages: u64,
     /// Corrupt or missing data.
     pub findings: Vec<Finding>,
-    /// A torn write at the end of the journal, if any. The write never became durable, so recovery will
-    /// discard it.
+    /// A torn write at the end of the journal, if any. The write never became durable, so recovery
+    /// will discard it.
     pub torn: Option<Finding>,
 }
 
@@ -74,7 +74,8 @@ pub fn verify(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyRep
     Ok(report)
 }
 
-/// Verifies the checkpoint, the index pages and every live message, but not the records that no broker would read.
+/// Verifies the checkpoint, the index pages and every live message, but not the records that no
+/// broker would read.
 ///
 /// # Errors
 /// Fails if a broker could not start on the directory.
@@ -163,8 +164,8 @@ impl VerifyReport {
             .map_err(|error| InspectError::scan(error, view.directory.root()))
     }
 
-    /// Adds a journal replay error to the report's findings, unless the report already lists the same
-    /// problem.
+    /// Adds a journal replay error to the report's findings, unless the report already lists the
+    /// same problem.
     fn record_scan_error(
         &mut self,
         error: ScanError,

@@ -18,7 +18,8 @@ use crate::recovery::reject_old_format;
 use crate::recovery::scan::{ScanResult, Tail, check_lengths, scan};
 use crate::segments::Segments;
 
-/// The segment size to assume if the inspected directory has no segment files from which to infer the size.
+/// The segment size to assume if the inspected directory has no segment files from which to infer
+/// the size.
 const DEFAULT_SEGMENT_BYTES: u64 = 32 << 20;
 
 /// A data directory opened for inspection. The directory stays locked until this value is dropped.
@@ -81,8 +82,8 @@ impl DirectoryView {
             .unwrap_or_default()
     }
 
-    /// Returns the path of the segment file that contains `lsn`, and the offset within that file. The offset
-    /// is `None` if the file is missing.
+    /// Returns the path of the segment file that contains `lsn`, and the offset within that file.
+    /// The offset is `None` if the file is missing.
     pub(super) fn location(&self, lsn: Lsn) -> (PathBuf, Option<u64>) {
         match self.segments.locate(lsn) {
             Ok(segment) => (segment.path, Some(lsn.0 - segment.base.0)),
@@ -90,9 +91,9 @@ impl DirectoryView {
         }
     }
 
-    /// Opens an in-memory copy of the checkpoint, because redb may modify any file that it opens. Returns the
-    /// copy, a snapshot of its contents and its journal position. The snapshot also includes the entries from
-    /// index pages, so it lists every message.
+    /// Opens an in-memory copy of the checkpoint, because redb may modify any file that it opens.
+    /// Returns the copy, a snapshot of its contents and its journal position. The snapshot also
+    /// includes the entries from index pages, so it lists every message.
     pub(super) fn checkpoint(
         &self,
     ) -> Result<(Scratch, Snapshot, CheckpointPosition), CheckpointError> {
@@ -112,8 +113,8 @@ impl DirectoryView {
         Ok((scratch, snapshot, position))
     }
 
-    /// Makes a scratch copy of the checkpoint and reads it. Unlike [`DirectoryView::checkpoint`], this does
-    /// not read the index pages, so the snapshot omits the messages in those pages.
+    /// Makes a scratch copy of the checkpoint and reads it. Unlike [`DirectoryView::checkpoint`],
+    /// this does not read the index pages, so the snapshot omits the messages in those pages.
     pub(super) fn copy_checkpoint(
         &self,
     ) -> Result<(Scratch, Snapshot, CheckpointPosition), CheckpointError> {
@@ -136,8 +137,8 @@ impl DirectoryView {
         Ok(())
     }
 
-    /// Runs recovery in memory and returns the state that a broker would have after starting on this
-    /// directory.
+    /// Runs recovery in memory and returns the state that a broker would have after starting on
+    /// this directory.
     pub(super) fn state(&self) -> Result<(Snapshot, CheckpointPosition, ScanResult), InspectError> {
         let path = self.directory.checkpoint();
         let open_error = |error| OpenError::checkpoint(error, &path, self.directory.root());

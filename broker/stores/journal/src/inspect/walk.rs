@@ -28,8 +28,8 @@ pub(super) enum Piece {
     /// The records of intact batches.
     Intact(Vec<Entry>),
     Corrupt(CorruptRange),
-    /// An LSN range whose segment file does not exist. Missing ranges are expected in the part of the journal
-    /// that the checkpoint covers, because obsolete segments are reclaimed.
+    /// An LSN range whose segment file does not exist. Missing ranges are expected in the part of
+    /// the journal that the checkpoint covers, because obsolete segments are reclaimed.
     Missing {
         file: PathBuf,
         from: Lsn,
@@ -55,12 +55,13 @@ pub(super) struct CorruptRange {
 pub(super) struct LostRecord {
     pub(super) offset: u64,
     pub(super) length: u32,
-    /// The stored id read from the record. The id is unreliable because the record failed validation.
+    /// The stored id read from the record. The id is unreliable because the record failed
+    /// validation.
     pub(super) stored: Option<StoredId>,
 }
 
-/// Calls `visit` for each intact, corrupt or missing piece of the journal, starting at `from`. Stops at the
-/// end of the journal or at a torn final write. Returns the epoch of the last batch.
+/// Calls `visit` for each intact, corrupt or missing piece of the journal, starting at `from`.
+/// Stops at the end of the journal or at a torn final write. Returns the epoch of the last batch.
 pub(super) fn walk(
     segments: &Segments,
     from: WalkStart,
@@ -121,15 +122,17 @@ struct Walk<'a> {
     segments: &'a Segments,
     /// The highest LSN known to be durable.
     durable: Lsn,
-    /// Unused LSN ranges between consecutive batches, as (start, end, epoch of the batch after the range).
+    /// Unused LSN ranges between consecutive batches, as (start, end, epoch of the batch after the
+    /// range).
     gaps: Vec<(Lsn, Lsn, u64)>,
     /// The epoch of the last batch visited.
     epoch: u64,
 }
 
 impl<'a> Walk<'a> {
-    /// Creates a `Walk` by scanning all batch headers. The scan finds the highest durable LSN, and the LSN
-    /// ranges that the journal writer skipped between batches. It reports the blocks that the disk cannot read.
+    /// Creates a `Walk` by scanning all batch headers. The scan finds the highest durable LSN, and
+    /// the LSN ranges that the journal writer skipped between batches. It reports the blocks that
+    /// the disk cannot read.
     fn prepare(
         segments: &'a Segments,
         from: WalkStart,
@@ -175,7 +178,8 @@ impl<'a> Walk<'a> {
         Ok(walk)
     }
 
-    /// Returns `true` if an earlier recovery discarded `batch`. This check works without a checkpoint.
+    /// Returns `true` if an earlier recovery discarded `batch`. This check works without a
+    /// checkpoint.
     ///
     /// A batch was discarded if either condition holds:
     /// - A preceding batch has a higher epoch.
@@ -188,8 +192,9 @@ impl<'a> Walk<'a> {
         batch.epoch < self.epoch || gaps.any(|(_, _, epoch)| batch.epoch < *epoch)
     }
 
-    /// Decodes the records of `batch` and appends them to `submission`, which collects the records of one
-    /// atomic write. If a record cannot be decoded, reports the batch to `visit` as a corrupt range instead.
+    /// Decodes the records of `batch` and appends them to `submission`, which collects the records
+    /// of one atomic write. If a record cannot be decoded, reports the batch to `visit` as a
+    /// corrupt range instead.
     fn read(
         &self,
         buffer: &mut ReadBuffer,
@@ -207,8 +212,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Examines the unreadable part of the journal between `from` and `to`, and calls `visit` for each
-    /// corrupt or missing range in it.
+    /// Examines the unreadable part of the journal between `from` and `to`, and calls `visit` for
+    /// each corrupt or missing range in it.
     fn salvage_gap(
         &self,
         from: Lsn,
@@ -250,8 +255,8 @@ impl<'a> Walk<'a> {
 
     /// Scans the corrupt range `begin..end` of `segment` for records with valid checksums.
     ///
-    /// If `may_be_unused` is set, the range may be space that was never written. In that case, returns `None`
-    /// if the range has no torn batch at its start and no records.
+    /// If `may_be_unused` is set, the range may be space that was never written. In that case,
+    /// returns `None` if the range has no torn batch at its start and no records.
     fn salvage(
         &self,
         segment: Segment,
@@ -337,8 +342,8 @@ fn missing_path(segments: &Segments, expected: Lsn, from: Lsn) -> PathBuf {
     }
 }
 
-/// Checks whether the `length` read from a corrupt record is plausible. Returns `true` if another record
-/// starts, or the batch ends, at offset `length` in `bytes`.
+/// Checks whether the `length` read from a corrupt record is plausible. Returns `true` if another
+/// record starts, or the batch ends, at offset `length` in `bytes`.
 fn ends_at_boundary(bytes: &[u8], length: u32) -> bool {
     let after = bytes.get(length as usize..).unwrap_or_default();
     after.first().is_none_or(|first| *first == 0)

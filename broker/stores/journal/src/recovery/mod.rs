@@ -1,9 +1,10 @@
-//! Recovers the store at startup by loading the last checkpoint and replaying all later journal records.
+//! Recovers the store at startup by loading the last checkpoint and replaying all later journal
+//! records.
 //!
-//! Open transactions are rolled back and prepared transactions are kept. Messages that were dispatched but
-//! not acknowledged are flagged as redelivered. If a crash interrupted the redelivery of a message, the
-//! message's delivery count is incremented. Finally, recovery increments the epoch (the startup counter) and
-//! writes a checkpoint.
+//! Open transactions are rolled back and prepared transactions are kept. Messages that were
+//! dispatched but not acknowledged are flagged as redelivered. If a crash interrupted the
+//! redelivery of a message, the message's delivery count is incremented. Finally, recovery
+//! increments the epoch (the startup counter) and writes a checkpoint.
 
 pub(super) mod read_buffer;
 pub(super) mod scan;
@@ -49,8 +50,8 @@ pub(super) struct RecoveredJournal {
     pub(super) dead_segments: Vec<Lsn>,
 }
 
-/// Opens the data directory and recovers the journal. The directory is validated before any journal file is
-/// modified.
+/// Opens the data directory and recovers the journal. The directory is validated before any journal
+/// file is modified.
 pub(super) fn open(
     files: &Arc<dyn FileSystem>,
     options: &JournalOptions,
@@ -119,7 +120,8 @@ pub(super) fn open(
     let attempts_path = directory.attempts();
     let (attempts, mut recorded) =
         AttemptsFile::open(&**files, &attempts_path).map_err(OpenError::io(&attempts_path))?;
-    // Flagging a paged message adds a checkpoint row, and only a few thousand of those are reserved.
+    // Flagging a paged message adds a checkpoint row, and only a few thousand of those are
+    // reserved.
     let flags_fit = match index.size_with_in_flight(&recorded.dispatched) {
         Some(size) => reserve_at_startup(&checkpoint, &segments, size)
             .map_err(OpenError::io(&directory.checkpoint()))?,
@@ -144,13 +146,14 @@ pub(super) fn open(
     let mut recovered = index.recovered();
     recovered.facts.retain(|it| !it.is_replica_state());
 
-    // The previous process's directory entries may not be durable yet. `Writer::resume` syncs the data.
+    // The previous process's directory entries may not be durable yet. `Writer::resume` syncs the
+    // data.
     files.sync_directory(&journal).map_err(journal_error())?;
     let epoch = scanned.epoch.max(position.epoch) + 1;
     let writer = Writer::resume(Arc::clone(&segments), scanned.end, epoch, scanned.durable);
     let writer = writer.map_err(journal_error())?;
-    // The writer has retired any segments after a torn write. Remove them from the index, because new
-    // segments may start at different LSNs.
+    // The writer has retired any segments after a torn write. Remove them from the index, because
+    // new segments may start at different LSNs.
     index.retain_segments(
         &segments
             .live()
@@ -179,7 +182,8 @@ pub(super) fn open(
     let pages = checkpoint
         .measure()
         .map_err(OpenError::io(&checkpoint_path))?;
-    // The next startup needs the marks whose flags are not in the checkpoint. Applying a slot twice is harmless.
+    // The next startup needs the marks whose flags are not in the checkpoint. Applying a slot twice
+    // is harmless.
     let settled = if flags_fit {
         attempts.clear()
     } else {
@@ -214,8 +218,8 @@ pub(super) fn open(
     })
 }
 
-/// Fails if the data directory uses the previous store format. Call this before writing to the directory.
-/// Read errors are ignored here, because later recovery steps report them.
+/// Fails if the data directory uses the previous store format. Call this before writing to the
+/// directory. Read errors are ignored here, because later recovery steps report them.
 pub(super) fn reject_old_format(
     files: &dyn FileSystem,
     directory: &Directory,
@@ -255,8 +259,8 @@ fn open_checkpoint(
     let error = loop {
         match Checkpoint::open(files, &path, crashed) {
             Ok(opened) => return Ok(opened),
-            // After a crash, opening the checkpoint needs disk space. If the disk is full, delete a spare
-            // segment and retry.
+            // After a crash, opening the checkpoint needs disk space. If the disk is full, delete a
+            // spare segment and retry.
             Err(CheckpointError::Io(error))
                 if is_full(&error) && directory.drop_spare(&**files)? => {}
             Err(CheckpointError::Io(error)) if is_full(&error) => {

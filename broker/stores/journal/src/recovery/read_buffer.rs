@@ -21,7 +21,8 @@ pub(crate) struct ReadBuffer {
     /// The buffered bytes, beginning at file offset `start`.
     bytes: Vec<u8>,
     start: u64,
-    /// The offsets of the blocks that the disk could not read, or `None` if such a block is an error.
+    /// The offsets of the blocks that the disk could not read, or `None` if such a block is an
+    /// error.
     bad_blocks: Option<BTreeSet<u64>>,
 }
 

@@ -17,8 +17,8 @@ pub(crate) struct Tail {
     pub(crate) from: Lsn,
     /// The LSN up to which the journal is known to be durable. Never less than `from`.
     pub(crate) durable: Lsn,
-    /// The epoch in which the checkpoint was written. Replay ignores batches with a lower epoch, because an
-    /// earlier recovery discarded them.
+    /// The epoch in which the checkpoint was written. Replay ignores batches with a lower epoch,
+    /// because an earlier recovery discarded them.
     pub(crate) epoch: u64,
 }
 
@@ -46,11 +46,12 @@ pub(crate) struct TornTail {
     pub(crate) reason: String,
 }
 
-/// Calls `visit` for each journal record after the checkpoint, in order. The records of an atomic write are
-/// visited only if the whole write is intact.
+/// Calls `visit` for each journal record after the checkpoint, in order. The records of an atomic
+/// write are visited only if the whole write is intact.
 ///
 /// # Errors
-/// Fails if data that was known to be durable cannot be read. Some records may already have been visited.
+/// Fails if data that was known to be durable cannot be read. Some records may already have been
+/// visited.
 pub(crate) fn scan(
     segments: &Segments,
     tail: Tail,
@@ -100,8 +101,8 @@ pub(crate) fn scan(
     Ok(scanned)
 }
 
-/// Checks that none of the segment files that extend beyond the checkpoint is truncated. Without this check,
-/// replay would mistake the truncation for a torn write and discard durable records.
+/// Checks that none of the segment files that extend beyond the checkpoint is truncated. Without
+/// this check, replay would mistake the truncation for a torn write and discard durable records.
 ///
 /// # Errors
 /// Returns [`ScanError::Corrupt`] if a segment has an invalid length.
@@ -127,7 +128,8 @@ pub(crate) fn check_lengths(
     Ok(())
 }
 
-/// Returns an error message if `segment` has an impossible length, or is shorter than the checkpoint says.
+/// Returns an error message if `segment` has an impossible length, or is shorter than the
+/// checkpoint says.
 pub(crate) fn length_error(
     segments: &Segments,
     segment: &Segment,
@@ -167,7 +169,8 @@ impl<'a> BatchChain<'a> {
         }
     }
 
-    /// Visits the records of the next batch and returns its header, or `None` if no valid batch follows.
+    /// Visits the records of the next batch and returns its header, or `None` if no valid batch
+    /// follows.
     fn next(&mut self, visit: impl FnMut(Entry)) -> Result<Option<BatchHeader>, ScanError> {
         let current = self
             .segments
@@ -210,29 +213,30 @@ impl<'a> BatchChain<'a> {
     }
 }
 
-/// Describes the data beyond the last replayed batch. Recovery uses it to distinguish a torn write from
-/// corruption.
+/// Describes the data beyond the last replayed batch. Recovery uses it to distinguish a torn write
+/// from corruption.
 struct TrailingData {
     /// The result of trying to read a batch at the LSN where replay stopped.
     at_position: BatchProbe,
     /// The highest LSN that a trailing batch reports as already fsynced.
     durable: Lsn,
     epoch: u64,
-    /// The file and offset of the first batch beyond the point where replay stopped. Stale batches from
-    /// earlier epochs are ignored.
+    /// The file and offset of the first batch beyond the point where replay stopped. Stale batches
+    /// from earlier epochs are ignored.
     first: Option<(PathBuf, u64)>,
     /// Total size of the trailing batches in bytes, ignoring stale batches from earlier epochs.
     written_bytes: u64,
-    /// The header of the first batch after the point where replay stopped, ignoring stale batches from
-    /// earlier epochs. If that batch is torn, this field is `None` and `first_torn` is set instead.
+    /// The header of the first batch after the point where replay stopped, ignoring stale batches
+    /// from earlier epochs. If that batch is torn, this field is `None` and `first_torn` is set
+    /// instead.
     first_valid: Option<BatchHeader>,
     first_torn: Option<(Lsn, BatchProbe)>,
 }
 
 impl TrailingData {
-    /// Scans the rest of the journal for batches that were not replayed. The scan starts at `end`, the end of
-    /// the replayed data. `position` is the LSN at which replay expected the next batch. Batches with an
-    /// epoch lower than `epoch` are treated as stale.
+    /// Scans the rest of the journal for batches that were not replayed. The scan starts at `end`,
+    /// the end of the replayed data. `position` is the LSN at which replay expected the next batch.
+    /// Batches with an epoch lower than `epoch` are treated as stale.
     fn inspect(
         segments: &Segments,
         end: Lsn,
@@ -293,8 +297,8 @@ impl TrailingData {
     }
 }
 
-/// Builds the corruption error for a replay that stopped at `position` even though the journal was known to
-/// be fsynced up to `durable`.
+/// Builds the corruption error for a replay that stopped at `position` even though the journal was
+/// known to be fsynced up to `durable`.
 fn corruption_error(
     segments: &Segments,
     position: Lsn,
@@ -330,8 +334,8 @@ fn corruption_error(
     }
 }
 
-/// Returns an error message that explains why a batch cannot be replayed. `probe` describes the data found
-/// where the next batch should start.
+/// Returns an error message that explains why a batch cannot be replayed. `probe` describes the
+/// data found where the next batch should start.
 pub(crate) fn invalid_reason(probe: BatchProbe) -> &'static str {
     match probe {
         BatchProbe::Valid(_) => "batch does not follow the previous one",

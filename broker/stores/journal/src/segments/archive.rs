@@ -5,8 +5,8 @@ use std::path::Path;
 
 use corriere_broker_store::fs::{FileSystem, OpenMode};
 
-/// Moves the segment file `from` to `archive/name`, creating the `archive` directory if necessary. The move
-/// is crash-safe: at least one of the two paths always holds the complete file.
+/// Moves the segment file `from` to `archive/name`, creating the `archive` directory if necessary.
+/// The move is crash-safe: at least one of the two paths always holds the complete file.
 ///
 /// # Errors
 /// Returns the underlying I/O error. The call can be retried.

@@ -51,7 +51,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Fsyncs the journal directory, so that newly created large message files survive a power failure.
+    /// Fsyncs the journal directory, so that newly created large message files survive a power
+    /// failure.
     pub(crate) fn sync_directory(&self) -> io::Result<()> {
         self.retry_on_fd_exhaustion(|| self.files.sync_directory(&self.directory))
     }

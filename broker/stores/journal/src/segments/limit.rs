@@ -7,14 +7,15 @@ use corriere_broker_store::fs::{OpenMode, is_out_of_handles};
 use super::{Segments, State};
 use crate::options::JournalOptions;
 
-/// The broker limits each user's share of the reserve, so most of a larger reserve could never be used.
+/// The broker limits each user's share of the reserve, so most of a larger reserve could never be
+/// used.
 const MAX_RESERVE_BYTES: u64 = 1 << 30;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limit {
     bytes: u64,
-    /// The part of the store limit that is reserved for internal use and unavailable to sends, in bytes.
-    /// Includes `checkpoint_allowance`.
+    /// The part of the store limit that is reserved for internal use and unavailable to sends, in
+    /// bytes. Includes `checkpoint_allowance`.
     overhead: u64,
     checkpoint_allowance: u64,
 }
@@ -40,8 +41,8 @@ impl Segments {
         self.state.lock().checkpoint_bytes = bytes;
     }
 
-    /// Returns an error if growing the checkpoint file to `bytes` for a send would exceed the store limit.
-    /// Deletes preallocated, unused segments if necessary to make room.
+    /// Returns an error if growing the checkpoint file to `bytes` for a send would exceed the store
+    /// limit. Deletes preallocated, unused segments if necessary to make room.
     pub(crate) fn admit_checkpoint(&self, bytes: u64) -> io::Result<()> {
         if self
             .limit
@@ -53,7 +54,8 @@ impl Segments {
         self.trim_spares(growth)
     }
 
-    /// Returns `true` if the store's files can grow by `added` bytes without exceeding the store limit.
+    /// Returns `true` if the store's files can grow by `added` bytes without exceeding the store
+    /// limit.
     pub(crate) fn fits(&self, added: u64) -> bool {
         self.limit.is_none_or(|limit| {
             let state = self.state.lock();
@@ -66,15 +68,15 @@ impl Segments {
         })
     }
 
-    /// Deletes spare segments until the store can grow by `added` bytes without exceeding its limit. Reserved
-    /// spare segments are never deleted.
+    /// Deletes spare segments until the store can grow by `added` bytes without exceeding its
+    /// limit. Reserved spare segments are never deleted.
     pub(crate) fn trim_spares(&self, added: u64) -> io::Result<()> {
         while !self.fits(added) && self.delete_spare(Self::RESERVED_SPARES)? {}
         Ok(())
     }
 
-    /// Checks whether a write fits within the store limit. `segments` is the number of new segments. `large`
-    /// is the total size, in bytes, of the new files for large messages.
+    /// Checks whether a write fits within the store limit. `segments` is the number of new
+    /// segments. `large` is the total size, in bytes, of the new files for large messages.
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::StorageFull`] with the current size and the limit.
@@ -85,7 +87,8 @@ impl Segments {
         }
     }
 
-    /// Returns the bytes that count towards the store limit, or the size of the data if there is no limit.
+    /// Returns the bytes that count towards the store limit, or the size of the data if there is no
+    /// limit.
     pub(crate) fn used_bytes(&self) -> u64 {
         let state = self.state.lock();
         let other = match self.limit {
@@ -132,10 +135,11 @@ impl Segments {
         Err(io::Error::new(io::ErrorKind::StorageFull, reason))
     }
 
-    /// Checks that a write fits within the store limit. See [`Segments::check_limit`] for the parameters.
+    /// Checks that a write fits within the store limit. See [`Segments::check_limit`] for the
+    /// parameters.
     ///
-    /// Remembers the size of a rejected write for `has_space`. May delete spare segments to make room for a
-    /// large message.
+    /// Remembers the size of a rejected write for `has_space`. May delete spare segments to make
+    /// room for a large message.
     pub(crate) fn admit(&self, segments: usize, large: u64) -> io::Result<()> {
         self.check_limit(segments, large)
             .inspect_err(|_| self.state.lock().last_rejected = Some((segments, large)))?;
@@ -146,7 +150,8 @@ impl Segments {
         }
     }
 
-    /// Returns `true` if a store that was full can accept sends again. All of the following must hold:
+    /// Returns `true` if a store that was full can accept sends again. All of the following must
+    /// hold:
     /// - The store limit leaves room for a new segment or for the most recently rejected write.
     /// - A spare segment is available in addition to the reserved spares.
     /// - A file descriptor is available.
@@ -157,8 +162,8 @@ impl Segments {
         self.spares() > Self::RESERVED_SPARES && is_allowed && self.can_open()
     }
 
-    /// Tests whether a file descriptor is available by opening a spare segment. The descriptor is not
-    /// reserved, so a later open can still fail.
+    /// Tests whether a file descriptor is available by opening a spare segment. The descriptor is
+    /// not reserved, so a later open can still fail.
     fn can_open(&self) -> bool {
         let spare = self.state.lock().spares.last().cloned();
         let opened = spare.map(|spare| self.files.open(&spare, OpenMode::ReadOnly));
@@ -169,7 +174,8 @@ impl Segments {
 /// Returns the size of the reserve, which is the last part of the `capacity` for sends.
 fn reserve_bytes(capacity: u64, segment_bytes: u64) -> u64 {
     let eighth = (capacity / 8).min(MAX_RESERVE_BYTES);
-    // The active segment is never reclaimed, so sends that are consumed need two segments to alternate between.
+    // The active segment is never reclaimed, so sends that are consumed need two segments to
+    // alternate between.
     eighth.max(2 * segment_bytes).min(capacity / 2)
 }
 

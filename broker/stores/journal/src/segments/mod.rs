@@ -19,8 +19,8 @@ use super::dir_lock::DirLock;
 use super::format::batch::{MIN_SEGMENT_BYTES, SECTOR_BYTES, segment_bytes};
 use super::format::lsn::Lsn;
 
-/// The number of bytes of a new spare segment that are written between fsyncs. One fsync of the whole segment
-/// would occupy the disk long enough to delay concurrent commits.
+/// The number of bytes of a new spare segment that are written between fsyncs. One fsync of the
+/// whole segment would occupy the disk long enough to delay concurrent commits.
 const SPARE_SYNC_BYTES: u64 = 1 << 20;
 
 /// The journal's segments, spares (preallocated segments) and large message files.
@@ -49,8 +49,8 @@ pub(crate) struct Segment {
     pub(crate) path: PathBuf,
 }
 
-/// A preallocated segment that the journal writer is about to use. Its file is opened before the write
-/// starts, so that the write cannot fail partway for lack of file descriptors.
+/// A preallocated segment that the journal writer is about to use. Its file is opened before the
+/// write starts, so that the write cannot fail partway for lack of file descriptors.
 #[derive(Debug)]
 pub(super) struct Spare {
     path: PathBuf,
@@ -62,8 +62,9 @@ impl Segment {
         Lsn(self.base.0 + self.length)
     }
 
-    /// Returns an error message if the segment file has an invalid length. An invalid length indicates
-    /// corruption rather than a power failure, because a segment is fsynced at full size before it is used.
+    /// Returns an error message if the segment file has an invalid length. An invalid length
+    /// indicates corruption rather than a power failure, because a segment is fsynced at full size
+    /// before it is used.
     pub(crate) fn length_error(&self) -> Option<String> {
         let is_invalid =
             self.length < MIN_SEGMENT_BYTES || !self.length.is_multiple_of(SECTOR_BYTES);
@@ -87,11 +88,12 @@ struct State {
     live: BTreeMap<u64, u64>,
     spares: Vec<PathBuf>,
     next_spare: u64,
-    /// Length of the checkpoint file in bytes. Tracked here because the store limit includes the checkpoint.
+    /// Length of the checkpoint file in bytes. Tracked here because the store limit includes the
+    /// checkpoint.
     checkpoint_bytes: u64,
     large: BTreeMap<StoredId, u64>,
-    /// The size of the last write rejected by the store limit: (number of new segments, bytes of large
-    /// message files).
+    /// The size of the last write rejected by the store limit: (number of new segments, bytes of
+    /// large message files).
     last_rejected: Option<(usize, u64)>,
     /// Cache of open segment files, most recently used last.
     open: Vec<(u64, Arc<dyn DataFile>)>,
@@ -102,8 +104,8 @@ impl Segments {
     /// acknowledgements, so that consumers can drain a full store.
     pub(crate) const RESERVED_SPARES: usize = 2;
 
-    /// Maximum number of spare segments. Once this many spares exist, obsolete segments are deleted instead
-    /// of being kept for reuse.
+    /// Maximum number of spare segments. Once this many spares exist, obsolete segments are deleted
+    /// instead of being kept for reuse.
     const MAX_SPARES: usize = 8;
 
     const MAX_OPEN_FILES: usize = 32;
@@ -194,8 +196,8 @@ impl Segments {
         self.max_file_length
     }
 
-    /// Returns the large message threshold in bytes. If a record would exceed it, the message payload is
-    /// stored in a separate file.
+    /// Returns the large message threshold in bytes. If a record would exceed it, the message
+    /// payload is stored in a separate file.
     pub(crate) fn large_threshold(&self) -> u64 {
         self.max_file_length / 4
     }
@@ -242,8 +244,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Registers the data directory lock. Before it creates, renames or deletes a file, `Segments` checks that
-    /// the path does not lead to another broker's directory by now.
+    /// Registers the data directory lock. Before it creates, renames or deletes a file, `Segments`
+    /// checks that the path does not lead to another broker's directory by now.
     pub(crate) fn set_dir_lock(&self, dir_lock: &Arc<DirLock>) {
         let _ = self.dir_lock.set(Arc::clone(dir_lock));
     }
@@ -289,12 +291,12 @@ impl Segments {
             .map(|(base, length)| self.segment(*base, *length))
     }
 
-    /// Reclaims the obsolete segment that starts at `base`. If `archive` is set, the file is moved to that
-    /// directory. Otherwise the file is kept as a spare segment or deleted.
+    /// Reclaims the obsolete segment that starts at `base`. If `archive` is set, the file is moved
+    /// to that directory. Otherwise the file is kept as a spare segment or deleted.
     ///
     /// # Errors
-    /// Returns [`io::ErrorKind::InvalidInput`] if the segment is still being written to, or the underlying
-    /// I/O error.
+    /// Returns [`io::ErrorKind::InvalidInput`] if the segment is still being written to, or the
+    /// underlying I/O error.
     pub(crate) fn recycle(&self, base: Lsn, archive: Option<&Path>) -> io::Result<()> {
         if self.state.lock().live.keys().next_back() == Some(&base.0) {
             let message = format!("cannot recycle active segment {base}");
@@ -319,8 +321,8 @@ impl Segments {
         archived
     }
 
-    /// Removes a segment from the journal, and either keeps its file as a spare or deletes the file. Unlike
-    /// `recycle`, this method also accepts the active segment.
+    /// Removes a segment from the journal, and either keeps its file as a spare or deletes the
+    /// file. Unlike `recycle`, this method also accepts the active segment.
     pub(super) fn retire(&self, base: Lsn) -> io::Result<()> {
         let Some(length) = self.forget(base) else {
             return Ok(());
@@ -347,8 +349,8 @@ impl Segments {
         retired
     }
 
-    /// Takes `count` spare segments from the pool. Allocates new spares if fewer than `reserved` spares would
-    /// otherwise remain in the pool.
+    /// Takes `count` spare segments from the pool. Allocates new spares if fewer than `reserved`
+    /// spares would otherwise remain in the pool.
     pub(super) fn take_spares(&self, count: usize, reserved: usize) -> io::Result<Vec<Spare>> {
         let taken = loop {
             {
@@ -382,9 +384,9 @@ impl Segments {
             .extend(spares.into_iter().map(|spare| spare.path));
     }
 
-    /// Turns `spare` into the journal segment that starts at `base` by renaming its file and fsyncing the
-    /// directory. If the process runs out of file descriptors, the rename is undone and the spare is put back
-    /// in the pool.
+    /// Turns `spare` into the journal segment that starts at `base` by renaming its file and
+    /// fsyncing the directory. If the process runs out of file descriptors, the rename is undone
+    /// and the spare is put back in the pool.
     pub(super) fn activate(
         &self,
         spare: Spare,
@@ -474,8 +476,8 @@ impl Segments {
         }
     }
 
-    /// Deletes one spare segment to free disk space, provided that more than `min_spares` spares exist.
-    /// Returns `true` if a spare was deleted.
+    /// Deletes one spare segment to free disk space, provided that more than `min_spares` spares
+    /// exist. Returns `true` if a spare was deleted.
     pub(crate) fn delete_spare(&self, min_spares: usize) -> io::Result<bool> {
         let spare = {
             let mut state = self.state.lock();
@@ -488,21 +490,22 @@ impl Segments {
         spare.map_or(Ok(false), |spare| self.files.remove(&spare).map(|()| true))
     }
 
-    /// Returns the LSN at which `segment` should end. If the file was truncated, the result is based on the
-    /// configured segment size.
+    /// Returns the LSN at which `segment` should end. If the file was truncated, the result is
+    /// based on the configured segment size.
     pub(crate) fn nominal_end(&self, segment: &Segment) -> Lsn {
         Lsn(segment.base.0 + segment.length.max(self.max_file_length))
     }
 
-    /// Returns the segment whose LSN range includes `lsn`, even if the segment file was truncated before that
-    /// position. If the file is missing, returns `Err` with the file's expected path.
+    /// Returns the segment whose LSN range includes `lsn`, even if the segment file was truncated
+    /// before that position. If the file is missing, returns `Err` with the file's expected path.
     pub(crate) fn locate(&self, lsn: Lsn) -> Result<Segment, PathBuf> {
         self.containing(lsn)
             .filter(|segment| lsn < self.nominal_end(segment))
             .ok_or_else(|| self.expected_path(lsn))
     }
 
-    /// Returns the likely path of a missing segment, assuming that the segment size has never changed.
+    /// Returns the likely path of a missing segment, assuming that the segment size has never
+    /// changed.
     pub(crate) fn expected_path(&self, lsn: Lsn) -> PathBuf {
         self.path(lsn.0 - lsn.0 % self.max_file_length)
     }

@@ -42,21 +42,22 @@ use super::write::writer::SyncRange;
 
 /// Number of segments to preallocate under heavy write load, in addition to the reserved segments.
 const EXTRA_SPARES: usize = 2;
-/// A checkpoint is written ahead of schedule only if it reclaims at least `checkpoint_size` divided by this
-/// value. With the default options, that is one segment.
+/// A checkpoint is written ahead of schedule only if it reclaims at least `checkpoint_size` divided
+/// by this value. With the default options, that is one segment.
 const EARLY_CHECKPOINT_DIVISOR: u64 = 8;
 
 /// A message store backed by an append-only journal.
 ///
-/// Concurrently submitted batches share one write and one fsync (group commit). Background threads perform
-/// all reads and writes of messages, so a slow disk never blocks the submitting thread.
+/// Concurrently submitted batches share one write and one fsync (group commit). Background threads
+/// perform all reads and writes of messages, so a slow disk never blocks the submitting thread.
 ///
-/// Dropping the store without calling [`MessageStore::close`] is equivalent to a crash: batches that have not
-/// completed may or may not be recovered.
+/// Dropping the store without calling [`MessageStore::close`] is equivalent to a crash: batches
+/// that have not completed may or may not be recovered.
 #[derive(Debug)]
 pub struct JournalStore {
     core: Arc<Core>,
-    /// The background threads, or `None` if the store was opened with [`JournalStore::open_stepwise`].
+    /// The background threads, or `None` if the store was opened with
+    /// [`JournalStore::open_stepwise`].
     threads: Option<Threads>,
     is_closed: Mutex<bool>,
 }
@@ -79,8 +80,8 @@ struct Core {
     attempts: AttemptsFile,
     recovered: Mutex<Option<Recovered>>,
     dir_lock: Arc<DirLock>,
-    /// Set if the store is dropped without being closed. Once the flag is set, the store writes nothing more
-    /// to disk.
+    /// Set if the store is dropped without being closed. Once the flag is set, the store writes
+    /// nothing more to disk.
     crashed: Arc<AtomicBool>,
     /// Whether [`MessageStore::report_reserve`] was called.
     reports_reserve: AtomicBool,
@@ -131,8 +132,8 @@ impl JournalStore {
 
     /// Manually drives a store opened with [`JournalStore::open_stepwise`].
     ///
-    /// Each call commits the queued write batches and then executes the queued message loads. If no batches
-    /// are queued, the call fsyncs any unsynced earlier writes.
+    /// Each call commits the queued write batches and then executes the queued message loads. If no
+    /// batches are queued, the call fsyncs any unsynced earlier writes.
     pub fn step(&self) {
         self.core.step();
     }
@@ -143,13 +144,15 @@ impl JournalStore {
     }
 
     /// Queues one round of index paging and compaction in a store opened with
-    /// [`JournalStore::open_stepwise`]. The next call to [`JournalStore::step`] performs the queued writes.
+    /// [`JournalStore::open_stepwise`]. The next call to [`JournalStore::step`] performs the queued
+    /// writes.
     pub fn compact(&self) {
         self.core.maintenance.page_out();
         self.core.maintenance.compact(|_| true);
     }
 
-    /// Makes one pass of the scrubber at full speed, in a store opened with [`JournalStore::open_stepwise`].
+    /// Makes one pass of the scrubber at full speed, in a store opened with
+    /// [`JournalStore::open_stepwise`].
     #[must_use]
     pub fn scrub(&self) -> ScrubStatus {
         self.core.scrubber.hurry();
@@ -161,7 +164,8 @@ impl JournalStore {
     /// Syncs all earlier writes, writes a checkpoint and reclaims obsolete files.
     ///
     /// # Errors
-    /// Returns an error if the store has failed or the disk is full. A disk-full error is retryable.
+    /// Returns an error if the store has failed or the disk is full. A disk-full error is
+    /// retryable.
     pub fn checkpoint(&self) -> Result<(), StoreError> {
         self.core.checkpoint()
     }
@@ -234,7 +238,8 @@ impl MessageStore for JournalStore {
     }
 
     fn backup(&self) -> Result<Box<dyn Backup>, BackupError> {
-        // A slot is reused once its messages are acknowledged, which may be too late for a checkpoint that came first.
+        // A slot is reused once its messages are acknowledged, which may be too late for a
+        // checkpoint that came first.
         let in_flight = self.core.attempts.in_flight();
         let in_flight = in_flight.map_err(|error| StoreError::Io(format!("attempts: {error}")))?;
         Ok(self.backup_with(&in_flight)?)
@@ -329,8 +334,8 @@ impl Core {
         Ok(core)
     }
 
-    /// Runs `work`. If `work` panics, marks the store as failed, so that callers get an error instead of
-    /// waiting forever for a dead thread.
+    /// Runs `work`. If `work` panics, marks the store as failed, so that callers get an error
+    /// instead of waiting forever for a dead thread.
     fn fail_on_panic(&self, work: impl FnOnce(&Self)) {
         let Err(panic) = corriere_core::panic::catch_panic_sync(|| work(self)) else {
             return;
@@ -355,7 +360,8 @@ impl Core {
                 Ok(part) => (part.durability(), Some(part), None),
                 Err(error) => {
                     let transactions = operations.iter().filter_map(invalidated_transaction);
-                    // A transaction whose id is too long to encode has no records, so it needs no tracking.
+                    // A transaction whose id is too long to encode has no records, so it needs no
+                    // tracking.
                     let has_records = |transaction: &StoreTransaction| {
                         Submission::rollback(transaction.clone(), self.segments.large_threshold())
                             .is_some()
@@ -395,10 +401,11 @@ impl Core {
         }
     }
 
-    /// Writes the queued non-transacted acks to the journal and runs their completion callbacks. This is the
-    /// ack fast path, which does not fsync.
+    /// Writes the queued non-transacted acks to the journal and runs their completion callbacks.
+    /// This is the ack fast path, which does not fsync.
     ///
-    /// If `is_ack_thread` is set, the acks are written only if the writer thread is currently in an fsync.
+    /// If `is_ack_thread` is set, the acks are written only if the writer thread is currently in an
+    /// fsync.
     fn write_acks(&self, is_ack_thread: bool) {
         let mut committer = self.committer.lock();
         let acks = self
@@ -415,9 +422,9 @@ impl Core {
         self.complete(done.finished);
     }
 
-    /// Performs one group commit and runs the completion callbacks. If the disk is full and `may_checkpoint`
-    /// is set, writes a checkpoint to free space. Submissions that still do not fit are requeued. `batch` is
-    /// empty on return.
+    /// Performs one group commit and runs the completion callbacks. If the disk is full and
+    /// `may_checkpoint` is set, writes a checkpoint to free space. Submissions that still do not
+    /// fit are requeued. `batch` is empty on return.
     fn commit_group(&self, batch: &mut WriteGroup, may_checkpoint: bool) {
         let done = self.commit_reclaiming_space(batch, may_checkpoint);
         self.report_reserve();
@@ -451,8 +458,9 @@ impl Core {
 
     /// Performs one group commit, reclaiming disk space if necessary.
     ///
-    /// If the journal runs out of space and `may_checkpoint` is true, this method writes a checkpoint to free
-    /// obsolete segments and then retries. Writes that still do not fit are put back in the write queue.
+    /// If the journal runs out of space and `may_checkpoint` is true, this method writes a
+    /// checkpoint to free obsolete segments and then retries. Writes that still do not fit are put
+    /// back in the write queue.
     fn commit_reclaiming_space(
         &self,
         batch: &mut WriteGroup,
@@ -483,16 +491,16 @@ impl Core {
         done
     }
 
-    /// Preallocates journal segments and checkpoint space. If the store was full and now has enough space,
-    /// marks it as no longer full.
+    /// Preallocates journal segments and checkpoint space. If the store was full and now has enough
+    /// space, marks it as no longer full.
     fn housekeep(&self) {
         let live = self.segments.live().len();
         let extra = if self.status.full().is_some() {
             // The attempt to allocate them detects when space is available again.
             EXTRA_SPARES
         } else if self.housekeeper.is_write_heavy.load(Ordering::Relaxed) {
-            // Filling a spare with zeros slows down commits. A journal whose consumers keep up alternates between two
-            // segments.
+            // Filling a spare with zeros slows down commits. A journal whose consumers keep up
+            // alternates between two segments.
             live.clamp(1, EXTRA_SPARES)
         } else {
             // A lightly used store preallocates only its first segment.
@@ -530,15 +538,16 @@ impl Core {
         self.status.notify_watchers();
     }
 
-    /// Returns whether to write a checkpoint ahead of schedule, so that obsolete segments can be reused as
-    /// spares.
+    /// Returns whether to write a checkpoint ahead of schedule, so that obsolete segments can be
+    /// reused as spares.
     ///
-    /// Reusing a segment takes only a rename. A new segment must first be filled with zeros, which doubles
-    /// the number of bytes written to disk.
+    /// Reusing a segment takes only a rename. A new segment must first be filled with zeros, which
+    /// doubles the number of bytes written to disk.
     fn should_checkpoint_early(&self) -> bool {
         let needs_spare = self.housekeeper.is_write_heavy.load(Ordering::Relaxed)
             && self.segments.spares() < Segments::RESERVED_SPARES + EXTRA_SPARES;
-        // Archived segments are not reused, and a full store already writes checkpoints at short intervals.
+        // Archived segments are not reused, and a full store already writes checkpoints at short
+        // intervals.
         if !needs_spare
             || self.options.archive.is_some()
             || self.status.full().is_some()
@@ -575,7 +584,8 @@ impl Core {
     }
 
     /// Runs completion callbacks in order. If the store has failed, replaces I/O errors with
-    /// `StoreError::Failed`, which tells the caller that the batch may or may not have reached the disk.
+    /// `StoreError::Failed`, which tells the caller that the batch may or may not have reached the
+    /// disk.
     fn complete(&self, finished: Vec<(Durability, ReadyCompletion)>) {
         Completion::complete_all(finished.into_iter().map(
             |(
@@ -640,7 +650,8 @@ impl Core {
     fn drain(&self) {
         loop {
             let mut batch = {
-                // Holding this lock ensures that the ack thread has written or requeued the acks that it took.
+                // Holding this lock ensures that the ack thread has written or requeued the acks
+                // that it took.
                 let _committer = self.committer.lock();
                 self.write_queue.take(WriteGroup::default())
             };
@@ -670,8 +681,8 @@ impl Core {
         written
     }
 
-    /// Checks that the active segment and the checkpoint are still in place, so that the next broker finds
-    /// everything written so far. Costs two `stat` calls.
+    /// Checks that the active segment and the checkpoint are still in place, so that the next
+    /// broker finds everything written so far. Costs two `stat` calls.
     ///
     /// # Errors
     /// Returns an error, and marks the store as failed, if the check fails.
@@ -689,7 +700,8 @@ impl Core {
         })
     }
 
-    /// Converts a checkpoint error to a store error. A non-retryable error marks the store as failed.
+    /// Converts a checkpoint error to a store error. A non-retryable error marks the store as
+    /// failed.
     fn checkpoint_failed(&self, error: &io::Error) -> StoreError {
         let path = Directory::new(&self.options.directory).checkpoint();
         let message = format!("{}: {error}{}", path.display(), io_hint(error));
@@ -777,8 +789,8 @@ fn invalidated_transaction(operation: &StoreOperation) -> Option<StoreTransactio
 
 /// Returns `true` if the operations can safely be written ahead of earlier submissions.
 ///
-/// Only non-transacted removals can be reordered. Delivery state updates must stay in order, because each
-/// update overwrites the previous state.
+/// Only non-transacted removals can be reordered. Delivery state updates must stay in order,
+/// because each update overwrites the previous state.
 fn may_overtake(operations: &[StoreOperation]) -> bool {
     operations.iter().all(|operation| {
         matches!(

@@ -22,8 +22,8 @@ impl JournalStore {
         index.check().map(|()| index.recovered())
     }
 
-    /// Returns the operations that have the effect of crash recovery: they roll back the open transactions and
-    /// update the messages that were in flight.
+    /// Returns the operations that have the effect of crash recovery: they roll back the open
+    /// transactions and update the messages that were in flight.
     ///
     /// # Errors
     /// Fails if an index page cannot be read.
@@ -54,12 +54,14 @@ impl JournalStore {
                 .sum::<u64>()
     }
 
-    /// Starts the checkpoint and compaction that otherwise follow `cleanup_interval`. Does not wait for them.
+    /// Starts the checkpoint and compaction that otherwise follow `cleanup_interval`. Does not wait
+    /// for them.
     pub fn clean_up_now(&self) {
         self.core.housekeeper.request_checkpoint();
     }
 
-    /// Makes the scrubber finish a pass at full speed, because the caller suspects damage. Does not wait for it.
+    /// Makes the scrubber finish a pass at full speed, because the caller suspects damage. Does not
+    /// wait for it.
     pub fn scrub_now(&self) {
         self.core.scrubber.hurry();
     }

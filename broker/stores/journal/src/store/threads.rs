@@ -1,5 +1,5 @@
-//! The journal's background threads. They only call methods of `Core`, so tests can run the same logic
-//! deterministically by calling those methods directly.
+//! The journal's background threads. They only call methods of `Core`, so tests can run the same
+//! logic deterministically by calling those methods directly.
 
 use std::io;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::write::queue::{ShutdownMode, WriteGroup, WriterTask};
 
 /// Pause after each compaction write. Limits compaction to 25 MiB/s.
 const COMPACTION_PAUSE: Duration = Duration::from_millis(10);
-/// Maximum number of `COMPACTION_PAUSE` intervals that compaction waits for its write to complete. The wait
-/// is bounded because the write may be blocked until the next checkpoint.
+/// Maximum number of `COMPACTION_PAUSE` intervals that compaction waits for its write to complete.
+/// The wait is bounded because the write may be blocked until the next checkpoint.
 const MAX_COMPACTION_PAUSES: usize = 100;
 /// How long the write load must stay low before surplus preallocated segments are deleted.
 const MIN_IDLE_PERIOD: Duration = Duration::from_secs(5);
@@ -166,7 +166,8 @@ fn run_housekeeper(core: &Core) {
         }
         core.housekeep();
     };
-    // Users who have filled their share of the reserve write nothing that would request a checkpoint.
+    // Users who have filled their share of the reserve write nothing that would request a
+    // checkpoint.
     let interval = || {
         if core.reports_reserve.load(Ordering::Acquire) && core.segments.reserve_in_use().is_some()
         {

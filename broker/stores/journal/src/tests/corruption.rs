@@ -1,5 +1,5 @@
-//! Tests how replay handles corrupt data. Corruption in the fsynced part of the journal is an error.
-//! Corruption in the unsynced tail is discarded as a torn write.
+//! Tests how replay handles corrupt data. Corruption in the fsynced part of the journal is an
+//! error. Corruption in the unsynced tail is discarded as a torn write.
 
 use std::ops::Range;
 
@@ -62,8 +62,8 @@ fn write_fixture() -> Fixture {
 }
 
 impl Fixture {
-    /// Replays the journal and returns whether replay reported corruption. If replay succeeds, asserts that
-    /// every batch before `corrupt_lsn` was recovered in order.
+    /// Replays the journal and returns whether replay reported corruption. If replay succeeds,
+    /// asserts that every batch before `corrupt_lsn` was recovered in order.
     fn check(&self, corrupt_lsn: u64, tail: Tail, context: &str) -> bool {
         self.check_read(self.journal.read(tail), corrupt_lsn, tail, context)
     }
@@ -107,8 +107,8 @@ impl Fixture {
         }
     }
 
-    /// Finds the first batch that ends after `lsn`. Returns the start LSN of that batch and the ids of all
-    /// messages written before the batch.
+    /// Finds the first batch that ends after `lsn`. Returns the start LSN of that batch and the ids
+    /// of all messages written before the batch.
     fn batches_before(&self, lsn: u64) -> (u64, Vec<u64>) {
         let intact = self.batches.iter().filter(|(range, _)| range.end <= lsn);
         let containing = self.batches.iter().find(|(range, _)| range.end > lsn);
@@ -209,8 +209,8 @@ fn check_truncations(step: u32) {
     );
 }
 
-/// Recovers the truncated journal and writes more records. Asserts that a second replay returns the new
-/// records and none of the records that recovery discarded.
+/// Recovers the truncated journal and writes more records. Asserts that a second replay returns the
+/// new records and none of the records that recovery discarded.
 fn assert_writing_resumes(fixture: &Fixture, truncated_at: u64) {
     let Ok((entries, _)) = fixture.journal.read(Tail::default()) else {
         return;
@@ -343,8 +343,8 @@ fn corrupt_length_fields_are_rejected_without_a_huge_allocation() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// The random batch headers are given valid checksums, so that the scanner parses their fields instead of
-    /// rejecting them immediately.
+    /// The random batch headers are given valid checksums, so that the scanner parses their fields
+    /// instead of rejecting them immediately.
     #[test]
     fn scan_does_not_panic_on_arbitrary_bytes(
         mut bytes in prop::collection::vec(any::<u8>(), 0..6_000),

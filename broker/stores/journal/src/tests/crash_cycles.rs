@@ -1,12 +1,12 @@
-//! Repeatedly crashes and recovers a journal, to check that stale records left in its segment files are never
-//! replayed.
+//! Repeatedly crashes and recovers a journal, to check that stale records left in its segment files
+//! are never replayed.
 
 use corriere_broker_simulation::CrashMode;
 
 use super::*;
 
-/// A model of the expected journal contents. It tracks which messages were written, which were fsynced and
-/// which were checkpointed.
+/// A model of the expected journal contents. It tracks which messages were written, which were
+/// fsynced and which were checkpointed.
 #[derive(Default)]
 struct Oracle {
     /// The ids of the checkpointed messages.
@@ -62,8 +62,8 @@ impl Oracle {
         }
     }
 
-    /// Asserts that the recovered records are a prefix of the written records and include every fsynced
-    /// record.
+    /// Asserts that the recovered records are a prefix of the written records and include every
+    /// fsynced record.
     fn recover(&mut self, entries: &[Entry], scanned: &ScanResult, context: &str) {
         let found = appended_ids(entries);
         let written = self

@@ -1,5 +1,5 @@
-//! Property-based tests that check that every operation is read back from the journal exactly as it was
-//! written.
+//! Property-based tests that check that every operation is read back from the journal exactly as it
+//! was written.
 
 use std::sync::Arc;
 
@@ -231,8 +231,8 @@ fn operation() -> impl Strategy<Value = StoreOperation> {
     ]
 }
 
-/// Returns the `Change` that the record for `operation` should decode to. The `large` field depends on the
-/// encoded size, so it is copied from the actual result, `found`.
+/// Returns the `Change` that the record for `operation` should decode to. The `large` field depends
+/// on the encoded size, so it is copied from the actual result, `found`.
 fn expected(operation: &StoreOperation, found: &Change) -> Change {
     match operation.clone() {
         StoreOperation::Append {
@@ -348,7 +348,8 @@ proptest! {
         prop_assert_eq!(entries.len(), operations.len());
         for (operation, entry) in operations.iter().zip(&entries) {
             prop_assert_eq!(&entry.change, &expected(operation, &entry.change));
-            // Skip duplicate ids. The broker never produces them, and they would share a large message file.
+            // Skip duplicate ids. The broker never produces them, and they would share a large
+            // message file.
             if let Some((stored, recipients, message)) = message_of(operation)
                 && operations.iter().filter_map(message_of).filter(|(other, ..)| *other == stored).count() == 1
             {

@@ -1,4 +1,5 @@
-//! Tests how the journal lays out batches across segments, archives old segments and handles a full disk.
+//! Tests how the journal lays out batches across segments, archives old segments and handles a full
+//! disk.
 
 use std::io;
 
@@ -162,8 +163,8 @@ fn large_body_is_stored_in_its_own_file_and_verified_when_read() {
     assert_eq!(journal.segments.large_files(), []);
 }
 
-/// Encoding must not make extra copies of a large body. Only the original message and one encoded buffer
-/// should be in memory.
+/// Encoding must not make extra copies of a large body. Only the original message and one encoded
+/// buffer should be in memory.
 #[test]
 fn encoder_copies_a_large_message_body_only_once() {
     const BODY_BYTES: usize = 20 << 20;
@@ -350,8 +351,8 @@ fn only_inactive_segments_can_be_recycled_or_archived() {
     assert_eq!(journal.segments.live(), live[2..]);
 }
 
-/// No matter when a crash interrupts archiving, a complete copy of the segment must exist in the journal
-/// directory or in the archive.
+/// No matter when a crash interrupts archiving, a complete copy of the segment must exist in the
+/// journal directory or in the archive.
 #[test]
 fn crash_while_archiving_to_another_device_does_not_lose_the_segment() {
     let archive = Path::new("/archive");

@@ -1,10 +1,11 @@
 //! Group commit: writes queued submissions and reports a result for each submission.
 //!
-//! If a transacted write fails, its transaction is marked rollback-only. A later commit or prepare of that
-//! transaction is replaced with a rollback.
+//! If a transacted write fails, its transaction is marked rollback-only. A later commit or prepare
+//! of that transaction is replaced with a rollback.
 //!
-//! The broker cannot resubmit a non-transacted message removal, such as an ack. If the disk is full, the
-//! store therefore keeps the removal queued and retries it after each checkpoint, until the store closes.
+//! The broker cannot resubmit a non-transacted message removal, such as an ack. If the disk is
+//! full, the store therefore keeps the removal queued and retries it after each checkpoint, until
+//! the store closes.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -31,19 +32,19 @@ use crate::status::Status;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Performs group commits. The committer is guarded by a mutex, which serialises journal writes. The mutex is
-/// released before each fsync, so that acks can be written while the fsync runs.
+/// Performs group commits. The committer is guarded by a mutex, which serialises journal writes.
+/// The mutex is released before each fsync, so that acks can be written while the fsync runs.
 #[derive(Debug)]
 pub(crate) struct Committer {
     writer: Writer,
     context: CommitContext,
     /// Transactions that must roll back because a write failed, each mapped to the write error.
     failed_transactions: HashMap<StoreTransaction, StoreError>,
-    /// Failed transactions whose rollback record could not be written yet. The committer retries writing
-    /// these records without involving the broker.
+    /// Failed transactions whose rollback record could not be written yet. The committer retries
+    /// writing these records without involving the broker.
     pending_rollbacks: Vec<StoreTransaction>,
-    /// When the journal grows past this LSN, the committer asks the housekeeper to preallocate more spare
-    /// segments.
+    /// When the journal grows past this LSN, the committer asks the housekeeper to preallocate more
+    /// spare segments.
     next_spare_check: Lsn,
     /// The time of the last warning about discarded delivery state updates.
     last_discard_warning: Option<Instant>,
@@ -61,14 +62,14 @@ pub(crate) struct CommitContext {
     pub(crate) status: Arc<Status>,
 }
 
-/// The result of a group commit: the completion callbacks to run, and the journal range that still needs an
-/// fsync.
+/// The result of a group commit: the completion callbacks to run, and the journal range that still
+/// needs an fsync.
 #[derive(Debug, Default)]
 pub(crate) struct CommitResult {
     /// Completions in submission order, each with its required durability.
     pub(crate) finished: Vec<(Durability, ReadyCompletion)>,
-    /// The journal range that must be fsynced before any write that requires durability is reported as
-    /// complete.
+    /// The journal range that must be fsynced before any write that requires durability is reported
+    /// as complete.
     pub(crate) unsynced: Option<SyncRange>,
 }
 
@@ -99,12 +100,12 @@ impl Committer {
 
     /// Writes the submissions in `batch` to the journal as one group commit.
     ///
-    /// Submissions that do not fit on disk remain in `batch`. The caller must write a checkpoint to free
-    /// space, and then retry those submissions before any newer ones.
+    /// Submissions that do not fit on disk remain in `batch`. The caller must write a checkpoint to
+    /// free space, and then retry those submissions before any newer ones.
     ///
     /// If `is_last_try` is true, submissions that do not fit are rejected instead. The exception is
-    /// non-transacted message removals, such as acks: they remain in `batch`, because the broker cannot
-    /// resubmit them.
+    /// non-transacted message removals, such as acks: they remain in `batch`, because the broker
+    /// cannot resubmit them.
     pub(crate) fn commit(&mut self, batch: &mut WriteGroup, is_last_try: bool) -> CommitResult {
         self.writer
             .advance_durable(Lsn(self.context.status.durable.load(Ordering::Acquire)));
@@ -145,8 +146,8 @@ impl Committer {
         self.build_result(done.into_iter())
     }
 
-    /// Returns `true` if the acks in `batch` can be written immediately, even while an fsync is running. If
-    /// not, the acks must wait for the next group commit.
+    /// Returns `true` if the acks in `batch` can be written immediately, even while an fsync is
+    /// running. If not, the acks must wait for the next group commit.
     pub(crate) fn can_write_fast_path(&self, batch: &WriteGroup) -> bool {
         let is_healthy = !self.context.status.has_failed() && self.context.status.full().is_none();
         is_healthy
@@ -176,12 +177,13 @@ impl Committer {
         self.writer.unsynced()
     }
 
-    /// The slow path of `commit`, used when the submissions in `batch` cannot all be written together.
+    /// The slow path of `commit`, used when the submissions in `batch` cannot all be written
+    /// together.
     ///
-    /// Returns one outcome per submission, in order: `Some` if the submission was written or rejected, or
-    /// `None` if it did not fit on disk and stays in `batch` for a retry. If `is_last_try` is `true`, a
-    /// submission that does not fit is rejected instead, unless it is a non-transacted removal such as an
-    /// ack.
+    /// Returns one outcome per submission, in order: `Some` if the submission was written or
+    /// rejected, or `None` if it did not fit on disk and stays in `batch` for a retry. If
+    /// `is_last_try` is `true`, a submission that does not fit is rejected instead, unless it is a
+    /// non-transacted removal such as an ack.
     fn write_partial(
         &mut self,
         batch: &mut WriteGroup,
@@ -243,8 +245,9 @@ impl Committer {
     /// Writes submissions while the store is full, using the reserved spare segments if necessary.
     /// Consecutive removals are combined into writes that fit in one segment.
     ///
-    /// Each item of `parts` is a submission with the index of its result in `outcomes`, if it has one.
-    /// Submissions that do not fit on disk are moved to `deferred`. See [`Self::commit`] for `is_last_try`.
+    /// Each item of `parts` is a submission with the index of its result in `outcomes`, if it has
+    /// one. Submissions that do not fit on disk are moved to `deferred`. See [`Self::commit`] for
+    /// `is_last_try`.
     fn write_using_reserve(
         &mut self,
         parts: impl Iterator<Item = (Option<usize>, Submission)>,
@@ -272,7 +275,8 @@ impl Committer {
                 owners.push(owner);
                 run.push(part);
             }
-            // Only non-transacted removals, which may free the space it needs, can overtake a deferred move.
+            // Only non-transacted removals, which may free the space it needs, can overtake a
+            // deferred move.
             let may_overtake = |change: &Change| {
                 matches!(
                     change,
@@ -327,11 +331,12 @@ impl Committer {
         }
     }
 
-    /// Discards delivery state updates for messages whose index entries are paged out, if the disk is too
-    /// full to add those entries to the checkpoint. Returns `true` if any update was discarded.
+    /// Discards delivery state updates for messages whose index entries are paged out, if the disk
+    /// is too full to add those entries to the checkpoint. Returns `true` if any update was
+    /// discarded.
     ///
-    /// Writing these updates would make checkpoints fail, and deferring them would block later acks. Either
-    /// way, consumers could no longer free disk space.
+    /// Writing these updates would make checkpoints fail, and deferring them would block later
+    /// acks. Either way, consumers could no longer free disk space.
     fn discard_excess_page_ins(&mut self, parts: &mut [Submission]) -> bool {
         let mut added = SizeEstimate::default();
         parts.iter().for_each(|part| added += part.size_estimate());
@@ -369,9 +374,9 @@ impl Committer {
         has_discarded
     }
 
-    /// Filters `candidates` down to the submissions that may be written, and records an error in `outcomes`
-    /// for each rejected submission. The `Option<usize>` that accompanies a submission is its index in
-    /// `outcomes`, if it has one.
+    /// Filters `candidates` down to the submissions that may be written, and records an error in
+    /// `outcomes` for each rejected submission. The `Option<usize>` that accompanies a submission
+    /// is its index in `outcomes`, if it has one.
     ///
     /// A commit or prepare of a rollback-only transaction is replaced with a rollback record.
     fn admit(
@@ -397,8 +402,8 @@ impl Committer {
             self.fail_part(&part, owner, &error, outcomes);
             for change in part.changes() {
                 let ended = match change {
-                    // A failed commit ends the transaction. After a failed prepare, a rollback is still
-                    // expected.
+                    // A failed commit ends the transaction. After a failed prepare, a rollback is
+                    // still expected.
                     Change::Commit(transaction) => self.clear_failed(transaction),
                     Change::Prepare(xid) => Some(StoreTransaction::Xa(xid.clone())),
                     _ => None,
@@ -455,8 +460,8 @@ impl Committer {
 
     /// Retries writing the rollback records that could not be written earlier.
     ///
-    /// A transaction id cannot be reused until its rollback record is written, because the delayed record
-    /// would abort the new transaction with the same id.
+    /// A transaction id cannot be reused until its rollback record is written, because the delayed
+    /// record would abort the new transaction with the same id.
     fn write_pending_rollbacks(&mut self) {
         if self.pending_rollbacks.is_empty() || self.context.status.has_failed() {
             return;
@@ -472,8 +477,8 @@ impl Committer {
         }
     }
 
-    /// Stops tracking a failed transaction whose rollback is about to be written. Returns the transaction's
-    /// id, or `None` if it was not marked as failed.
+    /// Stops tracking a failed transaction whose rollback is about to be written. Returns the
+    /// transaction's id, or `None` if it was not marked as failed.
     fn clear_failed(&mut self, transaction: &StoreTransaction) -> Option<StoreTransaction> {
         self.pending_rollbacks
             .retain(|pending_rollbacks| pending_rollbacks != transaction);
@@ -494,8 +499,9 @@ impl Committer {
         }
     }
 
-    /// Writes as many submissions from the front of `parts` as fit on disk. Returns the number written and
-    /// any I/O error. If a write runs out of space, `reason` is set to the error message.
+    /// Writes as many submissions from the front of `parts` as fit on disk. Returns the number
+    /// written and any I/O error. If a write runs out of space, `reason` is set to the error
+    /// message.
     fn write_prefix(
         &mut self,
         parts: &[Submission],
@@ -554,8 +560,8 @@ impl Committer {
                 if spares > 0
                     && self.context.segments.spares() < spares.min(Segments::RESERVED_SPARES)
                 {
-                    // A reserved segment was used. Request a checkpoint to reclaim another before it is
-                    // needed.
+                    // A reserved segment was used. Request a checkpoint to reclaim another before
+                    // it is needed.
                     self.context.housekeeper.request_checkpoint();
                 }
                 WriteOutcome::Written
@@ -573,8 +579,8 @@ impl Committer {
         }
     }
 
-    /// Rolls over to a new segment early, so that a checkpoint can reclaim the current segment. Does nothing
-    /// unless this would help the submissions in `parts` fit within the store limit.
+    /// Rolls over to a new segment early, so that a checkpoint can reclaim the current segment.
+    /// Does nothing unless this would help the submissions in `parts` fit within the store limit.
     fn roll_segment(&mut self, parts: &[Submission]) -> Result<(), WriteError> {
         if let Some(WriteResult { entries, end }) = self.writer.roll_segment(parts)? {
             self.context.write_queue.mark_unsynced();
@@ -585,8 +591,9 @@ impl Committer {
         Ok(())
     }
 
-    /// Wakes the housekeeper thread to preallocate spare segments. Called once when a new segment is started,
-    /// and again when that segment is one-eighth full. `end` is the current end of the journal.
+    /// Wakes the housekeeper thread to preallocate spare segments. Called once when a new segment
+    /// is started, and again when that segment is one-eighth full. `end` is the current end of the
+    /// journal.
     fn request_spares(&mut self, end: Lsn) {
         // Subtract 1: the end of a full segment is the base of a segment that does not exist yet.
         let Some(segment) = self.context.segments.containing(Lsn(end.0 - 1)) else {
@@ -657,8 +664,8 @@ fn transaction_of(change: &Change) -> Option<StoreTransaction> {
     }
 }
 
-/// Returns the transaction to mark as rollback-only if this change cannot be written. Returns `None` for a
-/// commit or prepare, which can be retried.
+/// Returns the transaction to mark as rollback-only if this change cannot be written. Returns
+/// `None` for a commit or prepare, which can be retried.
 fn invalidated_transaction(change: &Change) -> Option<StoreTransaction> {
     match change {
         Change::Prepare(_) | Change::Commit(_) => None,

@@ -7,30 +7,31 @@ use corriere_broker_store::{Completion, Durability, StoreError, StoreTransaction
 use super::submission::Submission;
 use super::sync::{Condvar, Instant, Mutex, MutexGuard};
 
-/// Maximum time that the writer thread may postpone a write or fsync when no caller is waiting for the
-/// result.
+/// Maximum time that the writer thread may postpone a write or fsync when no caller is waiting for
+/// the result.
 pub(crate) const LINGER: Duration = Duration::from_millis(100);
 
-/// Maximum time that an ack stays queued so that it can be written together with the next group commit.
-/// Applies only if no caller is waiting for the ack.
+/// Maximum time that an ack stays queued so that it can be written together with the next group
+/// commit. Applies only if no caller is waiting for the ack.
 const ACK_LINGER: Duration = Duration::from_millis(1);
 
-/// Maximum time that the writer thread spins while waiting for a submission, before it sleeps. A producer
-/// that sends in a loop submits its next message faster than a sleeping thread can wake up. The limit
-/// includes such a wakeup, because a thread that has slept once would otherwise never spin again.
+/// Maximum time that the writer thread spins while waiting for a submission, before it sleeps. A
+/// producer that sends in a loop submits its next message faster than a sleeping thread can wake
+/// up. The limit includes such a wakeup, because a thread that has slept once would otherwise never
+/// spin again.
 const MAX_POLL: Duration = Duration::from_micros(250);
 
-/// The records of open transactions are buffered in memory. Once this many bytes are buffered, they are
-/// written to the journal without waiting for a commit.
+/// The records of open transactions are buffered in memory. Once this many bytes are buffered, they
+/// are written to the journal without waiting for a commit.
 const MAX_STAGED_BYTES: usize = 256 << 10;
 
 /// The queue of submissions waiting to be written to the journal.
 ///
 /// The writer thread takes all queued submissions at once and writes them in one group commit.
 ///
-/// Non-transacted acks need no fsync, so they go into a separate fast-path queue. While the writer thread is
-/// blocked in an fsync, a dedicated ack thread can write the fast-path queue instead. The ack thread does so
-/// only if a client is waiting for an ack to complete.
+/// Non-transacted acks need no fsync, so they go into a separate fast-path queue. While the writer
+/// thread is blocked in an fsync, a dedicated ack thread can write the fast-path queue instead. The
+/// ack thread does so only if a client is waiting for an ack to complete.
 #[derive(Debug, Default)]
 pub(crate) struct WriteQueue {
     state: Mutex<State>,
@@ -63,8 +64,8 @@ struct State {
 #[derive(Debug, Default)]
 pub(crate) struct WriteGroup {
     pub(crate) parts: Vec<Submission>,
-    /// One waiter per submission, in order. A submission that failed to encode has a waiter but no entry in
-    /// `parts`.
+    /// One waiter per submission, in order. A submission that failed to encode has a waiter but no
+    /// entry in `parts`.
     pub(crate) waiters: Vec<Waiter>,
     /// Whether any submission in this `WriteGroup` could not be encoded.
     pub(crate) has_rejected: bool,
@@ -78,9 +79,9 @@ pub(crate) struct Waiter {
     pub(crate) rejection: Option<Box<Rejection>>,
 }
 
-/// The error for a submission that could not be encoded. It is queued in place of the submission, so that
-/// completion callbacks still run in order and the committer can mark the affected transactions as
-/// rollback-only.
+/// The error for a submission that could not be encoded. It is queued in place of the submission,
+/// so that completion callbacks still run in order and the committer can mark the affected
+/// transactions as rollback-only.
 #[derive(Debug)]
 pub(crate) struct Rejection {
     pub(crate) error: StoreError,
@@ -111,8 +112,8 @@ pub(crate) enum WriterTask {
 }
 
 impl WriteQueue {
-    /// Queues a write. `part` holds its encoded records, and is `None` if encoding failed. If the queue has
-    /// been shut down, returns `Err(waiter)` so that the caller can report the failure.
+    /// Queues a write. `part` holds its encoded records, and is `None` if encoding failed. If the
+    /// queue has been shut down, returns `Err(waiter)` so that the caller can report the failure.
     pub(crate) fn push(&self, waiter: Waiter, part: Option<Submission>) -> Result<(), Waiter> {
         let mut state = self.state.lock();
         if state.shutdown.is_some() {
@@ -136,10 +137,11 @@ impl WriteQueue {
         Ok(())
     }
 
-    /// Adds an acknowledgement to the fast-path queue, whose entries can be written without waiting for a
-    /// running fsync. `is_awaited` is `true` if a caller is waiting for the write.
+    /// Adds an acknowledgement to the fast-path queue, whose entries can be written without waiting
+    /// for a running fsync. `is_awaited` is `true` if a caller is waiting for the write.
     ///
-    /// If the queue has been shut down, returns `Err(waiter)` so that the caller can report the failure.
+    /// If the queue has been shut down, returns `Err(waiter)` so that the caller can report the
+    /// failure.
     pub(crate) fn push_fast_path(
         &self,
         waiter: Waiter,
@@ -166,12 +168,12 @@ impl WriteQueue {
         Ok(())
     }
 
-    /// Removes and returns the acks in the fast-path queue. If `can_write` returns `false`, the acks stay
-    /// queued for the next group commit. The caller must hold the committer lock, so that acks are written in
-    /// order.
+    /// Removes and returns the acks in the fast-path queue. If `can_write` returns `false`, the
+    /// acks stay queued for the next group commit. The caller must hold the committer lock, so that
+    /// acks are written in order.
     ///
-    /// The ack thread may take acks only while the writer thread is in an fsync. At any other time, the
-    /// writer thread may have dequeued earlier acks that must be written first.
+    /// The ack thread may take acks only while the writer thread is in an fsync. At any other time,
+    /// the writer thread may have dequeued earlier acks that must be written first.
     pub(crate) fn take_fast_path(
         &self,
         is_ack_thread: bool,
@@ -188,8 +190,8 @@ impl WriteQueue {
         can_write.then(|| std::mem::take(&mut state.fast_path))
     }
 
-    /// Runs the `sync` closure, which performs the writer thread's fsync. While the closure runs, the ack
-    /// thread may write acks to the journal.
+    /// Runs the `sync` closure, which performs the writer thread's fsync. While the closure runs,
+    /// the ack thread may write acks to the journal.
     pub(crate) fn while_syncing<T>(&self, sync: impl FnOnce() -> T) -> T {
         let mut state = self.state.lock();
         state.is_syncing = true;
@@ -201,8 +203,8 @@ impl WriteQueue {
         result
     }
 
-    /// Blocks until the thread that writes acknowledgements has work to do. Returns `false` if the queue has
-    /// been shut down.
+    /// Blocks until the thread that writes acknowledgements has work to do. Returns `false` if the
+    /// queue has been shut down.
     pub(crate) fn wait_for_acks(&self) -> bool {
         let mut state = self.state.lock();
         while state.shutdown.is_none() && !state.needs_ack_thread() {
@@ -211,10 +213,11 @@ impl WriteQueue {
         state.shutdown.is_none()
     }
 
-    /// Puts submissions that did not fit on disk back at the front of the queue. Unless `retry_now` is set,
-    /// they wait for the next group commit or a call to [`WriteQueue::retry`].
+    /// Puts submissions that did not fit on disk back at the front of the queue. Unless `retry_now`
+    /// is set, they wait for the next group commit or a call to [`WriteQueue::retry`].
     ///
-    /// If the queue is shutting down and `retry_now` is false, returns `batch` to the caller instead.
+    /// If the queue is shutting down and `retry_now` is false, returns `batch` to the caller
+    /// instead.
     pub(crate) fn defer(&self, batch: WriteGroup, retry_now: bool) -> Option<WriteGroup> {
         let mut state = self.state.lock();
         if state.shutdown.is_some() && !retry_now {
@@ -241,7 +244,8 @@ impl WriteQueue {
         }
     }
 
-    /// Cancels the pending background fsync, because the caller is about to sync all writes made so far.
+    /// Cancels the pending background fsync, because the caller is about to sync all writes made so
+    /// far.
     pub(crate) fn mark_syncing(&self) {
         self.state.lock().unsynced_since = None;
     }
@@ -250,8 +254,8 @@ impl WriteQueue {
         self.state.lock().unsynced_since.is_some()
     }
 
-    /// Removes and returns all queued submissions, ordered with fast-path acks first. The queue reuses the
-    /// `empty` argument as its new buffer to avoid an allocation.
+    /// Removes and returns all queued submissions, ordered with fast-path acks first. The queue
+    /// reuses the `empty` argument as its new buffer to avoid an allocation.
     pub(crate) fn take(&self, empty: WriteGroup) -> WriteGroup {
         let mut state = self.state.lock();
         if !state.fast_path.waiters.is_empty() {

@@ -12,8 +12,8 @@ use crate::format::lsn::Lsn;
 use crate::format::record::{self, LargePayload};
 use crate::index::{SizeEstimate, max_change_size, max_transaction_size};
 
-/// A batch of store operations, encoded as journal records. The records get their LSNs later, when they are
-/// written. Encoding happens on the submitting thread, outside any lock.
+/// A batch of store operations, encoded as journal records. The records get their LSNs later, when
+/// they are written. Encoding happens on the submitting thread, outside any lock.
 #[derive(Debug)]
 pub(crate) struct Submission {
     bytes: Vec<u8>,
@@ -24,24 +24,26 @@ pub(crate) struct Submission {
     size_estimate: SizeEstimate,
 }
 
-/// The byte range of one record in a submission's buffer, and the change that the record makes to the index.
+/// The byte range of one record in a submission's buffer, and the change that the record makes to
+/// the index.
 #[derive(Debug)]
 struct RecordSpan {
     start: usize,
     length: u32,
-    /// Whether this record updates the delivery state of a message whose index entry is known to be in
-    /// memory. Such an update changes an existing entry, so it does not make the checkpoint larger.
+    /// Whether this record updates the delivery state of a message whose index entry is known to be
+    /// in memory. Such an update changes an existing entry, so it does not make the checkpoint
+    /// larger.
     reuses_row: bool,
     change: Change,
 }
 
 impl Submission {
-    /// Encodes `operations`. A message whose record would exceed `large_threshold` bytes gets a separate
-    /// file.
+    /// Encodes `operations`. A message whose record would exceed `large_threshold` bytes gets a
+    /// separate file.
     ///
     /// # Errors
-    /// Fails if a record exceeds `large_threshold` even without its payload, or if a string or body exceeds 4
-    /// GiB.
+    /// Fails if a record exceeds `large_threshold` even without its payload, or if a string or body
+    /// exceeds 4 GiB.
     pub(crate) fn new(
         operations: &[StoreOperation],
         large_threshold: u64,
@@ -132,8 +134,8 @@ impl Submission {
         Ok(())
     }
 
-    /// Encodes a rollback record for `transaction`. Returns `None` if the transaction id is too long to
-    /// encode. Such a transaction has no journal records, so it needs no rollback.
+    /// Encodes a rollback record for `transaction`. Returns `None` if the transaction id is too
+    /// long to encode. Such a transaction has no journal records, so it needs no rollback.
     pub(crate) fn rollback(transaction: StoreTransaction, large_threshold: u64) -> Option<Self> {
         Self::new(&[StoreOperation::Rollback(transaction)], large_threshold).ok()
     }
@@ -152,14 +154,14 @@ impl Submission {
                 .sum::<usize>()
     }
 
-    /// Returns `true` if the submission sends or copies a message. Such a submission must not use the
-    /// segments that are reserved for draining a full store.
+    /// Returns `true` if the submission sends or copies a message. Such a submission must not use
+    /// the segments that are reserved for draining a full store.
     pub(crate) fn is_send(&self) -> bool {
         self.is_send
     }
 
-    /// Returns `true` if the submission contains a message or an index page. While such a record is live, its
-    /// segment cannot be reclaimed.
+    /// Returns `true` if the submission contains a message or an index page. While such a record is
+    /// live, its segment cannot be reclaimed.
     pub(crate) fn has_message(&self) -> bool {
         self.changes().any(|change| {
             matches!(
@@ -169,8 +171,8 @@ impl Submission {
         })
     }
 
-    /// Returns `true` if the store must keep this submission queued when the disk is full, because the broker
-    /// cannot resubmit any of its operations.
+    /// Returns `true` if the store must keep this submission queued when the disk is full, because
+    /// the broker cannot resubmit any of its operations.
     pub(crate) fn must_not_reject(&self) -> bool {
         self.changes().all(|change| {
             matches!(
@@ -193,10 +195,12 @@ impl Submission {
         self.size_estimate
     }
 
-    /// Discards the delivery state updates of messages whose index entries are paged out. `is_resident`
-    /// returns whether a message's index entry is in memory. Returns `true` if any update was discarded.
+    /// Discards the delivery state updates of messages whose index entries are paged out.
+    /// `is_resident` returns whether a message's index entry is in memory. Returns `true` if any
+    /// update was discarded.
     ///
-    /// All delivery state updates, including those that are kept, are subtracted from `size_estimate`.
+    /// All delivery state updates, including those that are kept, are subtracted from
+    /// `size_estimate`.
     pub(crate) fn discard_page_ins(&mut self, is_resident: impl Fn(StoredId) -> bool) -> bool {
         let count = self.records.len();
         self.records.retain_mut(|record| match record.change {
@@ -231,8 +235,8 @@ impl Submission {
         &self.large
     }
 
-    /// Appends the given records to `out` and their metadata to `entries`. `lsn` is the journal position of
-    /// the start of `out`.
+    /// Appends the given records to `out` and their metadata to `entries`. `lsn` is the journal
+    /// position of the start of `out`.
     pub(crate) fn write_records(
         &self,
         records: Range<usize>,
@@ -254,8 +258,8 @@ impl Submission {
     }
 }
 
-/// Divides an append whose recipient list does not fit in one record. Returns `None` unless there are several
-/// recipients.
+/// Divides an append whose recipient list does not fit in one record. Returns `None` unless there
+/// are several recipients.
 fn split_recipients(operation: &StoreOperation) -> Option<[StoreOperation; 2]> {
     let StoreOperation::Append {
         recipients: all, ..

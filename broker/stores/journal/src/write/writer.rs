@@ -1,8 +1,8 @@
 //! Appends batches to the journal.
 //!
-//! A few segments are reserved for writing acks and other bookkeeping records when the disk is full. These
-//! segments never hold messages, so a checkpoint can always reclaim them for reuse. This lets consumers drain
-//! the store even if the disk stays full.
+//! A few segments are reserved for writing acks and other bookkeeping records when the disk is
+//! full. These segments never hold messages, so a checkpoint can always reclaim them for reuse.
+//! This lets consumers drain the store even if the disk stays full.
 
 use std::io;
 use std::ops::Range;
@@ -29,8 +29,9 @@ pub(crate) struct Writer {
     /// Whether the writer is partway through a submission that spans several batches.
     mid_submission: bool,
     active: Option<(Segment, Arc<dyn DataFile>)>,
-    /// The LSN up to which the journal is known to have space for messages. Before writing a message beyond
-    /// this LSN, the writer must check that the target segment is not reserved for acks.
+    /// The LSN up to which the journal is known to have space for messages. Before writing a
+    /// message beyond this LSN, the writer must check that the target segment is not reserved for
+    /// acks.
     messages_until: Lsn,
     buffer: Vec<u8>,
 }
@@ -52,29 +53,29 @@ pub(crate) struct SyncRange {
     end: Lsn,
 }
 
-/// Classifies a journal write. The class determines whether the write may exceed the store limit or use the
-/// reserved segments.
+/// Classifies a journal write. The class determines whether the write may exceed the store limit or
+/// use the reserved segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteClass {
-    /// New messages. They are subject to the store limit and must leave [`Segments::RESERVED_SPARES`] spare
-    /// segments unused.
+    /// New messages. They are subject to the store limit and must leave
+    /// [`Segments::RESERVED_SPARES`] spare segments unused.
     Send,
-    /// Messages that move between queues. They are exempt from the store limit, but may not use the reserved
-    /// segments.
+    /// Messages that move between queues. They are exempt from the store limit, but may not use the
+    /// reserved segments.
     Move,
-    /// Records that contain no message, such as acknowledgements. They are exempt from the store limit and
-    /// may use the reserved segments.
+    /// Records that contain no message, such as acknowledgements. They are exempt from the store
+    /// limit and may use the reserved segments.
     Removal,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteError {
-    /// There is no space or file descriptor for a new file. Nothing was written, and the writer remains
-    /// usable.
+    /// There is no space or file descriptor for a new file. Nothing was written, and the writer
+    /// remains usable.
     #[error("{}: {error}", path.display())]
     Full { path: PathBuf, error: io::Error },
-    /// A write or fsync failed. The writer must not be used again, because it is unknown which data reached
-    /// the disk.
+    /// A write or fsync failed. The writer must not be used again, because it is unknown which data
+    /// reached the disk.
     #[error("{}, offset {offset}: {error}{}", path.display(), io_hint(error))]
     Io {
         path: PathBuf,
@@ -91,7 +92,8 @@ struct PlannedBatch {
     parts: Vec<(usize, Range<usize>)>,
     /// The total size of the batch's records, in bytes.
     bytes: usize,
-    /// Whether this batch is one fragment of a submission that was too large to fit in a single segment.
+    /// Whether this batch is one fragment of a submission that was too large to fit in a single
+    /// segment.
     is_split: bool,
     continues: bool,
 }
@@ -100,9 +102,9 @@ impl Writer {
     /// Maximum size of a batch. A batch may be larger only if it holds a single submission.
     const MAX_BATCH_BYTES: u64 = 4 * 1024 * 1024;
 
-    /// Creates a writer that appends at `end`, the end of the recovered journal. Removes any segments after
-    /// `end` and pads the last segment to its full size. Data after `durable` may not have reached the disk,
-    /// so it is rewritten and fsynced.
+    /// Creates a writer that appends at `end`, the end of the recovered journal. Removes any
+    /// segments after `end` and pads the last segment to its full size. Data after `durable` may
+    /// not have reached the disk, so it is rewritten and fsynced.
     pub(crate) fn resume(
         segments: Arc<Segments>,
         end: Lsn,
@@ -121,9 +123,9 @@ impl Writer {
             let segment = segments.restore_length(segment)?;
             let file = segments.file(segment.base)?;
             if durable < end {
-                // Only the last segment can hold unsynced data, because each is synced before the next
-                // starts. Rewrite that data: if an earlier fsync failed, another fsync alone would not
-                // persist it.
+                // Only the last segment can hold unsynced data, because each is synced before the
+                // next starts. Rewrite that data: if an earlier fsync failed, another fsync alone
+                // would not persist it.
                 let from = durable.0.saturating_sub(segment.base.0);
                 rewrite(&*file, from..end.0 - segment.base.0)?;
                 file.sync_data()?;
@@ -144,8 +146,8 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Appends the submissions in `parts` to the journal, without an fsync. `class` determines which disk
-    /// space limits apply. If the result is [`WriteError::Full`], nothing was written.
+    /// Appends the submissions in `parts` to the journal, without an fsync. `class` determines
+    /// which disk space limits apply. If the result is [`WriteError::Full`], nothing was written.
     pub(crate) fn write(
         &mut self,
         parts: &[Submission],
@@ -204,10 +206,11 @@ impl Writer {
         })
     }
 
-    /// Rolls over to a new segment by writing an empty batch, so that the old segment can be reclaimed.
+    /// Rolls over to a new segment by writing an empty batch, so that the old segment can be
+    /// reclaimed.
     ///
-    /// Returns `None` if a rollover is not possible, or would not help the submissions in `parts` fit within
-    /// the store limit.
+    /// Returns `None` if a rollover is not possible, or would not help the submissions in `parts`
+    /// fit within the store limit.
     pub(crate) fn roll_segment(
         &mut self,
         parts: &[Submission],
@@ -245,9 +248,9 @@ impl Writer {
     fn messages_until(&self) -> Lsn {
         match &self.active {
             _ if self.segments.spares() >= Segments::RESERVED_SPARES => Lsn(u64::MAX),
-            // The reserved segments are allocated while the first segment fills. In case that fails, leave
-            // space in this segment for acks. An ack can take a whole sector, five times the size of the
-            // smallest message.
+            // The reserved segments are allocated while the first segment fills. In case that
+            // fails, leave space in this segment for acks. An ack can take a whole sector, five
+            // times the size of the smallest message.
             Some((segment, _)) if segment.base == Lsn(0) => Lsn(segment.length / 8),
             _ => Lsn(0),
         }
@@ -272,11 +275,11 @@ impl Writer {
         Ok(self.durable)
     }
 
-    /// Returns the journal range that has been written but not yet fsynced. Returns `None` if there is no
-    /// such range, or if a submission is only partly written.
+    /// Returns the journal range that has been written but not yet fsynced. Returns `None` if there
+    /// is no such range, or if a submission is only partly written.
     ///
-    /// Other writes may continue while the caller syncs the range, but only if they fit in the active segment
-    /// (see [`Writer::fits_active_segment`]).
+    /// Other writes may continue while the caller syncs the range, but only if they fit in the
+    /// active segment (see [`Writer::fits_active_segment`]).
     pub(crate) fn unsynced(&self) -> Option<SyncRange> {
         let (segment, file) = self.active.as_ref()?;
         (self.durable < self.end && !self.mid_submission).then(|| SyncRange {
@@ -321,8 +324,8 @@ impl Writer {
         })
     }
 
-    /// Writes each large payload in `parts` to its own file and fsyncs the file. Call this before writing the
-    /// journal records, so that a record never refers to a missing file.
+    /// Writes each large payload in `parts` to its own file and fsyncs the file. Call this before
+    /// writing the journal records, so that a record never refers to a missing file.
     fn write_large(&self, parts: &[Submission]) -> Result<(), WriteError> {
         let mut written = false;
         for payload in parts.iter().flat_map(Submission::large) {
@@ -339,8 +342,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Deletes the large message files created by a failed write. Errors are ignored, because recovery
-    /// deletes orphaned files.
+    /// Deletes the large message files created by a failed write. Errors are ignored, because
+    /// recovery deletes orphaned files.
     fn remove_large(&self, parts: &[Submission]) {
         for payload in parts.iter().flat_map(Submission::large) {
             let _ = self.segments.remove_large(payload.stored);
@@ -367,7 +370,8 @@ impl Writer {
             let path = self.segments.path(base);
             let activated = self.segments.activate(spare, Lsn(base));
             self.active = Some(activated.map_err(|error| match error {
-                // The write can be retried, because `activate` returned the spare segment to the pool.
+                // The write can be retried, because `activate` returned the spare segment to the
+                // pool.
                 error if is_out_of_handles(&error) && entries.is_empty() => {
                     self.classify_error(path, error)
                 }
@@ -442,9 +446,9 @@ impl SyncRange {
     }
 }
 
-/// Plans how to pack the submissions in `parts` into on-disk batches. A submission is split only if it is
-/// larger than a segment. `remaining` is the free space in the active segment, and `capacity` is the size of
-/// a new segment.
+/// Plans how to pack the submissions in `parts` into on-disk batches. A submission is split only if
+/// it is larger than a segment. `remaining` is the free space in the active segment, and `capacity`
+/// is the size of a new segment.
 fn plan(parts: &[Submission], remaining: u64, capacity: u64) -> Vec<PlannedBatch> {
     let mut plan = Plan {
         batches: Vec::new(),

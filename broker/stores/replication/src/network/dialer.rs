@@ -91,8 +91,9 @@ impl Dialer {
         Ok(connection)
     }
 
-    /// Asks for a report, and keeps the connection for the next one. Members without a leader ask several times a
-    /// second, and on a busy machine that many TLS handshakes would starve their election.
+    /// Asks for a report, and keeps the connection for the next one. Members without a leader ask
+    /// several times a second, and on a busy machine that many TLS handshakes would starve their
+    /// election.
     pub(crate) async fn report(&self, member: &Member, timeout: Duration) -> io::Result<Report> {
         let idle = self.reporting.0.lock().remove(&member.address);
         let exchange = Box::pin(async {

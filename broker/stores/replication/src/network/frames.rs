@@ -1,12 +1,14 @@
 //! Frames, each of which holds a MessagePack value.
 //!
-//! A frame travels in pieces: a little-endian `u32` length, a CRC32C, and the data. Most frames are a single piece.
-//! The receiver acknowledges each piece but the last with one byte, for which the sender waits. Both sides thus see
-//! whether a transfer advances, and a heartbeat on the same link queues behind one piece instead of a whole frame.
+//! A frame travels in pieces: a little-endian `u32` length, a CRC32C, and the data. Most frames are
+//! a single piece. The receiver acknowledges each piece but the last with one byte, for which the
+//! sender waits. Both sides thus see whether a transfer advances, and a heartbeat on the same link
+//! queues behind one piece instead of a whole frame.
 //!
-//! That byte is the time from the piece's header to its end, in milliseconds, from which the sender sizes the next
-//! piece. Unlike a round trip, this time does not grow with distance or with the queue that other traffic has built.
-//! But it is too short if the link delivers in bursts or the receiver reads late, so a growing round trip also stops growth.
+//! That byte is the time from the piece's header to its end, in milliseconds, from which the sender
+//! sizes the next piece. Unlike a round trip, this time does not grow with distance or with the
+//! queue that other traffic has built. But it is too short if the link delivers in bursts or the
+//! receiver reads late, so a growing round trip also stops growth.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -28,7 +30,8 @@ pub(crate) const HELLO_BYTES: u32 = 64 << 10;
 pub(crate) const MAX_FRAME_BYTES: u32 = u32::MAX;
 /// Set in the length of a piece that is not the last of its frame.
 const CONTINUES: u32 = 1 << 31;
-/// Also the size of a piece while the speed of the link is unknown. It is about TCP's initial window.
+/// Also the size of a piece while the speed of the link is unknown. It is about TCP's initial
+/// window.
 const MIN_PIECE_BYTES: usize = 16 << 10;
 const MAX_PIECE_BYTES: usize = 4 << 20;
 /// How long a piece may occupy the link.
@@ -55,7 +58,8 @@ impl Frame {
 pub(crate) struct Connection {
     stream: BufReader<Stream>,
     pace: Pace,
-    /// How long one piece may take in either direction. A whole frame has no limit. Default: [`IDLE_TIMEOUT`].
+    /// How long one piece may take in either direction. A whole frame has no limit. Default:
+    /// [`IDLE_TIMEOUT`].
     pub(crate) patience: Duration,
 }
 
@@ -73,7 +77,8 @@ impl Connection {
         self.write_frame(Frame::new(value)?, |_| {}).await
     }
 
-    /// Writes a frame. Whenever the receiver lets another piece start, calls `advance` with the offset of its end.
+    /// Writes a frame. Whenever the receiver lets another piece start, calls `advance` with the
+    /// offset of its end.
     pub(crate) async fn write_frame(
         &mut self,
         Frame(mut frame): Frame,
@@ -86,7 +91,8 @@ impl Connection {
             if start > HEADER_BYTES {
                 advance(end as u64);
             }
-            // The header overwrites data that has been sent, so that a piece needs one write and no copy.
+            // The header overwrites data that has been sent, so that a piece needs one write and no
+            // copy.
             let piece = &mut frame[start - HEADER_BYTES..end];
             timeout(self.patience, self.write_piece(piece, is_last))
                 .await
@@ -227,7 +233,8 @@ impl Pace {
         self.bytes
     }
 
-    /// Records for how long a full piece has occupied the link, and how long its acknowledgement took.
+    /// Records for how long a full piece has occupied the link, and how long its acknowledgement
+    /// took.
     fn adapt(&mut self, occupied: Duration, round_trip: Duration) {
         self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
         if occupied > PIECE_TIME {

@@ -9,13 +9,14 @@ use tokio::sync::oneshot;
 /// Strangers must not use up the file descriptors.
 const MAX_HANDSHAKES: usize = 64;
 
-/// The handshakes in progress, oldest first. A new one never waits, because strangers could then keep the members
-/// out. It evicts the oldest handshake of the source that has the most.
+/// The handshakes in progress, oldest first. A new one never waits, because strangers could then
+/// keep the members out. It evicts the oldest handshake of the source that has the most.
 #[derive(Default)]
 pub(crate) struct Handshakes(VecDeque<(IpAddr, oneshot::Sender<()>)>);
 
 impl Handshakes {
-    /// Registers a handshake until the result is dropped. The result completes if the handshake is evicted.
+    /// Registers a handshake until the result is dropped. The result completes if the handshake is
+    /// evicted.
     pub(crate) fn begin(&mut self, address: IpAddr) -> oneshot::Receiver<()> {
         let (sender, evicted) = oneshot::channel();
         self.0.retain(|(_, sender)| !sender.is_closed());

@@ -1,6 +1,7 @@
 //! The protocol between members, which the `corriere cluster` commands also use.
 //!
-//! A connection carries one request at a time, and each gets one reply. The first request is a [`Hello`].
+//! A connection carries one request at a time, and each gets one reply. The first request is a
+//! [`Hello`].
 
 mod dialer;
 mod frames;
@@ -22,8 +23,9 @@ use crate::storage::{Chunk, Fingerprint, History};
 use crate::types::{Lineage, NodeId, SnapshotMeta, Types, Vote};
 use crate::{ClusterStatus, Member};
 
-/// Changes whenever members of different versions can no longer replicate, which includes every change of the store
-/// format. The frames, the first two requests' order and the encoding of a rejection are the same in all versions.
+/// Changes whenever members of different versions can no longer replicate, which includes every
+/// change of the store format. The frames, the first two requests' order and the encoding of a
+/// rejection are the same in all versions.
 pub(crate) const PROTOCOL_VERSION: u32 = 5;
 
 /// The reply to a request: its result, or the reason why it was rejected.
@@ -34,7 +36,8 @@ pub(crate) type Reply<T> = Result<T, String>;
 pub(crate) struct Hello {
     /// The name of the calling member, or an empty string for an operator.
     pub(crate) name: String,
-    /// The caller's cluster, and the node that it expects at this address. Raft's requests require it.
+    /// The caller's cluster, and the node that it expects at this address. Raft's requests require
+    /// it.
     pub(crate) target: Option<(Lineage, NodeId)>,
 }
 
@@ -71,7 +74,8 @@ pub(crate) enum RaftRequest {
     TransferLeader(TransferLeaderRequest<Types>),
     /// Asks whether the member can receive a snapshot of about this many bytes. The reply is `()`.
     OfferSnapshot(u64),
-    /// The first one on a connection starts a snapshot. The reply is a [`Reply`] that tells whether the chunk is stored.
+    /// The first one on a connection starts a snapshot. The reply is a [`Reply`] that tells whether
+    /// the chunk is stored.
     SnapshotChunk(Chunk),
     /// The reply is an [`Installation`].
     InstallSnapshot(Vote, SnapshotMeta),
@@ -91,7 +95,8 @@ pub(crate) enum Installation {
 pub(crate) struct Report {
     pub(crate) id: NodeId,
     pub(crate) cluster: Option<Lineage>,
-    /// Whether the node had queues, subscriptions, records or prepared transactions when it started.
+    /// Whether the node had queues, subscriptions, records or prepared transactions when it
+    /// started.
     pub(crate) has_data: bool,
     /// Whether the node has founded `cluster` or has received its first snapshot.
     pub(crate) has_cluster_data: bool,

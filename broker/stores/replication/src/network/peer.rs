@@ -30,7 +30,8 @@ use crate::types::{Lineage, LogId, NodeId, Types, Vote, entry_bytes};
 
 /// The time that a member gets for the fixed work of one step of a snapshot.
 const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The growth of the journal, in bytes, at which an overdue snapshot is abandoned even if the store is not full.
+/// The growth of the journal, in bytes, at which an overdue snapshot is abandoned even if the store
+/// is not full.
 const MAX_GROWTH_BYTES: u64 = 1 << 30;
 /// The pause after a member has refused a snapshot. It doubles with each further refusal.
 const FIRST_SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
@@ -45,7 +46,8 @@ pub(crate) struct Peers {
     pub(crate) storage: Storage,
     pub(crate) dialer: Dialer,
     pub(crate) cluster: Arc<Mutex<Lineage>>,
-    /// The time that a member gets to answer a small request, or to receive one piece of a large one.
+    /// The time that a member gets to answer a small request, or to receive one piece of a large
+    /// one.
     pub(crate) timeout: Duration,
     pub(crate) election_timeout: Duration,
     pub(crate) progress: Arc<Progress>,
@@ -55,7 +57,8 @@ pub(crate) struct Peers {
     pub(crate) exports: Arc<RwLock<()>>,
     /// When each member last refused a snapshot, and the pause before it gets the next.
     pub(crate) refusals: Arc<Mutex<HashMap<NodeId, (Instant, Duration)>>>,
-    /// The connection on which each member last voted. Raft creates a new [`Peer`] for each election.
+    /// The connection on which each member last voted. Raft creates a new [`Peer`] for each
+    /// election.
     pub(crate) voting: Arc<Mutex<HashMap<NodeId, IdleConnection>>>,
 }
 
@@ -79,7 +82,8 @@ pub(crate) struct Peer {
     copied_bytes: u64,
 }
 
-/// A request without entries that is under way. Its task has the connection, and returns it in a [`Peer`].
+/// A request without entries that is under way. Its task has the connection, and returns it in a
+/// [`Peer`].
 struct Heartbeat {
     /// The leader's vote, and the entry that it expects the member to have.
     question: (Vote, Option<LogId>),
@@ -103,8 +107,8 @@ impl RaftNetworkFactory<Types> for Peers {
 }
 
 impl Peer {
-    /// Makes a request, which may take any time while it advances. Each step gets `patience`, and the reply also
-    /// gets the time to process `bytes`.
+    /// Makes a request, which may take any time while it advances. Each step gets `patience`, and
+    /// the reply also gets the time to process `bytes`.
     async fn call<T: DeserializeOwned + Send + 'static>(
         &mut self,
         request: RaftRequest,
@@ -153,8 +157,8 @@ impl Peer {
         result.map_err(|error| self.unreachable(&error).into())
     }
 
-    /// Sends a request without entries. If it is cancelled, the request continues in a task, and its reply answers
-    /// the next heartbeat if that one asks the same.
+    /// Sends a request without entries. If it is cancelled, the request continues in a task, and
+    /// its reply answers the next heartbeat if that one asks the same.
     async fn send_heartbeat(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -193,8 +197,9 @@ impl Peer {
         Ok(response)
     }
 
-    /// Sends a request for a vote. An election lasts for half an election timeout, which a TLS handshake on a busy machine
-    /// can exceed every time. The request therefore continues in a task, and leaves its connection for the next election.
+    /// Sends a request for a vote. An election lasts for half an election timeout, which a TLS
+    /// handshake on a busy machine can exceed every time. The request therefore continues in a
+    /// task, and leaves its connection for the next election.
     async fn send_vote_request(
         &mut self,
         kind: fn(VoteRequest<Types>) -> RaftRequest,
@@ -222,7 +227,8 @@ impl Peer {
         task.await?
     }
 
-    /// Ignores the answer of a member that has lost entries. It could elect a leader that lacks them too.
+    /// Ignores the answer of a member that has lost entries. It could elect a leader that lacks
+    /// them too.
     async fn ask_for_vote(
         &mut self,
         kind: fn(VoteRequest<Types>) -> RaftRequest,
@@ -292,7 +298,8 @@ impl Peer {
             let growth = machine.journal().used_bytes().saturating_sub(used_at_start);
             if must_abandon(bytes, start.elapsed(), growth, is_full(machine)) {
                 drop((outgoing, exporting));
-                // Overlapping attempts for two slow members would never let the journal free anything.
+                // Overlapping attempts for two slow members would never let the journal free
+                // anything.
                 drop(exports.write().await);
                 return Err(io::Error::other(
                     "it copies the snapshot too slowly, and the leader needs the space of consumed messages",
@@ -322,7 +329,8 @@ impl Peer {
                 Ok(response)
             }
             Installation::Corrupt(reason) => {
-                // If the original is corrupt too, this node must give way to one that has good data.
+                // If the original is corrupt too, this node must give way to one that has good
+                // data.
                 machine.journal().scrub_now();
                 Err(self.record_refusal(reason))
             }
@@ -330,7 +338,8 @@ impl Peer {
         }
     }
 
-    /// Delays the member's next snapshot, which would probably fail in the same way, and returns the error.
+    /// Delays the member's next snapshot, which would probably fail in the same way, and returns
+    /// the error.
     fn record_refusal(&self, reason: String) -> io::Error {
         let mut refusals = self.peers.refusals.lock();
         let pause = refusals
@@ -341,8 +350,8 @@ impl Peer {
     }
 }
 
-/// Returns the time that a member gets for one step of a chunk. The journal frees no space during a snapshot, so while a full
-/// store blocks sends, the member gets only `request_timeout`.
+/// Returns the time that a member gets for one step of a chunk. The journal frees no space during a
+/// snapshot, so while a full store blocks sends, the member gets only `request_timeout`.
 fn chunk_timeout(machine: &Machine, request_timeout: Duration) -> Duration {
     if is_full(machine) {
         request_timeout.min(SNAPSHOT_STEP_TIMEOUT)
@@ -351,8 +360,8 @@ fn chunk_timeout(machine: &Machine, request_timeout: Duration) -> Duration {
     }
 }
 
-/// Returns whether a snapshot of `bytes` must end so that the journal, which has grown by `growth` bytes meanwhile,
-/// can free space. A slow member may take any time while that harms nobody.
+/// Returns whether a snapshot of `bytes` must end so that the journal, which has grown by `growth`
+/// bytes meanwhile, can free space. A slow member may take any time while that harms nobody.
 fn must_abandon(bytes: u64, elapsed: Duration, growth: u64, is_full: bool) -> bool {
     let is_overdue = elapsed > SNAPSHOT_STEP_TIMEOUT + time_for(bytes);
     is_overdue && (is_full || growth >= MAX_GROWTH_BYTES)
@@ -384,8 +393,9 @@ impl RaftNetworkV2<Types> for Peer {
             return Err(giving_way());
         }
         let response = if request.entries.is_empty() {
-            // Raft dates a reply from the moment at which its heartbeat fell due. On a busy link, the leader would lose its
-            // majority by that reckoning, so a late reply answers a later heartbeat instead.
+            // Raft dates a reply from the moment at which its heartbeat fell due. On a busy link,
+            // the leader would lose its majority by that reckoning, so a late reply answers a later
+            // heartbeat instead.
             let reply = timeout(option.hard_ttl(), self.send_heartbeat(request)).await;
             let reply = reply.map_err(|elapsed| Unreachable::<Types>::new(&elapsed))?;
             reply.map_err(|error| self.unreachable(&error))?

@@ -11,10 +11,12 @@ use crate::types::NodeId;
 const PATIENCE_TIMEOUTS: u32 = 5;
 /// The lowest rate at which a member is expected to write or verify data, in bytes per second.
 const MIN_BYTES_PER_SECOND: u64 = 2 << 20;
-/// The longest time without progress. It lets a stuck leader fail its readiness check within 30 seconds.
+/// The longest time without progress. It lets a stuck leader fail its readiness check within 30
+/// seconds.
 const MAX_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Returns how long work on `bytes` of data may show no progress. A write to the disk shows none until it ends.
+/// Returns how long work on `bytes` of data may show no progress. A write to the disk shows none
+/// until it ends.
 pub(crate) fn patience(election_timeout: Duration, bytes: u64) -> Duration {
     MAX_PATIENCE.min(PATIENCE_TIMEOUTS * election_timeout + time_for(bytes))
 }
@@ -45,14 +47,15 @@ impl Progress {
         }
     }
 
-    /// Records that a whole snapshot has arrived. Its installation gets the longest patience, because even a small one
-    /// creates a journal.
+    /// Records that a whole snapshot has arrived. Its installation gets the longest patience,
+    /// because even a small one creates a journal.
     pub(super) fn begin_installation(&self, id: NodeId) {
         self.advance(id, u64::MAX);
     }
 
-    /// Records a failed attempt. The first retry starts afresh. Later ones must get further than their predecessors,
-    /// because a transfer that always fails halfway would otherwise look healthy forever.
+    /// Records a failed attempt. The first retry starts afresh. Later ones must get further than
+    /// their predecessors, because a transfer that always fails halfway would otherwise look
+    /// healthy forever.
     pub(super) fn fail(&self, id: NodeId) {
         if let Some(transfer) = self.0.lock().get_mut(&id)
             && transfer.furthest > 0

@@ -1,7 +1,8 @@
 //! Decides what the holder of a certificate from the cluster's CA may do.
 //!
-//! Any holder may ask for a report. Everything else requires a certificate for the host in a member's address. The
-//! source address of the connection does not matter, so members may be behind NAT.
+//! Any holder may ask for a report. Everything else requires a certificate for the host in a
+//! member's address. The source address of the connection does not matter, so members may be behind
+//! NAT.
 
 use std::time::Duration;
 
@@ -55,8 +56,8 @@ impl Credentials {
         {
             return Ok(());
         }
-        // This node may have missed the entry that added the caller, and the caller may need its vote to deliver
-        // that entry. The word of a known member is enough.
+        // This node may have missed the entry that added the caller, and the caller may need its
+        // vote to deliver that entry. The word of a known member is enough.
         known.retain(|it| it.name != context.options.name);
         known.sort_by(|left, right| left.address.cmp(&right.address));
         known.dedup();
@@ -79,8 +80,8 @@ impl Credentials {
         Err(not_a_member(name))
     }
 
-    /// Checks that the caller may ask for `change`. Whoever can add a member can read all messages, so operators
-    /// need a member's certificate too.
+    /// Checks that the caller may ask for `change`. Whoever can add a member can read all messages,
+    /// so operators need a member's certificate too.
     pub(super) fn check_change(&self, running: &Running, change: &Change) -> Reply<()> {
         if matches!(self, Self::Loopback) {
             return Ok(());

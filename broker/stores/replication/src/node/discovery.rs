@@ -18,8 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the node's cluster, and whether the node has just founded it. A new node waits here until it has founded
-/// or joined one.
+/// Returns the node's cluster, and whether the node has just founded it. A new node waits here
+/// until it has founded or joined one.
 pub(super) async fn find_cluster(
     context: &Context,
     storage: &Storage,
@@ -62,7 +62,8 @@ pub(super) async fn find_cluster(
                     .map_err(Error::io)?;
                 return Ok((cluster, false));
             }
-        // All members must answer. Otherwise members that lost their data could found a second, empty cluster.
+        // All members must answer. Otherwise members that lost their data could found a second,
+        // empty cluster.
         } else if reports.len() + 1 == members.len()
             && founder(context, has_data, &reports)? == state.name
         {
@@ -86,8 +87,8 @@ pub(super) async fn find_cluster(
     }
 }
 
-/// If this node's founder was lost before it had sent its data, and a new one has counted this node in, moves the
-/// node to the new cluster and returns that cluster.
+/// If this node's founder was lost before it had sent its data, and a new one has counted this node
+/// in, moves the node to the new cluster and returns that cluster.
 async fn follow_new_founder(
     storage: &Storage,
     reports: &[(Member, Report)],
@@ -108,8 +109,8 @@ async fn follow_new_founder(
     Ok(None)
 }
 
-/// Returns the name of the member that founds the cluster: the one with data, or else the first by name. A member
-/// that still waits for the data of an earlier founder cannot found one.
+/// Returns the name of the member that founds the cluster: the one with data, or else the first by
+/// name. A member that still waits for the data of an earlier founder cannot found one.
 fn founder(
     context: &Context,
     has_data: bool,
@@ -160,7 +161,8 @@ async fn join(context: &Context, id: NodeId, reports: &[(Member, Report)]) -> Op
         .flatten()
 }
 
-/// While no leader reaches this node, finds out whether its cluster has been replaced or has forgotten it.
+/// While no leader reaches this node, finds out whether its cluster has been replaced or has
+/// forgotten it.
 pub(super) async fn watch_peers(
     context: &Context,
     running: &Running,
@@ -197,7 +199,8 @@ pub(super) async fn watch_peers(
         reports.retain(|(_, report)| report.cluster.as_ref() == Some(&cluster));
         if reports.iter().any(|(_, report)| report.leader.is_some()) {
             reports.retain(|(_, report)| report.leader.is_some());
-            // A replaced machine that comes back would keep evicting the learner that has taken its name.
+            // A replaced machine that comes back would keep evicting the learner that has taken its
+            // name.
             let (id, options) = (view.metrics.id, &context.options);
             let mut forgetful = reports
                 .iter()
@@ -247,7 +250,8 @@ fn id_if_empty(storage: &Storage) -> Option<NodeId> {
     }
 }
 
-/// Fails if the other members show that `cluster` is not theirs. `empty_id` is the result of [`id_if_empty`].
+/// Fails if the other members show that `cluster` is not theirs. `empty_id` is the result of
+/// [`id_if_empty`].
 fn check_cluster(
     directory: &Path,
     cluster: &Lineage,
@@ -264,7 +268,8 @@ fn check_cluster(
                 });
             }
             Some(other) if other.id == cluster.id => has_ally = true,
-            // The node follows this new founder as soon as the snapshot of the lost one has timed out.
+            // The node follows this new founder as soon as the snapshot of the lost one has timed
+            // out.
             Some(_) if empty_id.is_some_and(|id| report.ids.contains(&id)) => {}
             Some(other) if report.leader.is_some() && !cluster.supersedes(other) => {
                 foreign = Some(member)
@@ -281,8 +286,8 @@ fn check_cluster(
     }
 }
 
-/// Fails if the leader contradicts what this node has applied, or if another member knows that this node once had more
-/// entries than it has now.
+/// Fails if the leader contradicts what this node has applied, or if another member knows that this
+/// node once had more entries than it has now.
 async fn check_entries(
     context: &Context,
     storage: &Storage,

@@ -1,7 +1,8 @@
 //! Passes the leader's entries and heartbeats to Raft.
 //!
-//! Raft answers a heartbeat only when all earlier entries are fsynced, so a large entry would cost the leader its
-//! majority. While such a write takes a plausible time, this node repeats its last acknowledgement instead.
+//! Raft answers a heartbeat only when all earlier entries are fsynced, so a large entry would cost
+//! the leader its majority. While such a write takes a plausible time, this node repeats its last
+//! acknowledgement instead.
 
 use std::pin::pin;
 use std::time::Instant;
@@ -56,7 +57,8 @@ pub(super) async fn append(
     Ok(response.map_err(Into::into))
 }
 
-/// Returns whether this node still follows `vote`, has told it that it has `entry`, and has a disk that may be working.
+/// Returns whether this node still follows `vote`, has told it that it has `entry`, and has a disk
+/// that may be working.
 async fn may_repeat(running: &Running, vote: Vote, entry: Option<LogId>) -> bool {
     let follows = running
         .storage

@@ -1,6 +1,7 @@
 //! Decides whether the cluster makes progress, and which members have caught up.
 //!
-//! Heartbeats are small and do not touch the disk, so Raft alone would keep a leader that can confirm nothing.
+//! Heartbeats are small and do not touch the disk, so Raft alone would keep a leader that can
+//! confirm nothing.
 
 use std::convert::Infallible;
 use std::io;
@@ -15,11 +16,11 @@ use crate::network::{Progress, Report, Request, Restraint, patience};
 use crate::status::View;
 use crate::{ClusterStatus, Condition, Member};
 
-/// The number of election timeouts for which a stalled leader is silent. A follower that has seen a longer log waits
-/// up to four before it campaigns.
+/// The number of election timeouts for which a stalled leader is silent. A follower that has seen a
+/// longer log waits up to four before it campaigns.
 const SILENT_TIMEOUTS: u32 = 6;
-/// The number of election timeouts for which it does not campaign, unless entries are applied again. It has the longest
-/// log, so it would be the favourite if the first election failed.
+/// The number of election timeouts for which it does not campaign, unless entries are applied
+/// again. It has the longest log, so it would be the favourite if the first election failed.
 const STAND_ASIDE_TIMEOUTS: u32 = 20;
 /// How often a follower asks the leader about the cluster.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
@@ -115,7 +116,8 @@ async fn give_way_when_stalled(
     }
 }
 
-/// Returns why a leader that has `waited` for the entry after its `written` ones must give way, if it must.
+/// Returns why a leader that has `waited` for the entry after its `written` ones must give way, if
+/// it must.
 fn find_stall(
     running: &Running,
     view: &View,
@@ -145,7 +147,8 @@ fn find_stall(
     None
 }
 
-/// Expects of each member what was committed a moment ago. Under load, no member ever has the newest entry.
+/// Expects of each member what was committed a moment ago. Under load, no member ever has the
+/// newest entry.
 async fn sample_commits(running: &Running) -> Infallible {
     loop {
         let committed = running.view().metrics.local_committed.next_index();
@@ -154,7 +157,8 @@ async fn sample_commits(running: &Running) -> Infallible {
     }
 }
 
-/// Keeps asking the leader for this node's condition, because only the leader knows what each member has.
+/// Keeps asking the leader for this node's condition, because only the leader knows what each
+/// member has.
 async fn follow_reports(context: &Context, running: &Running) -> Infallible {
     loop {
         if let Some(leader) = other_leader(running)

@@ -21,7 +21,8 @@ use crate::{Error, ReplicatedStore};
 
 /// How often a nearly full store looks for files to reclaim.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of election timeouts for which a leader that cannot read something waits for a member that can.
+/// The number of election timeouts for which a leader that cannot read something waits for a member
+/// that can.
 const HANDOVER_TIMEOUTS: u32 = 10;
 
 /// Answers each request with a store once this node leads, and serves that store until it ends.
@@ -101,7 +102,8 @@ async fn take_over(context: &Context, running: &Running) -> Result<(LeaderId, Se
     }
 }
 
-/// Delays a failure of [`recover`] that is due to damage, so that this node can hand over and keep voting.
+/// Delays a failure of [`recover`] that is due to damage, so that this node can hand over and keep
+/// voting.
 async fn recover_or_give_way(
     context: &Context,
     running: &Running,
@@ -115,7 +117,8 @@ async fn recover_or_give_way(
     result
 }
 
-/// Does through the log what a single broker does after a crash. Returns `None` if the node does not lead.
+/// Does through the log what a single broker does after a crash. Returns `None` if the node does
+/// not lead.
 async fn recover(
     context: &Context,
     running: &Running,
@@ -168,25 +171,28 @@ async fn recover(
     )))
 }
 
-/// Proposes the session's batches. Returns `true` once the store is closed, and `false` if a proposal fails.
+/// Proposes the session's batches. Returns `true` once the store is closed, and `false` if a
+/// proposal fails.
 ///
-/// Only one entry is outstanding, and it takes all batches that arrived during the previous one. With several, Raft
-/// could reject one while its majority is in doubt and accept the next, which would leave a gap.
+/// Only one entry is outstanding, and it takes all batches that arrived during the previous one.
+/// With several, Raft could reject one while its majority is in doubt and accept the next, which
+/// would leave a gap.
 async fn propose_all(running: &Running, leader: LeaderId, session: &Arc<Session>) -> bool {
     while let Some(mut proposal) = session.next_proposal().await {
         proposal.registers.extend(acknowledgements(running));
         if !propose(running, leader, proposal).await {
             return false;
         }
-        // The completions run the broker, which can take longer than an election timeout, as for a huge transaction.
+        // The completions run the broker, which can take longer than an election timeout, as for a
+        // huge transaction.
         let session = Arc::clone(session);
         blocking(move || session.confirm()).await;
     }
     true
 }
 
-/// Returns the registers that record how many entries each member has. Only committed entries count, because a
-/// member may have to discard the others.
+/// Returns the registers that record how many entries each member has. Only committed entries
+/// count, because a member may have to discard the others.
 fn acknowledgements(running: &Running) -> Vec<(u64, u64)> {
     let view = running.view();
     let committed = view.metrics.local_committed.next_index();
@@ -196,7 +202,8 @@ fn acknowledgements(running: &Running) -> Vec<(u64, u64)> {
         .collect()
 }
 
-/// Returns `true` once the entry is committed and applied. After `false`, it may or may not be committed.
+/// Returns `true` once the entry is committed and applied. After `false`, it may or may not be
+/// committed.
 async fn propose(running: &Running, leader: LeaderId, proposal: Proposal) -> bool {
     let (responder, result) = ProgressResponder::complete_only();
     let submitted = running
@@ -233,14 +240,15 @@ async fn release_failed_reads(running: &Running, session: &Arc<Session>) -> Infa
     pending().await
 }
 
-/// Makes the broker block new messages while the journal exceeds `store_limit`, and share the reserve before that.
-/// The batches that the broker has already submitted are still accepted.
+/// Makes the broker block new messages while the journal exceeds `store_limit`, and share the
+/// reserve before that. The batches that the broker has already submitted are still accepted.
 async fn enforce_limit(running: &Running, session: &Session) -> Infallible {
     let machine = &running.storage.machine;
     let (Some(limit), journal) = (machine.options().store_limit, machine.journal()) else {
         return pending().await;
     };
-    // The active segment is never reclaimed, so sends that are consumed need two segments to alternate between.
+    // The active segment is never reclaimed, so sends that are consumed need two segments to
+    // alternate between.
     let reserve = (limit / 8).max(2 * machine.options().max_file_length);
     tokio::select! {
         never = report_usage(&journal, session, limit, reserve) => match never {},

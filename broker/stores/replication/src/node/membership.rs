@@ -1,8 +1,8 @@
 //! The leader's changes to the membership.
 //!
-//! Every node enters as a learner, and becomes a voter when it has caught up. It then replaces the voter with the
-//! same name, if there is one. A member that has been added but has never joined is a learner with an id that no
-//! node has.
+//! Every node enters as a learner, and becomes a voter when it has caught up. It then replaces the
+//! voter with the same name, if there is one. A member that has been added but has never joined is
+//! a learner with an id that no node has.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -25,7 +25,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Members = ChangeMembers<NodeId, Member>;
 
-/// The permission for a voter to set its files aside. It covers the time until the member has joined as a learner.
+/// The permission for a voter to set its files aside. It covers the time until the member has
+/// joined as a learner.
 pub(super) struct RepairPermit {
     voter: NodeId,
     granted: Instant,
@@ -97,8 +98,8 @@ pub(super) async fn apply(context: &Context, running: &Running, change: Change) 
     }
 }
 
-/// Lets the member `name` give up its data, if this node has an intact copy, and the cluster can do without the member
-/// and is rebuilding no other.
+/// Lets the member `name` give up its data, if this node has an intact copy, and the cluster can do
+/// without the member and is rebuilding no other.
 async fn permit_repair(
     running: &Running,
     view: &View,
@@ -161,8 +162,8 @@ fn verify_own_copy(running: &Running) -> Reply<()> {
     Ok(())
 }
 
-/// Writes an empty entry, and waits until a majority has it without `excluded`. In an idle cluster, nothing else
-/// reveals a member that answers heartbeats but stores nothing.
+/// Writes an empty entry, and waits until a majority has it without `excluded`. In an idle cluster,
+/// nothing else reveals a member that answers heartbeats but stores nothing.
 async fn probe_without(running: &Running, excluded: &BTreeSet<NodeId>) -> Reply<()> {
     let written = running
         .raft
@@ -185,7 +186,8 @@ fn is_stored_without(view: &View, excluded: &BTreeSet<NodeId>, entries: u64) -> 
     2 * remaining.count() > membership.voter_ids().count()
 }
 
-/// Returns the member `name`, which must not be the leader, with the ids of its voters and of its learners.
+/// Returns the member `name`, which must not be the leader, with the ids of its voters and of its
+/// learners.
 fn find(view: &View, name: &str) -> Reply<(Member, BTreeSet<NodeId>, BTreeSet<NodeId>)> {
     let nodes: Vec<_> = view
         .metrics
@@ -224,8 +226,8 @@ async fn commit(running: &Running, change: Members) -> Reply<()> {
     }
 }
 
-/// Hands leadership to the voter `name`, or else to the most up-to-date voter, and waits until it leads. A voter
-/// with known damage is the last choice.
+/// Hands leadership to the voter `name`, or else to the most up-to-date voter, and waits until it
+/// leads. A voter with known damage is the last choice.
 pub(super) async fn transfer(
     context: &Context,
     running: &Running,
@@ -295,7 +297,8 @@ pub(super) async fn promote_learners(
     }
 }
 
-/// Returns the next change that the membership needs. A learner has caught up if it has `committed` entries.
+/// Returns the next change that the membership needs. A learner has caught up if it has `committed`
+/// entries.
 fn next_change(view: &View, committed: u64) -> Option<Members> {
     let membership = &view.metrics.membership_config;
     if !view.has_majority()

@@ -38,10 +38,12 @@ const MIN_LIMIT_SEGMENTS: u64 = 4;
 
 type StoreRequest = oneshot::Sender<ReplicatedStore>;
 
-/// A member of a cluster. It runs on a thread of its own, so that a busy broker does not delay its heartbeats.
+/// A member of a cluster. It runs on a thread of its own, so that a busy broker does not delay its
+/// heartbeats.
 ///
-/// The owner must keep calling [`Node::lead`], because the cluster may elect any member. Dropping the node stops it
-/// without handing over leadership, and blocks until its files are closed. See the [crate] for an example.
+/// The owner must keep calling [`Node::lead`], because the cluster may elect any member. Dropping
+/// the node stops it without handing over leadership, and blocks until its files are closed. See
+/// the [crate] for an example.
 pub struct Node {
     /// The context of the current run. A repair starts a new run.
     context: Arc<Mutex<Arc<Context>>>,
@@ -63,7 +65,8 @@ struct Signals {
 /// How a run begins.
 enum Start {
     First(service::Service),
-    /// The previous run has found damage. The port stays closed meanwhile, so that the others elect a leader at once.
+    /// The previous run has found damage. The port stays closed meanwhile, so that the others elect
+    /// a leader at once.
     Repair {
         reason: String,
     },
@@ -95,7 +98,8 @@ struct Running {
     /// It changes only if the founder is lost before this node has received its data.
     cluster: Arc<Mutex<Lineage>>,
     election_timeout: Duration,
-    /// Held during a change of the membership. It remembers the last repair that this node has permitted.
+    /// Held during a change of the membership. It remembers the last repair that this node has
+    /// permitted.
     changing: tokio::sync::Mutex<Option<membership::RepairPermit>>,
     verification: Mutex<Option<membership::Verification>>,
     acknowledged: Mutex<follower::Acknowledged>,
@@ -103,13 +107,15 @@ struct Running {
 }
 
 impl Node {
-    /// Binds the replication address and starts the node. In the background, the node verifies its data, and then
-    /// founds or joins the cluster. If its data is damaged, now or later, it copies the leader's.
+    /// Binds the replication address and starts the node. In the background, the node verifies its
+    /// data, and then founds or joins the cluster. If its data is damaged, now or later, it copies
+    /// the leader's.
     ///
     /// `journal.store_limit` blocks new messages while this node leads, but does not limit the log.
     ///
     /// # Errors
-    /// Fails if the options are invalid or the address cannot be bound. [`Node::lead`] reports later errors.
+    /// Fails if the options are invalid or the address cannot be bound. [`Node::lead`] reports
+    /// later errors.
     pub fn start(
         files: Arc<dyn FileSystem>,
         journal: JournalOptions,
@@ -150,8 +156,8 @@ impl Node {
         Arc::clone(&self.context.lock())
     }
 
-    /// Waits until this node leads and its previous store has ended, and returns a store for a broker. The open
-    /// transactions of the previous broker have been rolled back. Cancel safe.
+    /// Waits until this node leads and its previous store has ended, and returns a store for a
+    /// broker. The open transactions of the previous broker have been rolled back. Cancel safe.
     ///
     /// # Errors
     /// Returns the error that stopped the node.
@@ -177,11 +183,12 @@ impl Node {
         self.context().status()
     }
 
-    /// Hands leadership to the most up-to-date follower, and stops the node. Stop the broker first. The node stops
-    /// even if the future is dropped after its first poll.
+    /// Hands leadership to the most up-to-date follower, and stops the node. Stop the broker first.
+    /// The node stops even if the future is dropped after its first poll.
     ///
     /// # Errors
-    /// Returns the error that stopped the node earlier, or that prevented it from closing its files.
+    /// Returns the error that stopped the node earlier, or that prevented it from closing its
+    /// files.
     pub async fn stop(&self) -> Result<(), Error> {
         self.context().signals.stop.send_replace(true);
         match self.finished.wait().await {
@@ -473,7 +480,8 @@ impl Running {
 
 fn raft_config(election_timeout: Duration) -> Result<Config, Error> {
     let millis = election_timeout.as_millis() as u64;
-    // A follower waits for `election_timeout_max`, the leader's lease, and then for a random time in the range.
+    // A follower waits for `election_timeout_max`, the leader's lease, and then for a random time
+    // in the range.
     let config = Config {
         election_timeout_min: millis / 2,
         election_timeout_max: millis,
@@ -481,7 +489,8 @@ fn raft_config(election_timeout: Duration) -> Result<Config, Error> {
         enable_pre_vote: Some(true),
         // The journal of a restarted leader may lack entries that it had applied.
         enable_leader_restore: Some(false),
-        // A leader whose answers are lost must fall silent, or its followers would never hold an election.
+        // A leader whose answers are lost must fall silent, or its followers would never hold an
+        // election.
         quorum_loss_probe_interval: Some(3 * millis),
         // Raft would otherwise stop the leader because of a follower's faulty disk.
         allow_log_reversion: Some(true),

@@ -1,10 +1,11 @@
 //! Replaces damaged data with a copy of the leader's.
 //!
-//! A node whose journals can be opened knows its entries and its vote, even if it has found damage in them
-//! since. It hands over if it leads, and keeps voting until the cluster can do without it. Any other finding cannot wait.
+//! A node whose journals can be opened knows its entries and its vote, even if it has found damage
+//! in them since. It hands over if it leads, and keeps voting until the cluster can do without it.
+//! Any other finding cannot wait.
 //!
-//! Either way, the node's run ends with [`Error::Damaged`]. The next run asks the leader for permission, sets the files
-//! aside, and joins like any member without data.
+//! Either way, the node's run ends with [`Error::Damaged`]. The next run asks the leader for
+//! permission, sets the files aside, and joins like any member without data.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -61,7 +62,8 @@ pub(super) fn add_findings(context: &Context, status: &mut ClusterStatus) {
     }
 }
 
-/// Keeps asking the other members for their findings while this node leads, so that its metrics cover the cluster.
+/// Keeps asking the other members for their findings while this node leads, so that its metrics
+/// cover the cluster.
 pub(super) async fn collect_findings(context: &Context, running: &Running) -> Infallible {
     loop {
         sleep(COLLECT_INTERVAL).await;
@@ -86,7 +88,8 @@ pub(super) async fn collect_findings(context: &Context, running: &Running) -> In
     }
 }
 
-/// Sets the closed files aside as soon as the leader permits it. Fails if the other members have no leader.
+/// Sets the closed files aside as soon as the leader permits it. Fails if the other members have no
+/// leader.
 pub(super) async fn set_files_aside(
     context: &Context,
     files: Arc<dyn FileSystem>,
@@ -149,7 +152,8 @@ pub(super) async fn watch_damage(
     }
 }
 
-/// Fails if a copy of the messages does not fit beside the damaged files. The member would stay a learner forever.
+/// Fails if a copy of the messages does not fit beside the damaged files. The member would stay a
+/// learner forever.
 async fn check_space(context: &Context, running: &Running) -> Reply<()> {
     let used = running.storage.machine.journal().used_bytes();
     let needed = used + EMPTY_MEMBER_SEGMENTS * context.journal.max_file_length;
@@ -170,7 +174,8 @@ async fn check_space(context: &Context, running: &Running) -> Reply<()> {
     }
 }
 
-/// Keeps counting the directories that were set aside, so that their alert ends when an operator deletes them.
+/// Keeps counting the directories that were set aside, so that their alert ends when an operator
+/// deletes them.
 pub(super) async fn count_set_aside(context: &Context, files: Arc<dyn FileSystem>) -> Infallible {
     loop {
         let (files, directory) = (Arc::clone(&files), context.journal.directory.clone());
@@ -182,7 +187,8 @@ pub(super) async fn count_set_aside(context: &Context, files: Arc<dyn FileSystem
     }
 }
 
-/// Hands leadership to an intact follower that has caught up. Any other would hand it back, or lose the election.
+/// Hands leadership to an intact follower that has caught up. Any other would hand it back, or lose
+/// the election.
 async fn hand_over(context: &Context, running: &Running) -> Reply<()> {
     let status = context.status();
     let followers = status

@@ -8,14 +8,18 @@ use tokio::time::sleep;
 use super::{Running, TICK};
 use crate::Error;
 
-/// The multiple of the retained size beyond which the log is purged even if a responding member still needs it.
+/// The multiple of the retained size beyond which the log is purged even if a responding member
+/// still needs it.
 const MAX_GROWTH: u64 = 64;
-/// The number of entries beyond which the same happens. Each entry takes 40 bytes of memory, however small it is.
+/// The number of entries beyond which the same happens. Each entry takes 40 bytes of memory,
+/// however small it is.
 const MAX_ENTRIES: u64 = 500_000;
-/// The number of entries that are purged at once. Their removal is one batch, which is built in memory.
+/// The number of entries that are purged at once. Their removal is one batch, which is built in
+/// memory.
 const MAX_PURGED_ENTRIES: u64 = 65_536;
 
-/// Cuts the log to `retained_bytes` whenever it has grown to twice that size. Also notices if Raft has stopped.
+/// Cuts the log to `retained_bytes` whenever it has grown to twice that size. Also notices if Raft
+/// has stopped.
 pub(super) async fn purge_log(running: &Running, retained_bytes: u64) -> Result<Infallible, Error> {
     let (raft, log) = (&running.raft, &running.storage.log);
     loop {
@@ -33,7 +37,8 @@ pub(super) async fn purge_log(running: &Running, retained_bytes: u64) -> Result<
         if view.metrics.replication.is_some()
             && may_grow(log.bytes(), log.entry_count(), retained_bytes)
         {
-            // A member that is copying a snapshot would otherwise need another one when it has finished.
+            // A member that is copying a snapshot would otherwise need another one when it has
+            // finished.
             let responding = view
                 .metrics
                 .membership_config

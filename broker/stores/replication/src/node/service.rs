@@ -214,7 +214,8 @@ impl Caller {
                 self.reply(result).await
             }
             (Request::Raft(request, fingerprint), Some(running)) if self.is_member => {
-                // Raft would acknowledge entries that differ from the applied ones, or vote for their owner.
+                // Raft would acknowledge entries that differ from the applied ones, or vote for
+                // their owner.
                 if running.storage.is_contradicted_by(&fingerprint) {
                     return self.reply(Err::<(), _>(CONTRADICTED)).await;
                 }
@@ -234,7 +235,8 @@ impl Caller {
         match request {
             RaftRequest::Append(request) => {
                 self.has_led = true;
-                // While the disk hangs, each of the leader's attempts would leave a connection open.
+                // While the disk hangs, each of the leader's attempts would leave a connection
+                // open.
                 let response = timeout(IDLE_TIMEOUT, follower::append(running, request)).await?;
                 if !matches!(response, Ok(Err(StreamAppendError::HigherVote(_)))) {
                     *context.last_contact.lock() = Some(Instant::now());

@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 use super::{Context, Running};
 use crate::Error;
 
-/// A dying process can close its connections before its listener, so the first attempts may be reset instead.
+/// A dying process can close its connections before its listener, so the first attempts may be
+/// reset instead.
 const DIAL_ATTEMPTS: u32 = 3;
 const REDIAL_DELAY: Duration = Duration::from_millis(10);
 /// The time that the other followers get to notice the loss too.
@@ -38,7 +39,8 @@ async fn replace_if_gone(context: &Context, running: &Running) -> Result<(), Err
     let Some(member) = metrics.membership_config.get_node(&leader) else {
         return Ok(());
     };
-    // The ids are sorted, so all followers agree on the ranks. A learner and the leader itself have none.
+    // The ids are sorted, so all followers agree on the ranks. A learner and the leader itself have
+    // none.
     let candidates: Vec<_> = metrics
         .membership_config
         .voter_ids()
@@ -54,7 +56,8 @@ async fn replace_if_gone(context: &Context, running: &Running) -> Result<(), Err
         "member `{}`, which led in term {term}, refuses connections",
         member.name
     );
-    // A transfer to the lost leader itself only ends its lease here, and Raft ignores it if the vote has changed.
+    // A transfer to the lost leader itself only ends its lease here, and Raft ignores it if the
+    // vote has changed.
     let request = TransferLeaderRequest::new(metrics.vote, leader, None);
     _ = running
         .raft
@@ -62,7 +65,8 @@ async fn replace_if_gone(context: &Context, running: &Running) -> Result<(), Err
         .await
         .map_err(Error::io)?;
 
-    // The turns repeat, because the candidate with the longest log may ask before the others have noticed the loss.
+    // The turns repeat, because the candidate with the longest log may ask before the others have
+    // noticed the loss.
     let (start, mut pause) = (Instant::now(), FIRST_TURN + TURN * rank as u32);
     while start.elapsed() < running.election_timeout {
         sleep(pause).await;
@@ -70,7 +74,8 @@ async fn replace_if_gone(context: &Context, running: &Running) -> Result<(), Err
         if latest.current_leader != Some(leader) || latest.current_term != term {
             break;
         }
-        // The pre-vote fails while a majority still honours the lease, so one mistaken follower deposes nobody.
+        // The pre-vote fails while a majority still honours the lease, so one mistaken follower
+        // deposes nobody.
         running
             .raft
             .trigger()
@@ -82,7 +87,8 @@ async fn replace_if_gone(context: &Context, running: &Running) -> Result<(), Err
     Ok(())
 }
 
-/// Returns whether nothing listens at `address`. A timeout or another error says nothing about the process.
+/// Returns whether nothing listens at `address`. A timeout or another error says nothing about the
+/// process.
 async fn refuses_connections(context: &Context, address: &str) -> bool {
     for _ in 0..DIAL_ATTEMPTS {
         let connecting = Box::pin(context.dialer.connect(address, None));

@@ -1,11 +1,14 @@
-//! Sets the files of a damaged member aside, so that it can start again without data. All functions block.
+//! Sets the files of a damaged member aside, so that it can start again without data. All functions
+//! block.
 //!
-//! The files move to `damaged-N` within the node's directory, which may be a mount point. They keep their layout, so
-//! that `corriere store` can read them. A marker exists until all have moved, because a node must never start with
-//! only some of them. The marker holds the reason, and moves last.
+//! The files move to `damaged-N` within the node's directory, which may be a mount point. They keep
+//! their layout, so that `corriere store` can read them. A marker exists until all have moved,
+//! because a node must never start with only some of them. The marker holds the reason, and moves
+//! last.
 //!
-//! The files of one repair replace those of the previous one, so that a failing disk does not fill up. Only those of a
-//! member that the leader has contradicted stay, because they hold messages that no other member has.
+//! The files of one repair replace those of the previous one, so that a failing disk does not fill
+//! up. Only those of a member that the leader has contradicted stay, because they hold messages
+//! that no other member has.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -46,8 +49,8 @@ pub(crate) fn replaceable_bytes(files: &dyn FileSystem, root: &Path) -> io::Resu
     Ok(bytes)
 }
 
-/// Moves the closed journals in `root` to a new directory, and returns that directory. Deletes the files of earlier
-/// repairs, so another member must have verified its copy.
+/// Moves the closed journals in `root` to a new directory, and returns that directory. Deletes the
+/// files of earlier repairs, so another member must have verified its copy.
 pub(crate) fn set_aside(
     files: &dyn FileSystem,
     root: &Path,
@@ -110,7 +113,8 @@ fn read_reason(files: &dyn FileSystem, directory: &Path) -> io::Result<Vec<u8>> 
     file.read_exact_at(&mut reason, 0).map(|()| reason)
 }
 
-/// Returns the names of the directories in `parent`. Links are left out, because they may lead anywhere.
+/// Returns the names of the directories in `parent`. Links are left out, because they may lead
+/// anywhere.
 fn subdirectories(files: &dyn FileSystem, parent: &Path) -> io::Result<Vec<String>> {
     let entries = files.list_non_files(parent)?.into_iter();
     Ok(entries
@@ -139,8 +143,8 @@ fn journal_directories(files: &dyn FileSystem, target: &Path) -> io::Result<Vec<
     Ok(found)
 }
 
-/// Deletes what [`set_aside`] has moved to `target`, unless `corriere store` is reading it. The reason goes last, so
-/// that the next repair can finish the work.
+/// Deletes what [`set_aside`] has moved to `target`, unless `corriere store` is reading it. The
+/// reason goes last, so that the next repair can finish the work.
 fn delete(files: &dyn FileSystem, target: &Path) -> io::Result<()> {
     if let Err(error @ LockError::Held { .. }) = files.lock_read_only(&target.join("lock")) {
         return Err(io::Error::other(error));

@@ -1,12 +1,13 @@
 //! What a member has applied, in a form that another member can compare with its own.
 //!
-//! Raft assumes that no member forgets an entry or a vote. If one does, two majorities can commit different entries at
-//! the same index, even under the same log id, and Raft never looks at a committed entry again. Each member therefore
-//! keeps a running hash of the entries that it has applied.
+//! Raft assumes that no member forgets an entry or a vote. If one does, two majorities can commit
+//! different entries at the same index, even under the same log id, and Raft never looks at a
+//! committed entry again. Each member therefore keeps a running hash of the entries that it has
+//! applied.
 //!
-//! Two members have rarely applied the same number of entries, and may have purged the entries in between. But
-//! histories part only where a leader takes over, so the hashes at the last takeovers stand in for the entries that
-//! follow them.
+//! Two members have rarely applied the same number of entries, and may have purged the entries in
+//! between. But histories part only where a leader takes over, so the hashes at the last takeovers
+//! stand in for the entries that follow them.
 
 use std::collections::BTreeMap;
 
@@ -91,8 +92,8 @@ impl History {
 }
 
 impl Fingerprint {
-    /// Returns whether the sender's log would replace the receiver's, which ends with `last`, although it lacks the
-    /// entry `applied`.
+    /// Returns whether the sender's log would replace the receiver's, which ends with `last`,
+    /// although it lacks the entry `applied`.
     pub(super) fn would_overwrite(&self, applied: LogId, last: LogId) -> bool {
         // The histories decide the first case, and Raft itself refuses an older log.
         if self.history.last_index() >= Some(applied.index) || self.unapplied.last() < Some(&last) {
@@ -127,8 +128,8 @@ pub(super) fn digest(entry: &Entry) -> u64 {
     }
 }
 
-/// Adds a word to a hash. The result is stored, so it must be the same in every release. Each step is reversible, so
-/// two hashes that differ keep differing.
+/// Adds a word to a hash. The result is stored, so it must be the same in every release. Each step
+/// is reversible, so two hashes that differ keep differing.
 fn mix(hash: u64, word: u64) -> u64 {
     (hash ^ word)
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -144,7 +145,8 @@ mod tests {
         LogId::new(LeaderId { term, node_id: 1 }, index)
     }
 
-    /// Builds a history from the random number and the entry count of each takeover. All have the same term.
+    /// Builds a history from the random number and the entry count of each takeover. All have the
+    /// same term.
     fn history(takeovers: &[(u64, u64)]) -> History {
         let (mut history, mut indexes) = (History::default(), 0..);
         for &(number, count) in takeovers {

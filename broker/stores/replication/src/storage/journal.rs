@@ -17,18 +17,20 @@ use crate::error::Error;
 
 /// The size of the messages that one request loads, in bytes, unless a single message is larger.
 const LOAD_BYTES: u64 = 4 << 20;
-/// The size above which processing data would delay the node's heartbeats, in bytes. It can hold thousands of operations.
+/// The size above which processing data would delay the node's heartbeats, in bytes. It can hold
+/// thousands of operations.
 pub(super) const LARGE_BYTES: u64 = 512 << 10;
 
-/// Opens a journal as a replica. `directory` is the node's directory, for errors. A later failure of the journal
-/// goes to `on_failure`.
+/// Opens a journal as a replica. `directory` is the node's directory, for errors. A later failure
+/// of the journal goes to `on_failure`.
 pub(super) fn open(
     files: &Arc<dyn FileSystem>,
     mut options: JournalOptions,
     directory: &Path,
     on_failure: impl Fn(Error) + Send + Sync + 'static,
 ) -> Result<JournalStore, Error> {
-    // The leader enforces the limit before it proposes, because a replica cannot reject a committed entry.
+    // The leader enforces the limit before it proposes, because a replica cannot reject a committed
+    // entry.
     (options.is_replica, options.store_limit) = (true, None);
     let journal = JournalStore::open(Arc::clone(files), options)
         .map_err(|error| Error::from_open(directory, error))?;
@@ -52,7 +54,8 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     }
 }
 
-/// Runs `work`, which processes about `bytes` of data. Only large work is worth a switch to another thread.
+/// Runs `work`, which processes about `bytes` of data. Only large work is worth a switch to another
+/// thread.
 pub(crate) async fn offload<T: Send + 'static>(
     bytes: u64,
     work: impl FnOnce() -> T + Send + 'static,
@@ -98,8 +101,8 @@ pub(super) async fn load(
     result.await.map_err(|_| StoreError::Closed)
 }
 
-/// Loads every message in `contents`, which verifies its checksum. `visit` sees the messages in no particular
-/// order, and may see one twice.
+/// Loads every message in `contents`, which verifies its checksum. `visit` sees the messages in no
+/// particular order, and may see one twice.
 pub(super) async fn read_all(
     journal: &JournalStore,
     contents: &Recovered,

@@ -29,7 +29,8 @@ use crate::types::{
 
 /// The size of the newest entries that stay in memory, in bytes.
 const CACHE_BYTES: u64 = 16 << 20;
-/// The size of the entries that are sent or applied together, in bytes, unless a single entry is larger.
+/// The size of the entries that are sent or applied together, in bytes, unless a single entry is
+/// larger.
 const CHUNK_BYTES: u64 = 2 << 20;
 
 /// What a node must remember besides its entries.
@@ -46,7 +47,8 @@ pub(crate) struct NodeState {
     pub(super) founding: Option<Membership>,
 }
 
-/// The body of a message in the journal. There is always exactly one `State`, once one has been written.
+/// The body of a message in the journal. There is always exactly one `State`, once one has been
+/// written.
 #[derive(Serialize, Deserialize)]
 enum Record {
     State(NodeState),
@@ -209,8 +211,8 @@ impl Log {
         self.0.journal.close()
     }
 
-    /// Submits one batch that replaces the stored state and removes the messages `obsolete`. The batch contains an
-    /// append, so it is fsynced and does not overtake earlier batches.
+    /// Submits one batch that replaces the stored state and removes the messages `obsolete`. The
+    /// batch contains an append, so it is fsynced and does not overtake earlier batches.
     fn write_state(
         &self,
         contents: &mut Contents,
@@ -235,8 +237,9 @@ impl Log {
         Ok(written)
     }
 
-    /// Runs `write`, which submits a batch of about `bytes`, after all earlier ones. A large batch is encoded in the
-    /// background, because Raft handles no heartbeat until its call to the log has returned.
+    /// Runs `write`, which submits a batch of about `bytes`, after all earlier ones. A large batch
+    /// is encoded in the background, because Raft handles no heartbeat until its call to the log
+    /// has returned.
     fn submit(
         &self,
         contents: &mut Contents,
@@ -339,7 +342,8 @@ impl Contents {
         self.slots.partition_point(|slot| slot.log_id.index < index)
     }
 
-    /// Returns the ids of the selected entries that are not cached, and the cached entries that follow them.
+    /// Returns the ids of the selected entries that are not cached, and the cached entries that
+    /// follow them.
     fn select(&self, indexes: &Range<u64>, max_bytes: u64) -> (Vec<StoredId>, Vec<Entry>) {
         let first_cached = self.slots.len() - self.cache.len();
         let (mut ids, mut cached, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -356,7 +360,8 @@ impl Contents {
         (ids, cached)
     }
 
-    /// Removes the slots at `positions`, which must be at one end of the log, and returns their ids.
+    /// Removes the slots at `positions`, which must be at one end of the log, and returns their
+    /// ids.
     fn remove(&mut self, positions: Range<usize>) -> Vec<StoredId> {
         let first_cached = self.slots.len() - self.cache.len();
         let cached = positions.start.saturating_sub(first_cached)
@@ -418,7 +423,8 @@ impl RaftLogReader<Types> for Log {
         self.read(start..end, CHUNK_BYTES).await
     }
 
-    // The default implementation would load all entries that a returning member has to apply at once.
+    // The default implementation would load all entries that a returning member has to apply at
+    // once.
     async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
@@ -526,11 +532,13 @@ impl RaftLogStorage<Types> for Log {
                 contents.slots.is_empty(),
             )
         };
-        // After a snapshot, only this batch says where the log ends. Without it, the log would look truncated.
+        // After a snapshot, only this batch says where the log ends. Without it, the log would look
+        // truncated.
         if is_empty {
             return written.await;
         }
-        // Waiting would delay the next append. If the batch fails, so does the journal, which stops the node.
+        // Waiting would delay the next append. If the batch fails, so does the journal, which stops
+        // the node.
         Ok(())
     }
 }

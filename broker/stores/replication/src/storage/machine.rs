@@ -1,11 +1,12 @@
 //! The Raft state machine: the journal that holds the broker's messages.
 //!
-//! The machine keeps its own state in facts, so that the state is atomic with the messages and is part of every
-//! snapshot.
+//! The machine keeps its own state in facts, so that the state is atomic with the messages and is
+//! part of every snapshot.
 //!
-//! Damage can *break* the journal, as when an entry removes a message whose index page is unreadable. The cluster may
-//! still need this node's vote, and its log is sound. The machine therefore keeps applying entries to its state in
-//! memory. The log keeps them until the repair, because no snapshot is ever built again.
+//! Damage can *break* the journal, as when an entry removes a message whose index page is
+//! unreadable. The cluster may still need this node's vote, and its log is sound. The machine
+//! therefore keeps applying entries to its state in memory. The log keeps them until the repair,
+//! because no snapshot is ever built again.
 
 use std::future::pending;
 use std::io;
@@ -28,7 +29,8 @@ use super::state::{Header, State, Summary};
 use crate::error::{Error, Failure};
 use crate::types::{LogId, Membership, SnapshotMeta, StoredMembership, Types, entry_bytes};
 
-/// The size of the entries that are applied in one batch, in bytes, unless a single entry is larger.
+/// The size of the entries that are applied in one batch, in bytes, unless a single entry is
+/// larger.
 const BATCH_BYTES: u64 = 2 << 20;
 /// How long after failing a request the journal may report why it has failed.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,13 +75,15 @@ impl Failures {
 
 /// The contents of a snapshot.
 pub(crate) enum SnapshotData {
-    /// The live journal. It is exported only when a member needs it, so the copy may be newer than the snapshot.
+    /// The live journal. It is exported only when a member needs it, so the copy may be newer than
+    /// the snapshot.
     Live(Machine),
     Received(Incoming),
 }
 
 impl Machine {
-    /// Opens the journal and reads every message, so that the node knows its [damage](Self::damage) from the start.
+    /// Opens the journal and reads every message, so that the node knows its [damage](Self::damage)
+    /// from the start.
     pub(super) async fn open(
         files: Arc<dyn FileSystem>,
         options: JournalOptions,
@@ -189,8 +193,8 @@ impl Machine {
         self.0.state.lock().await.meta()
     }
 
-    /// Returns the operations and register values with which a new leader ends the work of the previous broker.
-    /// The caller must have applied all earlier entries.
+    /// Returns the operations and register values with which a new leader ends the work of the
+    /// previous broker. The caller must have applied all earlier entries.
     pub(crate) async fn recovery(&self) -> Result<(Vec<StoreOperation>, Vec<(u64, u64)>), Error> {
         let (state, journal) = (self.0.state.lock().await, self.journal());
         let in_flight = registers::in_flight(&state.registers);
@@ -385,7 +389,8 @@ impl RaftSnapshotBuilder<Types> for Machine {
         let meta = self.meta().await;
         if let Err(error) = self.checkpoint().await {
             self.tolerate_breakage(error).await?;
-            // An error would stop Raft, and a snapshot would let it purge entries that the journal lacks.
+            // An error would stop Raft, and a snapshot would let it purge entries that the journal
+            // lacks.
             return pending().await;
         }
         Ok(Snapshot {

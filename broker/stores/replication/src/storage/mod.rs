@@ -1,7 +1,7 @@
 //! A node's data directory.
 //!
-//! The directory is an ordinary journal, which holds the messages and is not fsynced for each entry. The Raft log
-//! is a second journal in `replication/log`.
+//! The directory is an ordinary journal, which holds the messages and is not fsynced for each
+//! entry. The Raft log is a second journal in `replication/log`.
 
 pub(crate) mod damaged;
 mod history;
@@ -77,7 +77,8 @@ impl Storage {
         let log = blocking(move || {
             let (files, directory, failure) = arguments;
             check_format(&*files, &directory).map_err(Error::io)?;
-            // The log must not appear in the directory of a running broker, which could then not restart.
+            // The log must not appear in the directory of a running broker, which could then not
+            // restart.
             if files
                 .lock_directory(&directory)
                 .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
@@ -101,7 +102,8 @@ impl Storage {
         Ok(storage)
     }
 
-    /// Refuses entries that were applied without a hash, because intact members would contradict each other.
+    /// Refuses entries that were applied without a hash, because intact members would contradict
+    /// each other.
     fn check_version(&self) -> Result<(), Error> {
         let summary = self.machine.summary();
         if summary.applied.is_some() && summary.history.recent.is_empty() {
@@ -134,8 +136,8 @@ impl Storage {
 
     /// Fails if the message store proves that the log has lost entries.
     ///
-    /// An applied entry is no proof, because it may be applied before this node has fsynced it. But the entries also
-    /// record what this node has acknowledged, which it does only after an fsync.
+    /// An applied entry is no proof, because it may be applied before this node has fsynced it. But
+    /// the entries also record what this node has acknowledged, which it does only after an fsync.
     fn check_log_length(&self) -> Result<(), Error> {
         let (register, count) = (
             registers::of_member(self.log.state().id),
@@ -196,13 +198,14 @@ impl Storage {
             .max(self.machine.meta().await.last_log_id.next_index()))
     }
 
-    /// Returns whether this node has founded a cluster or has received a snapshot. Until then, it has no entries.
+    /// Returns whether this node has founded a cluster or has received a snapshot. Until then, it
+    /// has no entries.
     pub(crate) fn has_cluster_data(&self) -> bool {
         self.log.state().founding.is_some() || self.machine.summary().cluster.is_some()
     }
 
-    /// Moves this node to `cluster`, unless it has or is receiving the data of its present one. Returns whether it
-    /// has moved.
+    /// Moves this node to `cluster`, unless it has or is receiving the data of its present one.
+    /// Returns whether it has moved.
     pub(crate) async fn move_to(&self, cluster: &Lineage) -> io::Result<bool> {
         let Ok(_no_snapshot) = self.machine.receive().await else {
             return Ok(false);
@@ -224,7 +227,8 @@ impl Storage {
             ..
         } = self.log.state();
         if owner.is_empty() && cluster.is_some() {
-            // The promotion of a repaired store has been waiting for the name. A crash only makes it repeat.
+            // The promotion of a repaired store has been waiting for the name. A crash only makes
+            // it repeat.
             self.promote(name).await?;
             return self
                 .log
@@ -247,8 +251,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Makes this node's messages the initial state of a new cluster. The state is not in the log, so every other
-    /// member starts with a snapshot.
+    /// Makes this node's messages the initial state of a new cluster. The state is not in the log,
+    /// so every other member starts with a snapshot.
     pub(crate) async fn found(
         &self,
         voters: BTreeSet<NodeId>,
@@ -287,7 +291,8 @@ impl Storage {
             .collect())
     }
 
-    /// Founds a cluster whose only voter is this node, as the member `name`. Returns the names of the others.
+    /// Founds a cluster whose only voter is this node, as the member `name`. Returns the names of
+    /// the others.
     async fn promote(&self, name: &str) -> Result<Vec<String>, Error> {
         let (mut others, id) = (self.members().await?, self.log.state().id);
         let Some(this) = others.remove(name) else {
@@ -319,7 +324,8 @@ impl Storage {
             return Ok(());
         };
         if machine.cluster().await != Some(cluster.id) {
-            // The old leader may have confirmed entries without telling this node that they are committed.
+            // The old leader may have confirmed entries without telling this node that they are
+            // committed.
             let unapplied = machine.meta().await.last_log_id.next_index()..;
             let entries = log
                 .entries_stream(unapplied)
@@ -366,8 +372,8 @@ impl Storage {
             .map_err(Error::io)
     }
 
-    /// Closes both journals of a node that has no cluster, and leaves the directory of a single broker. This method
-    /// blocks.
+    /// Closes both journals of a node that has no cluster, and leaves the directory of a single
+    /// broker. This method blocks.
     pub(crate) fn close_and_remove_log(&self) -> Result<(), Error> {
         self.log.close().map_err(Error::io)?;
         let (files, root) = (self.machine.files(), &self.machine.options().directory);
@@ -394,14 +400,16 @@ impl Storage {
     }
 }
 
-/// Makes a stopped member the only voter of a new cluster, and returns the names of the other former members. They
-/// stay in the membership as learners, and join once their directories have been removed.
+/// Makes a stopped member the only voter of a new cluster, and returns the names of the other
+/// former members. They stay in the membership as learners, and join once their directories have
+/// been removed.
 ///
-/// The member keeps every entry in its log. Entries that only other members had are lost. The former cluster must
-/// not be running. The length of the existing files replaces `options.max_file_length`.
+/// The member keeps every entry in its log. Entries that only other members had are lost. The
+/// former cluster must not be running. The length of the existing files replaces
+/// `options.max_file_length`.
 ///
-/// The output of a repair has no log, and so does not say whose it is. It becomes the first member that starts with
-/// it, and the names of all former members are returned.
+/// The output of a repair has no log, and so does not say whose it is. It becomes the first member
+/// that starts with it, and the names of all former members are returned.
 ///
 /// # Errors
 /// Fails if the directory is in use, is damaged, or has never received the data of a cluster.

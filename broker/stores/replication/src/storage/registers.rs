@@ -1,11 +1,13 @@
-//! Registers: numbered integers in which the replicas keep the leader's delivery attempts and dispatch marks.
+//! Registers: numbered integers in which the replicas keep the leader's delivery attempts and
+//! dispatch marks.
 //!
-//! A single broker keeps these in its `attempts` file, which is neither atomic with the journal nor part of
-//! a snapshot. The low three bits of a register's number select a field, and the other bits a slot. An unused
-//! register is 0.
+//! A single broker keeps these in its `attempts` file, which is neither atomic with the journal nor
+//! part of a snapshot. The low three bits of a register's number select a field, and the other bits
+//! a slot. An unused register is 0.
 //!
-//! The registers from [`FIRST_MEMBER`] on hold the number of committed entries that a node has acknowledged. They only
-//! grow. A node that has fewer entries has lost some, for example because it was restored from a backup.
+//! The registers from [`FIRST_MEMBER`] on hold the number of committed entries that a node has
+//! acknowledged. They only grow. A node that has fewer entries has lost some, for example because
+//! it was restored from a backup.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
 //! Copies a journal's files from the leader to another member, one chunk at a time.
 //!
-//! The receiver collects the files in `replication/incoming` and verifies them there, before they replace its own.
+//! The receiver collects the files in `replication/incoming` and verifies them there, before they
+//! replace its own.
 
 use std::io;
 use std::path::Path;
@@ -205,7 +206,8 @@ impl Incoming {
         Ok(())
     }
 
-    /// Replaces the node's journal, which must be closed, with the verified copy. This method blocks.
+    /// Replaces the node's journal, which must be closed, with the verified copy. This method
+    /// blocks.
     pub(super) fn install(self) -> io::Result<()> {
         replacement(&*self.files, &self.options.directory).commit()
     }

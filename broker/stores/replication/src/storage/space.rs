@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-/// Returns the bytes that this process may still write below `directory`, if they are known. This function blocks.
+/// Returns the bytes that this process may still write below `directory`, if they are known. This
+/// function blocks.
 #[cfg(unix)]
 pub(crate) fn free_bytes(directory: &Path) -> Option<u64> {
     let space = nix::sys::statvfs::statvfs(directory).ok()?;

@@ -22,7 +22,8 @@ const HEADER: &str = "header";
 const APPLIED: &str = "applied";
 /// The fact with the hash of the applied entries.
 const HASH: &str = "hash";
-/// Followed by an index, the fact of a mark of the [`History`]. The remaining facts are named after their register.
+/// Followed by an index, the fact of a mark of the [`History`]. The remaining facts are named after
+/// their register.
 const MARK_PREFIX: &str = "mark-";
 
 #[derive(Default)]
@@ -54,7 +55,8 @@ pub(super) struct Header {
 }
 
 impl State {
-    /// Reads the state, and every message. Also describes the first unreadable message, if there is one.
+    /// Reads the state, and every message. Also describes the first unreadable message, if there is
+    /// one.
     pub(super) async fn verify(
         journal: &JournalStore,
         directory: &Path,
@@ -137,7 +139,8 @@ impl State {
         )))
     }
 
-    /// Returns the operations that end each batch. They store the index and the hash of the last applied entry.
+    /// Returns the operations that end each batch. They store the index and the hash of the last
+    /// applied entry.
     pub(super) fn position_operations(&self) -> [StoreOperation; 2] {
         [
             set_integer(HASH, self.history.hash()),
@@ -158,7 +161,8 @@ impl State {
         ));
     }
 
-    /// Updates the state, and adds the operations that apply `entry` to the journal, except for its position.
+    /// Updates the state, and adds the operations that apply `entry` to the journal, except for its
+    /// position.
     pub(super) fn apply(
         &mut self,
         entry: crate::types::Entry,
@@ -203,7 +207,8 @@ impl State {
     }
 }
 
-/// Returns the deliveries in progress, as a member's journal has recorded them. This function blocks.
+/// Returns the deliveries in progress, as a member's journal has recorded them. This function
+/// blocks.
 pub(crate) fn in_flight(journal: &JournalStore) -> Result<InFlight, StoreError> {
     let state =
         State::read(&journal.contents()?).map_err(|error| StoreError::Io(error.to_string()))?;

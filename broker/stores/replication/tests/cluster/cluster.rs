@@ -171,8 +171,8 @@ impl Cluster {
         machine.process = Some(Process { node, stop, task });
     }
 
-    /// Starts a member without data, and waits until it has the first chunk of a snapshot. It receives no more
-    /// until the network is healed.
+    /// Starts a member without data, and waits until it has the first chunk of a snapshot. It
+    /// receives no more until the network is healed.
     pub(crate) fn start_with_stalled_snapshot(&mut self, index: usize) {
         let (name, files) = (
             self.machines[index].member.name.clone(),
@@ -218,8 +218,8 @@ impl Cluster {
         }
     }
 
-    /// Starts two members where `clients` do not find them, sends some messages, and kills both. Returns the first
-    /// message.
+    /// Starts two members where `clients` do not find them, sends some messages, and kills both.
+    /// Returns the first message.
     pub(crate) fn send_at_risk(&mut self, clients: &mut Clients, pair: [usize; 2]) -> Id {
         self.broker_suffix = "-hidden";
         for index in pair {

@@ -1,8 +1,8 @@
-//! Damages, truncates and rolls back the files of one member while others are down. The simulated and the real
-//! clusters share these faults.
+//! Damages, truncates and rolls back the files of one member while others are down. The simulated
+//! and the real clusters share these faults.
 //!
-//! A confirmed message must survive if a majority of the members that stored it keep their files. The only messages
-//! that may be lost are therefore those of [`Testbed::send_at_risk`].
+//! A confirmed message must survive if a majority of the members that stored it keep their files.
+//! The only messages that may be lost are therefore those of [`Testbed::send_at_risk`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use super::history::Id;
 use super::random::Random;
 use super::workload::{body, wait_until};
 
-/// The time that a damaged member gets to elect the wrong leader. Too short a time could only hide a fault.
+/// The time that a damaged member gets to elect the wrong leader. Too short a time could only hide
+/// a fault.
 const ELECTION_TIME: Duration = Duration::from_millis(2_500);
 const SUBDIRECTORIES: [&str; 4] = [
     "journal",
@@ -53,11 +54,13 @@ pub(crate) trait Testbed {
     fn settle(&mut self);
     /// Waits until the clients have finished some more sends.
     fn serve(&mut self);
-    /// Starts two members where the regular clients do not find them, sends some messages, and kills both.
+    /// Starts two members where the regular clients do not find them, sends some messages, and
+    /// kills both.
     fn send_at_risk(&mut self, pair: [usize; 2]);
 }
 
-/// Injects the fault, and leaves all members running. `archived` is a message that every member holds.
+/// Injects the fault, and leaves all members running. `archived` is a message that every member
+/// holds.
 pub(crate) fn inject(
     bed: &mut dyn Testbed,
     fault: FileFault,
@@ -85,7 +88,8 @@ pub(crate) fn inject(
         }
         FileFault::RandomDamage => {
             bed.kill(victim);
-            // The damage may look like an unfinished write, so both others must have the victim's last entries.
+            // The damage may look like an unfinished write, so both others must have the victim's
+            // last entries.
             bed.serve();
             bed.kill(other);
             bed.directory(victim).damage_any_file(random);
@@ -141,7 +145,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Flips a bit in every intact copy of a message in the message journal. The member may be running.
+    /// Flips a bit in every intact copy of a message in the message journal. The member may be
+    /// running.
     pub(crate) fn corrupt_message(&self, id: Id) {
         self.corrupt("journal", body(id).as_bytes());
     }

@@ -56,7 +56,8 @@ pub(crate) enum Violation {
 }
 
 impl History {
-    /// Returns the violations, given the messages that each replica holds at the end, in queue order.
+    /// Returns the violations, given the messages that each replica holds at the end, in queue
+    /// order.
     pub(crate) fn check(&self, replicas: &[Vec<Stored>]) -> Vec<Violation> {
         let mut violations = Vec::new();
         let (mut seen, mut acknowledged, mut order) =
@@ -79,7 +80,8 @@ impl History {
         }
         let mut stored = BTreeSet::new();
         for &(ref queue, _, id) in &replicas[0] {
-            // A Java client sends the duplicates that it recognises there. That must not hide a loss.
+            // A Java client sends the duplicates that it recognises there. That must not hide a
+            // loss.
             let is_dead_letter = queue.starts_with("DLQ.");
             if acknowledged.contains(&id) {
                 violations.push(Violation::Resurrected(id));

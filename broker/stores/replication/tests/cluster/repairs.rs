@@ -99,8 +99,8 @@ fn send_all(cluster: &Cluster, queues: &[String], messages: &[Message]) {
     }));
 }
 
-/// Returns a settled cluster that never scrubs, and its leader, which has to read `count` [`numbered`] messages in the
-/// queue `backlog` from its disk.
+/// Returns a settled cluster that never scrubs, and its leader, which has to read `count`
+/// [`numbered`] messages in the queue `backlog` from its disk.
 fn with_backlog(name: &str, count: u64) -> (Cluster, usize) {
     let mut cluster = Cluster::new(name, 3);
     (
@@ -171,7 +171,8 @@ fn member_with_a_damaged_index_page_keeps_voting_while_its_messages_are_consumed
     for (name, distance) in [("paged-leader", 0), ("paged-follower", 1)] {
         let (mut cluster, leader) = with_backlog(name, PAGED_BACKLOG);
         let victim = (leader + distance) % 3;
-        // This many records make the members page their indexes out. These queues are too short for a page.
+        // This many records make the members page their indexes out. These queues are too short for
+        // a page.
         let fillers: Vec<_> = (0..70).map(|number| format!("filler.{number}")).collect();
         send_all(&cluster, &fillers, &vec![Message::from_text("x"); 60]);
         cluster.settle();

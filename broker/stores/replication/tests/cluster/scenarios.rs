@@ -69,7 +69,8 @@ fn write(store: &dyn MessageStore, operation: StoreOperation) -> bool {
     result.recv_timeout(DEADLINE).unwrap().is_ok()
 }
 
-/// Gives a machine the journal of a single broker with one message, which no client of the test has sent.
+/// Gives a machine the journal of a single broker with one message, which no client of the test has
+/// sent.
 fn add_old_message(cluster: &Cluster, index: usize) -> Id {
     let (id, files) = (
         Id {
@@ -132,7 +133,8 @@ fn member_that_lost_its_directory_returns_and_can_lead() {
     assert_eq!(cluster.check(clients), []);
 }
 
-/// The store conformance suite covers subscriptions, delivery counts and prepared transactions across takeovers.
+/// The store conformance suite covers subscriptions, delivery counts and prepared transactions
+/// across takeovers.
 #[test]
 fn schedules_and_duplicate_ids_survive_the_loss_of_the_leader() {
     let (mut cluster, delay) = (Cluster::new("scheduled", 3), Duration::from_secs(3_600));

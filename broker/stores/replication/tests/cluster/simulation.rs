@@ -1,7 +1,8 @@
 //! Injects faults into a cluster of three while clients use it.
 //!
-//! `CORRIERE_SEED` selects the faults, their victims and the data that a power failure loses. It does not control
-//! the threads, so two runs with one seed differ in their timing. `CORRIERE_FAULTS` is the number of faults.
+//! `CORRIERE_SEED` selects the faults, their victims and the data that a power failure loses. It
+//! does not control the threads, so two runs with one seed differ in their timing.
+//! `CORRIERE_FAULTS` is the number of faults.
 
 use std::time::Duration;
 
@@ -116,7 +117,8 @@ impl Simulation {
                 self.cluster.start_all();
             }
             Fault::PowerFailureWhileAnotherIsCutOff => {
-                // The third member is then cut off, so only the victim's fsyncs preserve what was confirmed.
+                // The third member is then cut off, so only the victim's fsyncs preserve what was
+                // confirmed.
                 self.cluster.cut(other, true, true);
                 self.serve();
                 self.begin_traffic();

@@ -1,4 +1,5 @@
-//! Relays between the members, which give each of them an uplink that can be slow or drop large packets.
+//! Relays between the members, which give each of them an uplink that can be slow or drop large
+//! packets.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Clients that record a [`History`], and helpers that the simulated and the real clusters share.
 //!
-//! Two producers send to `orders`. A third sends transactions to `orders` and `archive`, and rolls some back. One
-//! consumer receives from `orders`. Nobody receives from `archive`, so snapshots always have contents.
+//! Two producers send to `orders`. A third sends transactions to `orders` and `archive`, and rolls
+//! some back. One consumer receives from `orders`. Nobody receives from `archive`, so snapshots
+//! always have contents.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::TcpListener;
@@ -35,8 +36,8 @@ const LAST: Id = Id {
 const AT_RISK_PRODUCER: u32 = 98;
 const DELIVERIES_PER_ACK: usize = 7;
 
-/// The clients. They send only what [`Clients::allow`] permits, so the amount of data does not depend on the speed
-/// of the machine.
+/// The clients. They send only what [`Clients::allow`] permits, so the amount of data does not
+/// depend on the speed of the machine.
 pub(crate) struct Clients {
     shared: Arc<Shared>,
     allowed: usize,
@@ -97,7 +98,8 @@ impl Clients {
             .collect()
     }
 
-    /// Sends until one more transaction has been confirmed, and returns one of its messages in `archive`.
+    /// Sends until one more transaction has been confirmed, and returns one of its messages in
+    /// `archive`.
     pub(crate) fn archive(&mut self) -> Id {
         let known = self.archived().len();
         wait_for("a transaction is confirmed", || {
@@ -336,8 +338,8 @@ pub(crate) fn stored_messages(files: Arc<dyn FileSystem>, directory: &Path) -> V
     stored
 }
 
-/// Returns the leader's position in `statuses` if those members are the only ones, all are voters, and all have
-/// applied the same entries to intact files.
+/// Returns the leader's position in `statuses` if those members are the only ones, all are voters,
+/// and all have applied the same entries to intact files.
 pub(crate) fn settled_leader(statuses: &[ClusterStatus]) -> Option<usize> {
     let leader = statuses.iter().position(|status| status.is_leader)?;
     let ClusterStatus {
@@ -357,7 +359,8 @@ pub(crate) fn settled_leader(statuses: &[ClusterStatus]) -> Option<usize> {
     (is_settled && are_intact).then_some(leader)
 }
 
-/// Returns a port below the ephemeral range, so that no connection takes it while its member is down.
+/// Returns a port below the ephemeral range, so that no connection takes it while its member is
+/// down.
 pub(crate) fn free_port() -> u16 {
     static USED: Mutex<Vec<u16>> = Mutex::new(Vec::new());
     let mut used = USED.lock().unwrap();

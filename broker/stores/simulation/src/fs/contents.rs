@@ -8,28 +8,29 @@ use super::rng::SeededRng;
 /// Sector size in bytes. The simulated disk writes each sector atomically.
 pub(super) const SECTOR_BYTES: usize = 512;
 
-/// Maximum number of versions remembered for each sector and for the file length. When a history is full, its
-/// oldest unsynced version is evicted.
+/// Maximum number of versions remembered for each sector and for the file length. When a history is
+/// full, its oldest unsynced version is evicted.
 const MAX_VERSIONS: usize = 16;
 
 const ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
 
-/// The contents of a sector. An all-zero sector is stored as `None`, so that preallocated journal segments
-/// use no memory.
+/// The contents of a sector. An all-zero sector is stored as `None`, so that preallocated journal
+/// segments use no memory.
 type Sector = Option<Arc<[u8; SECTOR_BYTES]>>;
 
-/// A file's current contents, plus the earlier versions to which a power failure could revert the file.
+/// A file's current contents, plus the earlier versions to which a power failure could revert the
+/// file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Contents {
     length: u64,
     sectors: BTreeMap<u64, Arc<[u8; SECTOR_BYTES]>>,
-    /// The version history of each sector that was modified since the last sync. The first version is the
-    /// durable one.
+    /// The version history of each sector that was modified since the last sync. The first version
+    /// is the durable one.
     unsynced: BTreeMap<u64, Vec<Sector>>,
     /// The lengths that the file has had since the last sync, starting with the durable length.
     lengths: Vec<u64>,
-    /// The version history of each sector whose fsync failed. As in a real kernel, later syncs skip such a
-    /// sector until it is written again.
+    /// The version history of each sector whose fsync failed. As in a real kernel, later syncs skip
+    /// such a sector until it is written again.
     failed_sync: BTreeMap<u64, Vec<Sector>>,
 }
 
@@ -57,8 +58,8 @@ impl Contents {
         self.write_sectors(bytes, offset, |_| true);
     }
 
-    /// Simulates a torn write by writing only the sectors for which `keep` returns `true`. The argument of
-    /// `keep` is the sector's index relative to the start of the write.
+    /// Simulates a torn write by writing only the sectors for which `keep` returns `true`. The
+    /// argument of `keep` is the sector's index relative to the start of the write.
     pub(super) fn write_sectors(
         &mut self,
         bytes: &[u8],
@@ -108,8 +109,8 @@ impl Contents {
         self.lengths.clear();
     }
 
-    /// Simulates a failed fsync. Later syncs skip the currently unsynced sectors unless those sectors are
-    /// written again.
+    /// Simulates a failed fsync. Later syncs skip the currently unsynced sectors unless those
+    /// sectors are written again.
     pub(super) fn fail_sync(&mut self) {
         for (sector, versions) in std::mem::take(&mut self.unsynced) {
             let failed_sync = self.failed_sync.entry(sector).or_default();
@@ -119,16 +120,16 @@ impl Contents {
         }
     }
 
-    /// Returns the contents that survive a simulated power failure. Each unsynced sector takes a random
-    /// version from its history. If `rng` is `None`, all unsynced changes are lost.
+    /// Returns the contents that survive a simulated power failure. Each unsynced sector takes a
+    /// random version from its history. If `rng` is `None`, all unsynced changes are lost.
     pub(super) fn after_power_cut(&self, rng: Option<&mut SeededRng>) -> Self {
         let mut survivor = Self {
             length: self.length,
             sectors: self.sectors.clone(),
             ..Self::default()
         };
-        // Sometimes keep all of the unsynced sectors, or none of them. If each sector were always chosen
-        // independently, a large batch would never survive intact.
+        // Sometimes keep all of the unsynced sectors, or none of them. If each sector were always
+        // chosen independently, a large batch would never survive intact.
         match rng.map(|rng| (rng.below(4), rng)) {
             None | Some((0, _)) => survivor.revert(self, |_| 0),
             Some((1, _)) => {}
@@ -164,8 +165,8 @@ impl Contents {
         self.sectors.len()
     }
 
-    /// Sets each sector that is unsynced in `source` to one of the versions that could survive a crash.
-    /// `choose` receives the number of versions and returns an index (0 is the oldest).
+    /// Sets each sector that is unsynced in `source` to one of the versions that could survive a
+    /// crash. `choose` receives the number of versions and returns an index (0 is the oldest).
     fn revert(&mut self, source: &Self, mut choose: impl FnMut(usize) -> usize) {
         let mut versions: BTreeMap<u64, Vec<&Sector>> = BTreeMap::new();
         for (sector, previous) in source.failed_sync.iter().chain(&source.unsynced) {

@@ -28,13 +28,14 @@ pub enum Operation {
     Read,
 }
 
-/// An I/O error to inject. A fault in a write causes a partial write: only the first half of the affected
-/// sectors is written.
+/// An I/O error to inject. A fault in a write causes a partial write: only the first half of the
+/// affected sectors is written.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     /// The kind of operation that fails.
     pub operation: Operation,
-    /// Makes the nth call of `operation` after the injection fail. A value of 1 means the next call.
+    /// Makes the nth call of `operation` after the injection fail. A value of 1 means the next
+    /// call.
     pub nth: u64,
     /// The kind of I/O error that the failing operation returns.
     pub error: io::ErrorKind,
@@ -84,7 +85,8 @@ impl Faults {
         self.crashed = true;
     }
 
-    /// Fails if the simulated process has crashed. Used by operations that are exempt from fault injection.
+    /// Fails if the simulated process has crashed. Used by operations that are exempt from fault
+    /// injection.
     pub(super) fn check_alive(&self) -> Result<(), InjectedFailure> {
         if self.crashed {
             Err(InjectedFailure::AlreadyCrashed)
@@ -93,8 +95,8 @@ impl Faults {
         }
     }
 
-    /// Records a file system operation, and fails if a fault or crash was injected for it. `describe`
-    /// produces the text for the operation log.
+    /// Records a file system operation, and fails if a fault or crash was injected for it.
+    /// `describe` produces the text for the operation log.
     pub(super) fn admit(
         &mut self,
         operation: Operation,

@@ -1,8 +1,9 @@
 //! An in-memory file system that simulates crashes, power failures and I/O errors.
 //!
-//! File contents become durable when the file is synced. File names become durable when the parent directory
-//! is synced. New directories are durable immediately, as
-//! [`FileSystem::create_directory`](corriere_broker_store::fs::FileSystem::create_directory) requires.
+//! File contents become durable when the file is synced. File names become durable when the parent
+//! directory is synced. New directories are durable immediately, as
+//! [`FileSystem::create_directory`](corriere_broker_store::fs::FileSystem::create_directory)
+//! requires.
 
 mod contents;
 mod data_file;
@@ -34,11 +35,11 @@ pub struct SimFileSystem {
 /// The kind of crash to simulate, which determines what data survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashMode {
-    /// A process crash (`kill -9`). All writes survive in the page cache, but a later power failure can still
-    /// lose the unsynced writes.
+    /// A process crash (`kill -9`). All writes survive in the page cache, but a later power failure
+    /// can still lose the unsynced writes.
     Process,
-    /// A power failure. Each unsynced sector reverts to a randomly chosen version that it has had since the
-    /// last sync. Unsynced directory changes survive in order, up to a random point.
+    /// A power failure. Each unsynced sector reverts to a randomly chosen version that it has had
+    /// since the last sync. Unsynced directory changes survive in order, up to a random point.
     PowerCut {
         /// Random seed that determines which unsynced changes survive the crash.
         seed: u64,
@@ -73,8 +74,8 @@ impl SimFileSystem {
         Self::default()
     }
 
-    /// Returns the number of mutating operations attempted so far: writes, resizes, syncs, creates, renames
-    /// and removes.
+    /// Returns the number of mutating operations attempted so far: writes, resizes, syncs, creates,
+    /// renames and removes.
     #[must_use]
     pub fn operations(&self) -> u64 {
         self.state().faults.operations()
@@ -87,23 +88,23 @@ impl SimFileSystem {
     }
 
     /// Schedules a crash during the operation with the given number, as counted by
-    /// [`SimFileSystem::operations`]. That operation and all later operations fail. If the crash interrupts a
-    /// write, `seed` selects which sectors are written.
+    /// [`SimFileSystem::operations`]. That operation and all later operations fail. If the crash
+    /// interrupts a write, `seed` selects which sectors are written.
     pub fn crash_at(&self, operation: u64, seed: u64) {
         self.state().faults.crash_at(operation, seed);
     }
 
-    /// Crashes the simulated process and returns the file system that a restarted process would see. All
-    /// further I/O on `self` and its open files fails. Call this method again with another `mode` to get a
-    /// different outcome of the same crash.
+    /// Crashes the simulated process and returns the file system that a restarted process would
+    /// see. All further I/O on `self` and its open files fails. Call this method again with another
+    /// `mode` to get a different outcome of the same crash.
     #[must_use]
     pub fn crash(&self, mode: CrashMode) -> Self {
         let mut state = self.state();
         state.faults.mark_crashed();
         let names = match mode {
             CrashMode::Process => {
-                // Copy each file only once, so that its durable name and its current name refer to the same
-                // copy.
+                // Copy each file only once, so that its durable name and its current name refer to
+                // the same copy.
                 let mut copies: BTreeMap<*const Mutex<Contents>, Node> = BTreeMap::new();
                 state.names.map(|node| {
                     let copy = copies.entry(Arc::as_ptr(node));
@@ -132,8 +133,8 @@ impl SimFileSystem {
         self.state().faults.add(fault);
     }
 
-    /// Simulates a stalled disk: all file operations block while the `wait` closure runs. The closure must
-    /// not use this file system, or it will deadlock.
+    /// Simulates a stalled disk: all file operations block while the `wait` closure runs. The
+    /// closure must not use this file system, or it will deadlock.
     pub fn stall<T>(&self, wait: impl FnOnce() -> T) -> T {
         let _state = self.state();
         wait()

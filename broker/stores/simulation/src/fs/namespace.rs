@@ -1,10 +1,11 @@
-//! Maps paths to simulated files. Tracks both the current directory entries and the entries that would
-//! survive a power failure.
+//! Maps paths to simulated files. Tracks both the current directory entries and the entries that
+//! would survive a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// The directory entries of the simulated file system, with a log of unsynced creates, renames and removes.
+/// The directory entries of the simulated file system, with a log of unsynced creates, renames and
+/// removes.
 #[derive(Clone, Debug)]
 pub(super) struct Namespace<F> {
     current: BTreeMap<PathBuf, F>,
@@ -63,8 +64,8 @@ impl<F: Clone> Namespace<F> {
         exists
     }
 
-    /// Makes the unsynced changes to `directory` durable. Earlier changes to the same paths also become
-    /// durable, such as the creation of a file that was later moved into `directory`.
+    /// Makes the unsynced changes to `directory` durable. Earlier changes to the same paths also
+    /// become durable, such as the creation of a file that was later moved into `directory`.
     pub(super) fn sync(&mut self, directory: &Path) {
         let mut dependencies: BTreeSet<PathBuf> = BTreeSet::new();
         let mut durable: Vec<bool> = Vec::with_capacity(self.unsynced.len());
@@ -91,8 +92,8 @@ impl<F: Clone> Namespace<F> {
         self.unsynced.len()
     }
 
-    /// Returns the files that survive a power failure. `changes` is the number of unsynced changes that
-    /// reached the disk.
+    /// Returns the files that survive a power failure. `changes` is the number of unsynced changes
+    /// that reached the disk.
     pub(super) fn survivors(&self, changes: usize) -> BTreeMap<PathBuf, F> {
         let mut names = self.durable.clone();
         for change in self.unsynced.iter().take(changes) {
@@ -135,8 +136,8 @@ impl<F: Clone> Namespace<F> {
         }
     }
 
-    /// Durably removes `path` and discards all unsynced changes that involve it. Returns `false` if `path`
-    /// does not exist.
+    /// Durably removes `path` and discards all unsynced changes that involve it. Returns `false` if
+    /// `path` does not exist.
     pub(super) fn forget(&mut self, path: &Path) -> bool {
         self.unsynced
             .retain(|change| change.paths().all(|changed| changed != path));

@@ -1,8 +1,10 @@
 //! The leases that this process holds in a data source.
 //!
-//! A lease gives a process the right to do some work for as long as the process keeps renewing the lease. [`corriere_database::lease`] explains how leases work.
+//! A lease gives a process the right to do some work for as long as the process keeps renewing the
+//! lease. [`corriere_database::lease`] explains how leases work.
 //!
-//! This module may access the lease rows of `corriere_service`, and may tell `failover` that connections are dead. It knows nothing about the work that a lease protects.
+//! This module may access the lease rows of `corriere_service`, and may tell `failover` that
+//! connections are dead. It knows nothing about the work that a lease protects.
 //!
 //! A lease is a row of `corriere_service`:
 //!
@@ -35,7 +37,8 @@ use crate::database::columns::{bounded, millis, text};
 /// The end of a query for all leases, to which conditions can be added with `AND`.
 pub(crate) const LEASE_ROWS: &str = "FROM corriere_service WHERE kind = 'lease'";
 
-/// The values that distinguish the row of a lease from the row of an earlier or a later lease on the same resource.
+/// The values that distinguish the row of a lease from the row of an earlier or a later lease on
+/// the same resource.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RowKey {
     pub(super) name: String,
@@ -61,7 +64,8 @@ pub(super) struct State {
     pub(super) released: Vec<RowKey>,
     /// Whether the renewer runs even without a lease.
     is_pinned: bool,
-    /// The time until which the renewer runs even if this process holds no lease. It is set when this process waits for another holder's lease, which the renewer may have to end.
+    /// The time until which the renewer runs even if this process holds no lease. It is set when
+    /// this process waits for another holder's lease, which the renewer may have to end.
     watches_until: Option<Instant>,
     has_renewer: bool,
 }
@@ -71,7 +75,8 @@ impl HeldLeases {
         self.0.lock().has_renewer
     }
 
-    /// Returns whether the renewer must keep running. After a result of `false`, the next call of `with_renewer` starts a new renewer.
+    /// Returns whether the renewer must keep running. After a result of `false`, the next call of
+    /// `with_renewer` starts a new renewer.
     pub(super) fn keeps_renewer(&self) -> bool {
         let mut state = self.0.lock();
         state.has_renewer = state.is_pinned || state.needs_rows();
@@ -89,12 +94,14 @@ impl State {
 }
 
 impl Database {
-    /// Keeps the renewer running, so that this process ends the leases of dead instances, and notices dead connections.
+    /// Keeps the renewer running, so that this process ends the leases of dead instances, and
+    /// notices dead connections.
     pub(crate) fn pin_renewer(&self) {
         self.with_renewer(|state| state.is_pinned = true);
     }
 
-    /// Keeps the renewer running for a while, so that it can end another process's lease if that process has died. The time is enough for a lease of the usual length.
+    /// Keeps the renewer running for a while, so that it can end another process's lease if that
+    /// process has died. The time is enough for a lease of the usual length.
     pub(crate) fn watch_leases(&self) {
         self.with_renewer(|state| {
             state.watches_until = Instant::now().checked_add(self.0.lease.saturating_mul(2));
@@ -120,7 +127,8 @@ impl Database {
 
     /// Begins a lease that has the given `length`.
     ///
-    /// If a `resource` is given, the lease is exclusive. The result is then `None` if the resource is already leased.
+    /// If a `resource` is given, the lease is exclusive. The result is then `None` if the resource
+    /// is already leased.
     pub(crate) async fn begin_lease(
         &self,
         resource: Option<&str>,
@@ -140,7 +148,8 @@ impl Database {
             renewal,
             lost: CancellationToken::new(),
         });
-        // Create the guard before the insert. If the insert succeeds but its answer is lost, dropping the guard still deletes the row.
+        // Create the guard before the insert. If the insert succeeds but its answer is lost,
+        // dropping the guard still deletes the row.
         let guard = Guard {
             database: self.clone(),
             id,
@@ -168,7 +177,8 @@ impl Database {
         Ok(Some(Arc::new(guard)))
     }
 
-    /// Restricts `statement`, which must end in a condition on leases, to the rows with the given `keys`.
+    /// Restricts `statement`, which must end in a condition on leases, to the rows with the given
+    /// `keys`.
     pub(super) fn for_leases(&self, statement: &str, keys: &[RowKey]) -> Statement<'static> {
         let marks = if keys.is_empty() {
             "NULL".to_owned()

@@ -1,8 +1,13 @@
-//! Renews this process's leases on a dedicated thread and connection, and ends the leases of dead instances.
+//! Renews this process's leases on a dedicated thread and connection, and ends the leases of dead
+//! instances.
 //!
-//! The renewer works in periodic *rounds*, which also reveal when connections have died without being closed. A timeout alone cannot detect dead connections: a statement may be slow, a handler may run for hours, and a connection pooler that is full does not answer at all. The data source's connections count as dead if
+//! The renewer works in periodic *rounds*, which also reveal when connections have died without
+//! being closed. A timeout alone cannot detect dead connections: a statement may be slow, a handler
+//! may run for hours, and a connection pooler that is full does not answer at all. The data
+//! source's connections count as dead if
 //!
-//! - the renewer's connection stays silent although a new one works, and a connection of the pool is dead too, or
+//! - the renewer's connection stays silent although a new one works, and a connection of the pool
+//!   is dead too, or
 //! - the renewer's connection has ended, and a new one leads to another server.
 
 use std::io;
@@ -22,9 +27,11 @@ use crate::database::columns::{duration, millis, text};
 use crate::database::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
 use crate::database::service_store::FOREVER_MILLIS;
 
-/// The timeout for connecting. It also applies to the first round on a new connection, unless the server is still running that round's statement.
+/// The timeout for connecting. It also applies to the first round on a new connection, unless the
+/// server is still running that round's statement.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the renewer reads the lease rows while it knows of no lease. The rounds in between only ping.
+/// How often the renewer reads the lease rows while it knows of no lease. The rounds in between
+/// only ping.
 const IDLE_READ_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Renewer {
@@ -61,11 +68,13 @@ pub(super) async fn keep_renewing(database: Database) {
 }
 
 impl Renewer {
-    /// Completes one round of renewals, on a new connection if the connection of `session` fails. Returns the session that works.
+    /// Completes one round of renewals, on a new connection if the connection of `session` fails.
+    /// Returns the session that works.
     async fn renew(&self, mut session: RenewerSession) -> RenewerSession {
         let asked_at = Instant::now();
         let replacement = {
-            // A late round keeps running, because abandoning it would lose its place in a connection pooler's queue.
+            // A late round keeps running, because abandoning it would lose its place in a
+            // connection pooler's queue.
             let round = pin!(self.round(&mut session.connection));
             tokio::select! {
                 biased;
@@ -85,8 +94,9 @@ impl Renewer {
             Ok(Some(new)) => (new, true),
             Err(error) => {
                 tracing::debug!(%error, "cannot renew the leases; retrying");
-                // An I/O error this late means that the operating system has given up on the connection. It does not give
-                // up on a live connection that only waits for an answer.
+                // An I/O error this late means that the operating system has given up on the
+                // connection. It does not give up on a live connection that only waits for an
+                // answer.
                 let was_silent =
                     matches!(error, sqlx::Error::Io(_)) && asked_at.elapsed() > PING_TIMEOUT;
                 drop(session);
@@ -107,7 +117,9 @@ impl Renewer {
 
     /// Opens a replacement connection while a round is late.
     ///
-    /// After the new connection has completed its first round, this method waits a while longer before it returns. The whole server may only have stalled, so the late round gets this time to finish.
+    /// After the new connection has completed its first round, this method waits a while longer
+    /// before it returns. The whole server may only have stalled, so the late round gets this time
+    /// to finish.
     async fn connect_replacement(&self) -> RenewerSession {
         let patience = patience(self.database.lease_length());
         sleep(patience).await;
@@ -116,13 +128,15 @@ impl Renewer {
         session
     }
 
-    /// Connects repeatedly until a new connection has completed a round. The relay and the health check report the outage.
+    /// Connects repeatedly until a new connection has completed a round. The relay and the health
+    /// check report the outage.
     async fn connect(&self) -> RenewerSession {
         let mut has_warned = false;
         loop {
             match self.try_connect().await {
                 Ok(session) => return session,
-                // A server that has no free connection, or refuses an expired password, still serves its open connections. The leases can then be renewed through the pool.
+                // A server that has no free connection, or refuses an expired password, still
+                // serves its open connections. The leases can then be renewed through the pool.
                 Err(error @ sqlx::Error::Database(_)) if self.round_on_pool().await => {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(%error, "cannot open a connection for renewing the leases; using the others meanwhile");
@@ -167,7 +181,8 @@ impl Renewer {
 
     /// Runs a round on a new connection.
     ///
-    /// The round may exceed the timeout while the server is still running it. It may be waiting for a lock, and a new attempt would only use another connection to wait for the same lock.
+    /// The round may exceed the timeout while the server is still running it. It may be waiting for
+    /// a lock, and a new attempt would only use another connection to wait for the same lock.
     async fn first_round(&self, connection: &mut AnyConnection) -> sqlx::Result<()> {
         let open_at = Instant::now();
         let mut round = pin!(self.round(connection));
@@ -185,7 +200,8 @@ impl Renewer {
         }
     }
 
-    /// Renews all leases of this process with one statement, and reads the leases of all instances with a second statement.
+    /// Renews all leases of this process with one statement, and reads the leases of all instances
+    /// with a second statement.
     async fn round(&self, connection: &mut AnyConnection) -> sqlx::Result<()> {
         let database = &self.database;
         let sent_at = Instant::now();
@@ -200,7 +216,8 @@ impl Renewer {
 
         let held = database.0.leases.0.lock().held.clone();
         let own: Vec<_> = held.iter().map(|held| held.key.clone()).collect();
-        // A process that may end the leases of others must prove that it can write, even if it has nothing to renew.
+        // A process that may end the leases of others must prove that it can write, even if it has
+        // nothing to renew.
         if !own.is_empty() || self.monitor.lock().has_others() {
             let renew = format!(
                 "UPDATE corriere_service SET version = {{now}}, expires_at = {FOREVER_MILLIS} WHERE kind = 'lease'"
@@ -216,7 +233,9 @@ impl Renewer {
             .statement(&select)
             .fetch_all(&mut *connection)
             .await?;
-        // Postpone the next read only now that this read has finished. If a table lock blocks the read, a replacement connection must block on the same read. If it only pinged, it would succeed, and the blocked connection would be mistaken for a dead one.
+        // Postpone the next read only now that this read has finished. If a table lock blocks the
+        // read, a replacement connection must block on the same read. If it only pinged, it would
+        // succeed, and the blocked connection would be mistaken for a dead one.
         *self.next_read.lock() = sent_at + IDLE_READ_INTERVAL;
 
         let mut others = rows
@@ -285,8 +304,8 @@ impl Renewer {
         Ok(())
     }
 
-    /// Applies `statement` to the lease in `row`, unless the lease has been renewed since `row` was read. Returns whether
-    /// the statement has changed the lease.
+    /// Applies `statement` to the lease in `row`, unless the lease has been renewed since `row` was
+    /// read. Returns whether the statement has changed the lease.
     async fn change_unrenewed(
         &self,
         connection: &mut AnyConnection,
@@ -306,7 +325,8 @@ impl Renewer {
 
 /// Decodes the lease in `row`, and returns whether it is newly missed.
 ///
-/// A lease is newly missed if it has not been renewed for its whole length, and no instance has marked it as missed yet.
+/// A lease is newly missed if it has not been renewed for its whole length, and no instance has
+/// marked it as missed yet.
 fn read_row(row: &AnyRow) -> sqlx::Result<(LeaseRow<RowKey>, bool)> {
     let id = RowKey {
         name: text(row, 0)?,
@@ -335,7 +355,9 @@ fn read_row(row: &AnyRow) -> sqlx::Result<(LeaseRow<RowKey>, bool)> {
     ))
 }
 
-/// Replaces the connections that were open at `asked_at`, and cancels the handlers that use them. Does nothing if the data source still leads to the same server and one of those connections still works.
+/// Replaces the connections that were open at `asked_at`, and cancels the handlers that use them.
+/// Does nothing if the data source still leads to the same server and one of those connections
+/// still works.
 async fn replace_connections(database: Database, asked_at: Instant, has_moved: bool) {
     if has_moved || !database.has_working_connection_from(asked_at).await {
         tracing::warn!(database = %database.source(), "the connections to the database are dead; replacing them");

@@ -1,8 +1,10 @@
 //! Records in the database which broker its outbox publishes to.
 //!
-//! Any relay can publish any row. If two applications with different brokers shared an outbox, each broker would get some of the other application's messages.
+//! Any relay can publish any row. If two applications with different brokers shared an outbox, each
+//! broker would get some of the other application's messages.
 //!
-//! The name of a remote broker stays recorded until the configuration replaces it. An embedded broker ends with its process, so its name is valid only while that process keeps renewing it.
+//! The name of a remote broker stays recorded until the configuration replaces it. An embedded
+//! broker ends with its process, so its name is valid only while that process keeps renewing it.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -23,13 +25,15 @@ pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time without a renewal after which an embedded broker counts as gone.
 const MAX_SILENCE: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the new broker has to accept a connection when a data source moves to it. A `failover:` URL would wait forever.
+/// How long the new broker has to accept a connection when a data source moves to it. A `failover:`
+/// URL would wait forever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The broker of a data source.
 #[derive(Debug)]
 pub(crate) struct BrokerName {
-    /// The broker's addresses, separated by commas. Two names that have an address in common mean the same broker.
+    /// The broker's addresses, separated by commas. Two names that have an address in common mean
+    /// the same broker.
     pub(crate) name: String,
     /// The name of a previous broker, which `name` is allowed to replace in the database.
     pub(crate) previous: Option<String>,
@@ -62,10 +66,13 @@ impl Entry {
 }
 
 impl BrokerRecord {
-    /// Records the broker `own`. Waits for up to 6 s to see whether another embedded broker is still running.
+    /// Records the broker `own`. Waits for up to 6 s to see whether another embedded broker is
+    /// still running.
     ///
     /// # Errors
-    /// Fails if the database is unavailable, or if its outbox already publishes to another broker. When the data source is switching brokers, also fails if the new broker does not accept a connection.
+    /// Fails if the database is unavailable, or if its outbox already publishes to another broker.
+    /// When the data source is switching brokers, also fails if the new broker does not accept a
+    /// connection.
     pub(crate) async fn register(
         own: BrokerName,
         factory: &ConnectionFactory,
@@ -89,7 +96,9 @@ impl BrokerRecord {
                 .await
                 .map_err(record.database.source().error("query"))?;
             let has_renewed = *first_renewal.get_or_insert(entry.renewed_at) != entry.renewed_at;
-            // If the database's clock has been set back, the last renewal appears to be in the future. A broker therefore also counts as gone if it has not renewed its name during this wait.
+            // If the database's clock has been set back, the last renewal appears to be in the
+            // future. A broker therefore also counts as gone if it has not renewed its name during
+            // this wait.
             let is_gone = entry.is_vacant() || (!has_renewed && start.elapsed() > MAX_SILENCE);
             let is_free = is_gone || record.is_own(&entry.name);
 
@@ -151,7 +160,8 @@ impl BrokerRecord {
         }
     }
 
-    /// Returns the name of the broker that has replaced this application's broker since startup, if any.
+    /// Returns the name of the broker that has replaced this application's broker since startup, if
+    /// any.
     pub(crate) fn successor(&self) -> Option<String> {
         Some(self.recorded.lock().clone()).filter(|recorded| !self.is_own(recorded))
     }
@@ -173,7 +183,8 @@ impl BrokerRecord {
         Ok(())
     }
 
-    /// Gives up the name of an embedded broker, so that another embedded broker can take over immediately.
+    /// Gives up the name of an embedded broker, so that another embedded broker can take over
+    /// immediately.
     pub(crate) async fn release(&self) {
         if self.is_embedded() {
             let update = "UPDATE corriere_outbox_lease SET broker_renewed_at = 0 WHERE broker = ?";
@@ -211,7 +222,8 @@ impl BrokerRecord {
         })
     }
 
-    /// Records the name of this application's broker, provided that the database still contains the name `recorded`. Returns whether the name was written.
+    /// Records the name of this application's broker, provided that the database still contains the
+    /// name `recorded`. Returns whether the name was written.
     async fn replace(&self, recorded: &str) -> sqlx::Result<bool> {
         let update = "UPDATE corriere_outbox_lease SET broker = ?, broker_renewed_at = {now} WHERE broker = ?";
         let update = self

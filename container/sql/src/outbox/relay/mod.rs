@@ -1,7 +1,8 @@
-//! The outbox's background tasks, which publish pending messages, measure the publishing lag, delete old inbox keys
-//! and watch the database.
+//! The outbox's background tasks, which publish pending messages, measure the publishing lag,
+//! delete old inbox keys and watch the database.
 //!
-//! This module may access the data source's own connections and the broker, but never an application's transaction.
+//! This module may access the data source's own connections and the broker, but never an
+//! application's transaction.
 
 pub(crate) mod broker_record;
 mod publish;
@@ -27,23 +28,25 @@ use crate::database::Database;
 use crate::database::failover::RESPONSE_TIMEOUT;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// If a destination rejects this many sends in one batch, the relay stops sending to that destination for the
-/// duration of one lease. The rows for a full destination would otherwise fill every batch and starve the
-/// other destinations.
+/// If a destination rejects this many sends in one batch, the relay stops sending to that
+/// destination for the duration of one lease. The rows for a full destination would otherwise fill
+/// every batch and starve the other destinations.
 const REJECTIONS_TO_SUSPEND: usize = 10;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// The time without work after which the relay rests, which means that it polls at the `resting_poll_interval`.
+/// The time without work after which the relay rests, which means that it polls at the
+/// `resting_poll_interval`.
 const TIME_UNTIL_REST: Duration = Duration::from_secs(5);
 /// The time until the next search for expired inbox keys, if the previous search has found none.
 const KEY_SEARCH_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The settings of an [`Outbox`](crate::Outbox). An application reads them from `[data_sources.NAME]`.
+/// The settings of an [`Outbox`](crate::Outbox). An application reads them from
+/// `[data_sources.NAME]`.
 #[derive(Clone, Debug)]
 pub(crate) struct OutboxOptions {
     /// How often an idle relay checks for committed rows.
     pub(crate) poll_interval: Duration,
-    /// How often the relay checks for rows after a while without work. Only a delayed row, or a row that another process
-    /// has written, waits for this interval.
+    /// How often the relay checks for rows after a while without work. Only a delayed row, or a row
+    /// that another process has written, waits for this interval.
     pub(crate) resting_poll_interval: Duration,
     /// How long the inbox remembers the key of a processed message.
     pub(crate) inbox_retention: Duration,
@@ -54,7 +57,8 @@ pub(super) struct Relay {
     pub(super) database: Database,
     pub(super) tables: Tables,
     pub(super) route: Arc<Route>,
-    /// The database's record of the broker that the outbox publishes to, or `None` under the test kit.
+    /// The database's record of the broker that the outbox publishes to, or `None` under the test
+    /// kit.
     pub(super) broker: Option<BrokerRecord>,
     pub(super) send_target: Option<SendTarget>,
     pub(super) options: OutboxOptions,
@@ -66,8 +70,9 @@ pub(super) struct Relay {
 #[derive(Default)]
 struct PublisherState {
     broker: Option<(Connection, Session)>,
-    /// Whether the relay must connect even if no rows are due. Until the relay has learned the broker's capabilities, the
-    /// SQL function `send` may refuse messages that the broker would accept.
+    /// Whether the relay must connect even if no rows are due. Until the relay has learned the
+    /// broker's capabilities, the SQL function `send` may refuse messages that the broker would
+    /// accept.
     must_learn_capabilities: bool,
     /// The suspended destinations, with the time at which each was suspended.
     suspended: Vec<(String, Instant)>,
@@ -82,7 +87,8 @@ impl Relay {
         );
     }
 
-    /// Returns whether the outbox has stopped, in which case it must not accept another delayed message.
+    /// Returns whether the outbox has stopped, in which case it must not accept another delayed
+    /// message.
     pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed) || self.database.is_closed()
     }
@@ -112,7 +118,8 @@ impl Relay {
                 .is_some_and(|broker| !broker.is_embedded())
         {
             state.must_learn_capabilities = self.send_target.is_some();
-            // A provider may learn its broker's size limit by connecting, and sends are checked against that limit.
+            // A provider may learn its broker's size limit by connecting, and sends are checked
+            // against that limit.
             _ = self
                 .stop
                 .run_until_cancelled(timeout(RESPONSE_TIMEOUT, self.session(&mut state)))
@@ -153,7 +160,8 @@ impl Relay {
         }
     }
 
-    /// Waits until the next check for rows is due. A send by this process counts as work, because its commit is likely to follow.
+    /// Waits until the next check for rows is due. A send by this process counts as work, because
+    /// its commit is likely to follow.
     async fn wait_for_rows(&self, worked_at: &mut Instant) {
         let OutboxOptions {
             poll_interval,
@@ -169,12 +177,14 @@ impl Relay {
         }
     }
 
-    /// Publishes the next batch. Returns `false` if no rows are due, or if another relay holds the lease.
+    /// Publishes the next batch. Returns `false` if no rows are due, or if another relay holds the
+    /// lease.
     async fn publish_batch(
         &self,
         state: &mut PublisherState,
     ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
-        // Connect before taking the lease, so that an instance without a broker does not block the others.
+        // Connect before taking the lease, so that an instance without a broker does not block the
+        // others.
         let Some(session) = self
             .stop
             .run_until_cancelled(self.session_if_rows_are_due(state))
@@ -262,7 +272,8 @@ impl Relay {
             return Ok(session.clone());
         }
 
-        // Only one connection at a time can use a client id, so the relay must not take the application's id.
+        // Only one connection at a time can use a client id, so the relay must not take the
+        // application's id.
         let connection = self
             .route
             .factory
@@ -282,7 +293,8 @@ impl Relay {
         Ok(session)
     }
 
-    /// Periodically checks that the database can be written, and that its outbox is still assigned to this application's broker.
+    /// Periodically checks that the database can be written, and that its outbox is still assigned
+    /// to this application's broker.
     async fn watch(&self) {
         let Some(broker) = &self.broker else { return };
         let mut is_failing = false;
@@ -311,8 +323,8 @@ impl Relay {
         }
     }
 
-    /// Periodically measures the outbox lag. Runs independently of publishing, so that it continues while the broker is
-    /// unavailable.
+    /// Periodically measures the outbox lag. Runs independently of publishing, so that it continues
+    /// while the broker is unavailable.
     async fn measure(&self) {
         loop {
             match self

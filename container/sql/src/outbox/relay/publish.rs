@@ -1,8 +1,11 @@
 //! Publishes one batch of outbox rows.
 //!
-//! Message groups are published concurrently. Within a group, a row is sent only after the broker has confirmed the previous row.
+//! Message groups are published concurrently. Within a group, a row is sent only after the broker
+//! has confirmed the previous row.
 //!
-//! If a relay's lease expires during a batch, a second relay can publish the same rows. This causes duplicates. But both relays send in order, so the first copies of a group's messages still arrive in order.
+//! If a relay's lease expires during a batch, a second relay can publish the same rows. This causes
+//! duplicates. But both relays send in order, so the first copies of a group's messages still
+//! arrive in order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +26,8 @@ use crate::outbox::holds::Holds;
 use crate::outbox::row::take_marks;
 use crate::outbox::tables::{BatchResult, OutboxRow};
 
-/// Publishes `rows`. Takes at most 60% of the `lease` duration, so that the lease does not expire meanwhile.
+/// Publishes `rows`. Takes at most 60% of the `lease` duration, so that the lease does not expire
+/// meanwhile.
 pub(crate) async fn publish(
     session: &Session,
     rows: Vec<OutboxRow>,
@@ -66,7 +70,8 @@ struct Batch<'a> {
     start: Instant,
     /// The application's time at the start.
     now: Timestamp,
-    /// One producer per destination, because a full destination blocks all later sends of the same producer.
+    /// One producer per destination, because a full destination blocks all later sends of the same
+    /// producer.
     producers: Mutex<HashMap<Destination, Arc<OnceCell<Producer>>>>,
     result: Mutex<BatchResult>,
 }
@@ -143,7 +148,9 @@ impl Batch<'_> {
             let producer = producer
                 .get_or_try_init(|| self.session.create_producer(Some(destination)))
                 .await?;
-            // Pass the destination with each send, although the producer already has one. The value also says whether it is a reply address, which can differ between rows for the same destination.
+            // Pass the destination with each send, although the producer already has one. The value
+            // also says whether it is a reply address, which can differ between rows for the same
+            // destination.
             producer
                 .send_with(Some(destination), &message, &options)
                 .await

@@ -1,4 +1,5 @@
-//! Tells the PostgreSQL function `send` which broker its messages go to, and which features that broker lacks.
+//! Tells the PostgreSQL function `send` which broker its messages go to, and which features that
+//! broker lacks.
 
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{Capabilities, Capability, Provider};
@@ -19,7 +20,8 @@ pub(crate) struct SendTarget {
 }
 
 impl SendTarget {
-    /// Records what is known of the broker without connecting. Returns `None` unless the database is PostgreSQL.
+    /// Records what is known of the broker without connecting. Returns `None` unless the database
+    /// is PostgreSQL.
     pub(crate) async fn record(
         tables: &Tables,
         broker: &str,
@@ -31,7 +33,8 @@ impl SendTarget {
         }
 
         let provider = factory.provider().ok();
-        // An existing row for the same broker is kept. It may contain capabilities that were learned from a connection, which are more accurate.
+        // An existing row for the same broker is kept. It may contain capabilities that were
+        // learned from a connection, which are more accurate.
         let upsert = format!(
             "INSERT INTO {} AS known (id, broker, queue_schema, refused_arguments, refused_characters) \
              VALUES (1, ?, NULLIF(?, ''), string_to_array(?, ','), ?) ON CONFLICT (id) DO UPDATE \
@@ -68,7 +71,8 @@ impl SendTarget {
         }))
     }
 
-    /// Records the capabilities of a connection. Only a connection can distinguish Corriere's server from ActiveMQ.
+    /// Records the capabilities of a connection. Only a connection can distinguish Corriere's
+    /// server from ActiveMQ.
     pub(crate) async fn update(
         &self,
         tables: &Tables,
@@ -90,8 +94,9 @@ impl SendTarget {
     }
 }
 
-/// Warns if the database's queues have messages although the application uses another broker. Such messages stem from
-/// before a move to that broker, or from a `send` before the application's first start.
+/// Warns if the database's queues have messages although the application uses another broker. Such
+/// messages stem from before a move to that broker, or from a `send` before the application's first
+/// start.
 async fn warn_about_queued_messages(tables: &Tables, broker: &str) -> sqlx::Result<()> {
     let view = tables.database.namespace().qualified("messages");
     let select = tables

@@ -16,11 +16,19 @@ use crate::database::{Driver, SqlConnection};
 
 /// Sends messages as part of a database transaction.
 ///
-/// A message is sent only if the transaction commits. The methods insert a row and do not contact the broker. If the queues are in the same PostgreSQL database, the row normally goes directly into the queue. Otherwise, the database's [`Outbox`](crate::Outbox) publishes the message after the commit, through the outbox's own connection factory.
+/// A message is sent only if the transaction commits. The methods insert a row and do not contact
+/// the broker. If the queues are in the same PostgreSQL database, the row normally goes directly
+/// into the queue. Otherwise, the database's [`Outbox`](crate::Outbox) publishes the message after
+/// the commit, through the outbox's own connection factory.
 ///
-/// Each method returns an id, which may differ from the `JMSMessageID` of the delivered message. The returned id becomes the message's [deduplication key](crate::MESSAGE_KEY), unless you have set a key yourself. To cancel a scheduled message after the commit, pass the returned id to [`cancel_scheduled`](corriere_templates::JmsTemplate::cancel_scheduled).
+/// Each method returns an id, which may differ from the `JMSMessageID` of the delivered message.
+/// The returned id becomes the message's [deduplication key](crate::MESSAGE_KEY), unless you have
+/// set a key yourself. To cancel a scheduled message after the commit, pass the returned id to
+/// [`cancel_scheduled`](corriere_templates::JmsTemplate::cancel_scheduled).
 ///
-/// You can also pass a connection as `transaction`. If the connection has no open transaction, the send commits immediately. To send many messages at once, or to use another database driver, use a [`SendStatement`].
+/// You can also pass a connection as `transaction`. If the connection has no open transaction, the
+/// send commits immediately. To send many messages at once, or to use another database driver, use
+/// a [`SendStatement`].
 ///
 /// If a call fails or is cancelled, roll the transaction back.
 ///
@@ -49,8 +57,8 @@ pub trait SendInTransaction<D> {
     /// Sends a copy of `message` if `transaction` commits.
     ///
     /// # Errors
-    /// Fails if the destination or a header is invalid, if the broker would never accept the message, or if the database
-    /// rejects the row.
+    /// Fails if the destination or a header is invalid, if the broker would never accept the
+    /// message, or if the database rejects the row.
     fn send_in<C: SqlConnection>(
         self,
         transaction: &mut C,

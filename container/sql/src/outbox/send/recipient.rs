@@ -35,7 +35,8 @@ impl Recipient {
             return Self::without_data_source(factory, dialect);
         };
 
-        // Each data source has its own broker. If several data sources are possible, the broker is known only if they all use the same broker.
+        // Each data source has its own broker. If several data sources are possible, the broker is
+        // known only if they all use the same broker.
         let has_one_broker = candidates
             .iter()
             .all(|route| route.factory.is_same(&first.factory));
@@ -44,7 +45,8 @@ impl Recipient {
             .iter()
             .any(|route| route.namespace != first.namespace)
         {
-            // Data sources can have different schemas only in tests. A test's connection has its own schema in the `search_path`, so let the connection choose the schema.
+            // Data sources can have different schemas only in tests. A test's connection has its
+            // own schema in the `search_path`, so let the connection choose the schema.
             return Self {
                 namespace: Namespace::of_connection(dialect),
                 route: None,
@@ -76,7 +78,8 @@ impl Recipient {
         }
     }
 
-    /// Gives `message` its deduplication key, and fails if the broker would never accept it. The message's headers must be set.
+    /// Gives `message` its deduplication key, and fails if the broker would never accept it. The
+    /// message's headers must be set.
     pub(crate) fn admit(&self, message: &mut Message) -> Result<(), TemplateError> {
         row::prepare(message).map_err(outbox_error)?;
         if let Some(factory) = &self.factory {

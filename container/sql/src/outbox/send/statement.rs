@@ -16,7 +16,8 @@ use crate::outbox::entry::Entry;
 use crate::outbox::queues::DatabaseQueues;
 use crate::outbox::row::NewRow;
 
-/// The size limit of a `SendStatement`, which is half of what PostgreSQL and SQLite allow for a statement.
+/// The size limit of a `SendStatement`, which is half of what PostgreSQL and SQLite allow for a
+/// statement.
 const MAX_STATEMENT_BYTES: usize = 512 * 1024 * 1024;
 
 const INSERT: &str = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body)";
@@ -33,11 +34,18 @@ const MYSQL_ROWS: &str = "SELECT {now}, id, destination, COALESCE(outbox_group, 
 
 /// A single SQL statement that sends any number of messages.
 ///
-/// The messages are sent, in order, if the transaction that runs the statement commits. Use this type to send many messages in one round trip, or to send with a database driver other than `sqlx` 0.9.
+/// The messages are sent, in order, if the transaction that runs the statement commits. Use this
+/// type to send many messages in one round trip, or to send with a database driver other than
+/// `sqlx` 0.9.
 ///
-/// With another driver, run [`sql`](Self::sql), and bind [`text`](Self::text) and [`bytes`](Self::bytes) as its two parameters. The contents of these three values are an implementation detail. With any driver, run the same statement again only after a rollback.
+/// With another driver, run [`sql`](Self::sql), and bind [`text`](Self::text) and
+/// [`bytes`](Self::bytes) as its two parameters. The contents of these three values are an
+/// implementation detail. With any driver, run the same statement again only after a rollback.
 ///
-/// The messages are delivered in the same way as with [`SendInTransaction`](crate::SendInTransaction). However, the statement returns no result. The metrics therefore miss a message that PostgreSQL discards immediately, for example as a duplicate.
+/// The messages are delivered in the same way as with
+/// [`SendInTransaction`](crate::SendInTransaction). However, the statement returns no result. The
+/// metrics therefore miss a message that PostgreSQL discards immediately, for example as a
+/// duplicate.
 ///
 /// ```
 /// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.
@@ -86,13 +94,14 @@ impl SendStatement {
         }
     }
 
-    /// Converts `value` to a message, adds the message to the statement, and returns the message's id.
+    /// Converts `value` to a message, adds the message to the statement, and returns the message's
+    /// id.
     ///
     /// The options of `send` and the template's middleware are applied to the message.
     ///
     /// # Errors
-    /// Fails if the value cannot be converted, if the broker would never accept the message, or if the statement would
-    /// exceed 512 MiB. The statement is then unchanged.
+    /// Fails if the value cannot be converted, if the broker would never accept the message, or if
+    /// the statement would exceed 512 MiB. The statement is then unchanged.
     pub fn add<D: Carries<T>, T: Serialize + ?Sized>(
         &mut self,
         send: SendBuilder<'_, D>,
@@ -138,7 +147,8 @@ impl SendStatement {
     /// If the call fails or is cancelled, roll the transaction back.
     ///
     /// # Errors
-    /// Fails if the database rejects the statement. MySQL and MariaDB limit the size of the statement to their `max_allowed_packet` setting.
+    /// Fails if the database rejects the statement. MySQL and MariaDB limit the size of the
+    /// statement to their `max_allowed_packet` setting.
     pub async fn execute<C: SqlConnection>(&self, connection: &mut C) -> Result<(), TemplateError> {
         self.run::<C::Driver>(connection.as_connection()).await
     }
@@ -212,8 +222,8 @@ impl SendStatement {
     }
 }
 
-/// Announces the messages to their queues' consumers, because the statement does not report whether it has notified them.
-/// The announcement is harmless if the statement never ran.
+/// Announces the messages to their queues' consumers, because the statement does not report whether
+/// it has notified them. The announcement is harmless if the statement never ran.
 impl Drop for SendStatement {
     fn drop(&mut self) {
         let Some(queues) = self

@@ -1,4 +1,5 @@
-//! The properties of the messages that an instance sends to itself: its timeouts and the copies of its stored messages.
+//! The properties of the messages that an instance sends to itself: its timeouts and the copies of
+//! its stored messages.
 
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::GROUP_ID;
@@ -57,14 +58,16 @@ pub(super) fn address(message: &mut Message, key: &str, method: &str) {
     }
 }
 
-/// Removes the envelope from a message that a method forwards. Another saga would otherwise mistake the message for one that it has sent to itself.
+/// Removes the envelope from a message that a method forwards. Another saga would otherwise mistake
+/// the message for one that it has sent to itself.
 pub(super) fn strip(message: &mut Message) {
     for property in [INSTANCE_KEY, METHOD, TIMEOUT_ID, SOURCE] {
         message.properties_mut_unchecked().remove(property);
     }
 }
 
-/// Creates a timeout message that has the headers of `cause`, except for those that describe its body or its delivery.
+/// Creates a timeout message that has the headers of `cause`, except for those that describe its
+/// body or its delivery.
 #[must_use]
 pub(crate) fn timeout_message(json: String, cause: &Message) -> Message {
     let mut message = Message::from_text(json);
@@ -88,7 +91,8 @@ pub(crate) fn timeout_message(json: String, cause: &Message) -> Message {
     message
 }
 
-/// Returns the correlation id for a copy of `message`. The copy gets a new message id, but a requester may be waiting for a reply that refers to the original's id.
+/// Returns the correlation id for a copy of `message`. The copy gets a new message id, but a
+/// requester may be waiting for a reply that refers to the original's id.
 fn reply_correlation_id(message: &Message) -> Option<String> {
     let headers = message.headers();
     match (&headers.correlation_id, &headers.reply_to) {
@@ -98,12 +102,15 @@ fn reply_correlation_id(message: &Message) -> Option<String> {
     }
 }
 
-/// Returns the deduplication key of `message`. It includes the destination, because a method can listen to several destinations through a wildcard or a list. One send can then reach the method once through each destination, and these copies are not duplicates.
+/// Returns the deduplication key of `message`. It includes the destination, because a method can
+/// listen to several destinations through a wildcard or a list. One send can then reach the method
+/// once through each destination, and these copies are not duplicates.
 pub(super) fn deduplication_key(message: &Message) -> Option<String> {
     identity::at(message, &source(message))
 }
 
-/// Returns the destination from which `message` first reached its method. A copy of the message can arrive through a different destination.
+/// Returns the destination from which `message` first reached its method. A copy of the message can
+/// arrive through a different destination.
 fn source(message: &Message) -> String {
     match message.properties().get(SOURCE).and_then(Value::as_str) {
         Some(source) => source.to_owned(),

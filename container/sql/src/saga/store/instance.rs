@@ -16,9 +16,11 @@ use crate::database::{Driver, columns};
 use crate::outbox::keys::{self};
 use crate::outbox::{Route, row};
 
-/// The maximum number of messages that one instance can queue. The number is limited because each step reads and writes the list of queued messages.
+/// The maximum number of messages that one instance can queue. The number is limited because each
+/// step reads and writes the list of queued messages.
 pub const MAX_QUEUED_MESSAGES: usize = 10_000;
-/// The maximum number of failed messages that an instance keeps for a retry. Further failed messages are only in the dead-letter queue.
+/// The maximum number of failed messages that an instance keeps for a retry. Further failed
+/// messages are only in the dead-letter queue.
 const MAX_FAILED_MESSAGES: usize = 100;
 const MAX_DETAIL_CHARS: usize = 500;
 const NEVER: Timestamp = Timestamp(u64::MAX);
@@ -31,7 +33,8 @@ pub enum Place {
     Next,
     /// The message is new, and earlier messages must be applied first.
     Last,
-    /// The message is a copy of a queued message that is not next in line. Another copy will be sent when its turn comes.
+    /// The message is a copy of a queued message that is not next in line. Another copy will be
+    /// sent when its turn comes.
     Premature,
 }
 
@@ -142,7 +145,8 @@ impl SagaInstance {
 
     /// Rebuilds an unreadable record from the status and the held messages.
     ///
-    /// The history is lost. If the instance was failing, it is also no longer known whether the instance had ended. An operator must therefore decide whether the instance continues.
+    /// The history is lost. If the instance was failing, it is also no longer known whether the
+    /// instance had ended. An operator must therefore decide whether the instance continues.
     async fn rebuild_record(
         &mut self,
         connection: &mut AnyConnection,
@@ -184,7 +188,8 @@ impl SagaInstance {
 
     /// Locks an instance, and inserts its row if the row does not exist yet.
     ///
-    /// Inserting the row provides something to lock before the instance has started. The start message and an early message therefore cannot be processed at the same time.
+    /// Inserting the row provides something to lock before the instance has started. The start
+    /// message and an early message therefore cannot be processed at the same time.
     pub(super) async fn lock(
         connection: &mut AnyConnection,
         namespace: &Namespace,
@@ -199,7 +204,8 @@ impl SagaInstance {
         let on_conflict = match namespace.dialect() {
             // `INSERT IGNORE` takes a shared lock, and two transactions that upgrade it deadlock.
             Dialect::MySql => "ON DUPLICATE KEY UPDATE version = version",
-            // `DO NOTHING` would not lock the row, so another step could delete it before it is read.
+            // `DO NOTHING` would not lock the row, so another step could delete it before it is
+            // read.
             Dialect::Postgres | Dialect::Sqlite => {
                 "ON CONFLICT (saga, instance_key) DO UPDATE SET version = corriere_saga.version"
             }
@@ -236,7 +242,8 @@ impl SagaInstance {
             has_sent,
             first_due: self.changes.iter().filter_map(Change::due_at).min(),
         };
-        // The instance's row is not needed if it was inserted only to be locked, or if no message waits for the start any longer.
+        // The instance's row is not needed if it was inserted only to be locked, or if no message
+        // waits for the start any longer.
         let is_vacant =
             self.status() == Status::Waiting && self.record.queued.is_empty() && !has_sent;
 
@@ -364,7 +371,8 @@ impl SagaInstance {
         self.stop_waiting();
     }
 
-    /// Ends the instance as `Completed` or `Aborted`, and drops its timeouts and its copies of failed messages.
+    /// Ends the instance as `Completed` or `Aborted`, and drops its timeouts and its copies of
+    /// failed messages.
     pub fn end(&mut self, ending: Status) {
         self.record.ending = Some(ending);
         self.record.is_damaged = false;
@@ -379,7 +387,8 @@ impl SagaInstance {
         );
     }
 
-    /// Sets the timeout of `method`, so that `message` is sent to `queue` at `due_at`. Replaces any earlier timeout of that method.
+    /// Sets the timeout of `method`, so that `message` is sent to `queue` at `due_at`. Replaces any
+    /// earlier timeout of that method.
     ///
     /// # Errors
     /// Fails if the message cannot be encoded.
@@ -409,7 +418,8 @@ impl SagaInstance {
         }
     }
 
-    /// Returns whether `message` is a timeout of `method` that has not fired, and is neither cancelled nor replaced.
+    /// Returns whether `message` is a timeout of `method` that has not fired, and is neither
+    /// cancelled nor replaced.
     #[must_use]
     pub fn awaits_timeout(&self, method: &str, message: &Message) -> bool {
         self.record
@@ -418,7 +428,8 @@ impl SagaInstance {
             .is_some_and(|(_, id)| timeout_id(message) == Some(id))
     }
 
-    /// Returns the queued message that is processed next. Until the instance has started, messages that must wait for the start are skipped.
+    /// Returns the queued message that is processed next. Until the instance has started, messages
+    /// that must wait for the start are skipped.
     fn next_queued(&self) -> Option<&Queued> {
         let is_unstarted = self.version == 0 && self.record.ending.is_none();
         self.record
@@ -453,11 +464,12 @@ impl SagaInstance {
         }
     }
 
-    /// Queues `message` unless it is already queued, and returns its entry. A copy is sent to `queue` when it becomes
-    /// the next message, or at `due_at`.
+    /// Queues `message` unless it is already queued, and returns its entry. A copy is sent to
+    /// `queue` when it becomes the next message, or at `due_at`.
     ///
     /// # Errors
-    /// Fails if [`MAX_QUEUED_MESSAGES`] are already queued, or if the message's headers are too large for the outbox.
+    /// Fails if [`MAX_QUEUED_MESSAGES`] are already queued, or if the message's headers are too
+    /// large for the outbox.
     pub fn enqueue(
         &mut self,
         method: &str,
@@ -498,7 +510,8 @@ impl SagaInstance {
             .last()
             .and_then(|last| last.name.split(' ').nth(1)?.parse().ok());
         let number = last.map_or(0, |last: u64| last.saturating_add(1));
-        // This transaction records the original's deduplication key in the inbox. The copies need a new key, or the inbox would skip them as duplicates.
+        // This transaction records the original's deduplication key in the inbox. The copies need a
+        // new key, or the inbox would skip them as duplicates.
         let name = format!("{QUEUED_PREFIX}{number:012} {}", ConnectionId::unique());
         self.hold(name.clone(), NEVER, method, queue, message.clone(), &name)?;
 
@@ -514,7 +527,8 @@ impl SagaInstance {
         Ok(position)
     }
 
-    /// Records that the instance is done with `message`, which may be a timeout or a queued message.
+    /// Records that the instance is done with `message`, which may be a timeout or a queued
+    /// message.
     pub fn consume(&mut self, method: &str, message: &Message) {
         if self.awaits_timeout(method, message) {
             self.cancel_timeout(method);
@@ -531,7 +545,9 @@ impl SagaInstance {
 
     /// Sends a copy of the next queued message, unless a copy has already been sent or scheduled.
     ///
-    /// Every change to an instance ends with this call, so the instance's queue never stalls. Before the instance has started, the oldest early message is delivered again so that it gets its deadline.
+    /// Every change to an instance ends with this call, so the instance's queue never stalls.
+    /// Before the instance has started, the oldest early message is delivered again so that it gets
+    /// its deadline.
     fn send_next(&mut self) {
         let Some(next) = self.next_queued().or(self.record.queued.first()) else {
             self.record.scheduled = None;
@@ -556,7 +572,8 @@ impl SagaInstance {
 
     /// Keeps a copy of a dead letter, and lets the instance's later messages continue.
     ///
-    /// An operator can send the copy to `queue`. The copy has the same deduplication key as the dead letter, so only one of the two is ever processed.
+    /// An operator can send the copy to `queue`. The copy has the same deduplication key as the
+    /// dead letter, so only one of the two is ever processed.
     ///
     /// # Errors
     /// Fails if the message's headers are too large for the outbox.
@@ -584,7 +601,8 @@ impl SagaInstance {
         Ok(())
     }
 
-    /// Stops resending a timeout whose message has arrived. Further copies would bypass the redelivery policy.
+    /// Stops resending a timeout whose message has arrived. Further copies would bypass the
+    /// redelivery policy.
     fn stop_resending_timeout(&mut self, method: &str, message: &Message) {
         if self.awaits_timeout(method, message) {
             self.changes

@@ -1,17 +1,21 @@
 //! Stores the instances of sagas.
 //!
-//! This module may access the saga tables, lock inbox keys and write to the outbox. It never calls a saga's method.
+//! This module may access the saga tables, lock inbox keys and write to the outbox. It never calls
+//! a saga's method.
 //!
-//! `corriere_saga` has one row per instance. Whoever changes an instance locks that row first, so concurrent messages
-//! wait for each other instead of failing.
+//! `corriere_saga` has one row per instance. Whoever changes an instance locks that row first, so
+//! concurrent messages wait for each other instead of failing.
 //!
 //! `corriere_saga_held` contains the *held* messages, which an instance will receive later:
 //!
 //! - The instance's timeouts.
-//! - The instance's queue, which consists of messages that arrived before the start, failed messages, and the messages that wait behind them.
+//! - The instance's queue, which consists of messages that arrived before the start, failed
+//!   messages, and the messages that wait behind them.
 //! - Copies of the instance's dead letters.
 //!
-//! To deliver a held message, the store sends a copy, which reaches its listener through the broker like any other message. From the instance's queue, only the next message is ever sent. Timeouts and queued messages keep their rows until a step has processed them.
+//! To deliver a held message, the store sends a copy, which reaches its listener through the broker
+//! like any other message. From the instance's queue, only the next message is ever sent. Timeouts
+//! and queued messages keep their rows until a step has processed them.
 
 mod envelope;
 mod instance;
@@ -46,7 +50,8 @@ use super::catch_up::CatchUp;
 use crate::outbox::{Outbox, OutboxOptions};
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// The minimum pause between polls. It prevents a busy loop while a manual clock is stopped just before a due time.
+/// The minimum pause between polls. It prevents a busy loop while a manual clock is stopped just
+/// before a due time.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 /// How soon due messages are tried again if another transaction had locked their rows.
 const LOCKED_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,12 +71,13 @@ struct SagaStoreInner {
     outbox: Arc<Outbox>,
     /// The clock of timeouts. Ages and retention use the database's clock, like the inbox.
     clock: Clock,
-    /// The longest time between two polls of the held messages. Each poll also finds the messages that become due before
-    /// the next poll.
+    /// The longest time between two polls of the held messages. Each poll also finds the messages
+    /// that become due before the next poll.
     poll_interval: Duration,
     /// Notified when a message may be due before the next poll.
     wakeup: Notify,
-    /// The name of each saga of the application, with its number of failing instances at the last measurement.
+    /// The name of each saga of the application, with its number of failing instances at the last
+    /// measurement.
     failing: Mutex<Vec<(&'static str, u64)>>,
     /// The sagas whose due messages this process sends.
     ready: Mutex<Vec<&'static str>>,
@@ -83,10 +89,12 @@ struct SagaStoreInner {
 }
 
 impl SagaStore {
-    /// Creates or upgrades the tables, and starts the task that fires timeouts and deletes old instances.
+    /// Creates or upgrades the tables, and starts the task that fires timeouts and deletes old
+    /// instances.
     ///
     /// # Errors
-    /// Fails if the database is unreachable, or if a newer version of Corriere has created the tables.
+    /// Fails if the database is unreachable, or if a newer version of Corriere has created the
+    /// tables.
     pub(crate) async fn start(
         pool: AnyPool,
         outbox: Arc<Outbox>,
@@ -135,13 +143,15 @@ impl SagaStore {
         self.task.abort();
     }
 
-    /// Returns the name of each saga, with its number of failing instances. The store measures them every 5 s.
+    /// Returns the name of each saga, with its number of failing instances. The store measures them
+    /// every 5 s.
     #[must_use]
     pub fn sagas(&self) -> Vec<(&'static str, u64)> {
         self.shared.failing.lock().clone()
     }
 
-    /// Returns how far `listener` has caught up with its backlog. An unknown listener counts as not having caught up.
+    /// Returns how far `listener` has caught up with its backlog. An unknown listener counts as not
+    /// having caught up.
     pub(super) fn catch_up(&self, listener: &'static str) -> Arc<CatchUp> {
         let new = || Arc::new(CatchUp::new(self.shared.clock.steady()));
         Arc::clone(
@@ -163,7 +173,9 @@ impl SagaStore {
 
     /// Selects the sagas whose due messages are sent.
     ///
-    /// Initially no saga is selected, because a timeout must not overtake the messages that have waited in the broker. `select` runs under a lock, so an older selection never replaces a newer selection.
+    /// Initially no saga is selected, because a timeout must not overtake the messages that have
+    /// waited in the broker. `select` runs under a lock, so an older selection never replaces a
+    /// newer selection.
     pub fn set_ready(&self, select: impl FnOnce() -> Vec<&'static str>) {
         let mut ready = self.shared.ready.lock();
         let selected = select();

@@ -13,7 +13,8 @@ use crate::database::columns::{millis, text};
 const MAX_LISTED_INSTANCES: usize = 500;
 /// The counts for a status are cached if the status has at least this many instances.
 ///
-/// Counting by state reads every row, which takes seconds for a million rows. An index on the state would avoid that cost, but would slow down every step.
+/// Counting by state reads every row, which takes seconds for a million rows. An index on the state
+/// would avoid that cost, but would slow down every step.
 const MIN_CACHED_INSTANCES: u64 = 10_000;
 const COUNT_LIFETIME: Duration = Duration::from_secs(60);
 
@@ -45,7 +46,8 @@ pub struct InstanceSummary {
 }
 
 impl SagaStore {
-    /// Counts the instances of `saga`. The counts of a status with 10,000 instances or more can be a minute old.
+    /// Counts the instances of `saga`. The counts of a status with 10,000 instances or more can be
+    /// a minute old.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
@@ -105,7 +107,8 @@ impl SagaStore {
         rows.iter().map(count).collect()
     }
 
-    /// Lists up to 500 instances of `saga` that have had `status` for at least `min_age`. The instances that have had the status longest come first.
+    /// Lists up to 500 instances of `saga` that have had `status` for at least `min_age`. The
+    /// instances that have had the status longest come first.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
@@ -170,7 +173,8 @@ impl SagaStore {
         self.shared.tables.database.failover().repeating(read).await
     }
 
-    /// Sends the failed messages of an instance again. Returns `false` if the instance is not failing.
+    /// Sends the failed messages of an instance again. Returns `false` if the instance is not
+    /// failing.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
@@ -184,7 +188,8 @@ impl SagaStore {
         self.change(saga, key, retry).await
     }
 
-    /// Ends an instance without calling any of its methods. Returns `false` if it has already ended.
+    /// Ends an instance without calling any of its methods. Returns `false` if it has already
+    /// ended.
     ///
     /// # Errors
     /// Fails if the database is unavailable.

@@ -17,7 +17,8 @@ pub enum Status {
     Waiting,
     /// The instance has started and has not ended.
     Running,
-    /// A method has failed on a message and has not processed that message since, or the instance cannot be read.
+    /// A method has failed on a message and has not processed that message since, or the instance
+    /// cannot be read.
     Failing,
     /// A method has completed the instance.
     Completed,
@@ -101,11 +102,13 @@ pub struct Event {
     pub detail: String,
 }
 
-/// A message that has been acknowledged to the broker, and waits for its turn in `corriere_saga_held`.
+/// A message that has been acknowledged to the broker, and waits for its turn in
+/// `corriere_saga_held`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Queued {
-    /// The name of the row, which is also the message key of its copies. Names sort in the order of arrival.
+    /// The name of the row, which is also the message key of its copies. Names sort in the order of
+    /// arrival.
     pub name: String,
     /// The time of arrival, in milliseconds since the Unix epoch.
     pub since: u64,
@@ -127,20 +130,23 @@ pub struct SagaRecord {
     pub ending: Option<Status>,
     /// The W3C trace context of the start.
     pub traceparent: Option<String>,
-    /// The due time and the id of each timeout that is neither processed nor cancelled, by method. A
-    /// timeout message with another id is stale.
+    /// The due time and the id of each timeout that is neither processed nor cancelled, by method.
+    /// A timeout message with another id is stale.
     pub timeouts: BTreeMap<String, (u64, String)>,
-    /// The messages that wait for the start, for another attempt or for an earlier message, oldest first.
+    /// The messages that wait for the start, for another attempt or for an earlier message, oldest
+    /// first.
     pub queued: Vec<Queued>,
-    /// The name of the queued message that has been sent to the broker, or that is scheduled to be sent.
+    /// The name of the queued message that has been sent to the broker, or that is scheduled to be
+    /// sent.
     pub scheduled: Option<String>,
     /// The row names of the held copies of failed messages.
     pub failed: Vec<String>,
-    /// Whether the record was unreadable and has been rebuilt. No method runs until an operator has retried the
-    /// instance.
+    /// Whether the record was unreadable and has been rebuilt. No method runs until an operator has
+    /// retried the instance.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_damaged: bool,
-    /// Whether a message has reached a version of the application that is too old to read the state. The flag is cleared when a method succeeds.
+    /// Whether a message has reached a version of the application that is too old to read the
+    /// state. The flag is cleared when a method succeeds.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_newer_program: bool,
     /// The latest events, oldest first.

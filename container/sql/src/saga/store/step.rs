@@ -17,7 +17,8 @@ use crate::database::failover::in_time;
 use crate::database::{HandlerTransaction, columns};
 use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock};
 
-/// An in-process lock for each saga instance that a step is using or waiting for, by saga name and key.
+/// An in-process lock for each saga instance that a step is using or waiting for, by saga name and
+/// key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
 
 /// An inbox transaction that has locked one instance. Committing it writes the changes to
@@ -30,13 +31,14 @@ pub struct SagaStep {
     lock: KeyLock,
     /// The locked instance.
     pub(crate) instance: SagaInstance,
-    /// Whether the message can be delivered again with the same key. If so, the inbox must not skip it as a duplicate.
+    /// Whether the message can be delivered again with the same key. If so, the inbox must not skip
+    /// it as a duplicate.
     pub(crate) can_return: bool,
 }
 
 impl SagaStore {
-    /// Begins the transaction in which `method` processes the message of `invocation`, and waits for the lock on the
-    /// instance `key`. Drop the returned `Inbox` before the commit.
+    /// Begins the transaction in which `method` processes the message of `invocation`, and waits
+    /// for the lock on the instance `key`. Drop the returned `Inbox` before the commit.
     ///
     /// # Errors
     /// Fails if the message is a duplicate or has no id, or if the database is unavailable.
@@ -84,7 +86,8 @@ impl SagaStore {
 
     /// Waits until no other step of this process uses the instance.
     ///
-    /// Waiting for the row's lock instead would occupy one connection per message. A single busy instance could then leave no connection for the other instances.
+    /// Waiting for the row's lock instead would occupy one connection per message. A single busy
+    /// instance could then leave no connection for the other instances.
     async fn wait_for_turn(&self, saga: &str, key: &str) -> OwnedMutexGuard<()> {
         let id = (saga.to_owned(), columns::bounded(key.to_owned()));
         let turn = {
@@ -100,7 +103,8 @@ impl SagaStore {
 }
 
 impl SagaStep {
-    /// Makes the commit leave the message in its queue, so that the container decides what becomes of it.
+    /// Makes the commit leave the message in its queue, so that the container decides what becomes
+    /// of it.
     pub(crate) fn without_acknowledgement(mut self) -> Self {
         self.lock.keep_messages();
         self

@@ -35,7 +35,8 @@ pub(super) const HELD_ROW: &str =
     "corriere_saga_held WHERE saga = ? AND instance_key = ? AND name = ?";
 /// The start of the row name of a timeout. The name of its method follows.
 pub(super) const TIMEOUT_PREFIX: &str = "timeout ";
-/// The minimum time before an unprocessed message is sent again. Messages are resent because the broker may have lost them.
+/// The minimum time before an unprocessed message is sent again. Messages are resent because the
+/// broker may have lost them.
 pub(super) const RESEND_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_RESEND_INTERVAL: Duration = Duration::from_hours(24);
 const MAX_RELEASED_ROWS: usize = 100;
@@ -46,7 +47,8 @@ const PURGED_STATUSES: [Status; 3] = [Status::Waiting, Status::Completed, Status
 /// The result of checking the held messages for due messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Due {
-    /// The number of messages that were sent. Other due messages may have been skipped, because another transaction had locked their rows.
+    /// The number of messages that were sent. Other due messages may have been skipped, because
+    /// another transaction had locked their rows.
     Released(usize),
     /// No message is due before this time.
     NotBefore(Timestamp),
@@ -68,7 +70,9 @@ pub(super) struct Tables {
     pub(super) namespace: Namespace,
 }
 
-/// Begins a transaction in which locking a row reads its latest version. At MySQL's default isolation level, locking a missing row would also lock the gap around it, and two starts would deadlock.
+/// Begins a transaction in which locking a row reads its latest version. At MySQL's default
+/// isolation level, locking a missing row would also lock the gap around it, and two starts would
+/// deadlock.
 pub(super) const BEGIN: BeginStatement = |dialect| {
     Some(match dialect {
         Dialect::Postgres => "BEGIN ISOLATION LEVEL READ COMMITTED",
@@ -82,7 +86,8 @@ impl Tables {
         begin(&self.pool, BEGIN).await
     }
 
-    /// Sends a batch of the due messages of `sagas`. If none is due, finds the next due time up to `look_ahead_until`.
+    /// Sends a batch of the due messages of `sagas`. If none is due, finds the next due time up to
+    /// `look_ahead_until`.
     pub(super) async fn release_due(
         &self,
         route: &Route,
@@ -94,7 +99,8 @@ impl Tables {
             return Ok(Due::NotBefore(look_ahead_until));
         }
 
-        // With a plain `IN`, the database could choose the primary key, and read every timeout that is not due.
+        // With a plain `IN`, the database could choose the primary key, and read every timeout that
+        // is not due.
         let select = format!(
             "SELECT saga, instance_key, name, due_at FROM corriere_saga_held \
              WHERE due_at <= ? AND CASE WHEN saga IN ({}) THEN 1 ELSE 0 END > 0 \
@@ -120,7 +126,8 @@ impl Tables {
             return Ok(Due::NotBefore(next));
         }
 
-        // This transaction never waits for a row, so it cannot deadlock with a step or with another process.
+        // This transaction never waits for a row, so it cannot deadlock with a step or with another
+        // process.
         let lock = if self.namespace.dialect() == Dialect::Sqlite {
             ""
         } else {
@@ -144,7 +151,8 @@ impl Tables {
             }
 
             let held = [saga.as_str(), key.as_str(), name.as_str()];
-            // The step that processes the message deletes the row. All copies have the same deduplication key, so the message is processed only once.
+            // The step that processes the message deletes the row. All copies have the same
+            // deduplication key, so the message is processed only once.
             send_copy(&mut transaction, route, held).await?;
             let interval = resend_interval(&mut transaction, &self.namespace, held, now).await?;
             reschedule(
@@ -161,8 +169,8 @@ impl Tables {
         Ok(Due::Released(released))
     }
 
-    /// Reads the statistics of all `sagas` with one statement, so that an idle application costs the same however many
-    /// sagas it has.
+    /// Reads the statistics of all `sagas` with one statement, so that an idle application costs
+    /// the same however many sagas it has.
     pub(super) async fn statistics(
         &self,
         sagas: &[&str],
@@ -211,7 +219,8 @@ impl Tables {
         Ok(all_statistics)
     }
 
-    /// Deletes a limited number of the instances that have had `status` for longer than `retention`.
+    /// Deletes a limited number of the instances that have had `status` for longer than
+    /// `retention`.
     pub(super) async fn purge(
         &self,
         saga: &str,
@@ -237,7 +246,8 @@ impl Tables {
             return Ok(());
         }
 
-        // Keep an instance that still has held messages. If it is waiting for its start, those messages must be delivered when it starts.
+        // Keep an instance that still has held messages. If it is waiting for its start, those
+        // messages must be delivered when it starts.
         let delete = "DELETE FROM corriere_saga WHERE status = ? AND saga = ? AND status_since <= ? AND NOT EXISTS \
             (SELECT 1 FROM corriere_saga_held h WHERE h.saga = corriere_saga.saga \
              AND h.instance_key = corriere_saga.instance_key)";
@@ -253,7 +263,9 @@ impl Tables {
 
 /// Returns how long to wait before a held message is sent again.
 ///
-/// The backoff equals the time for which the message has been overdue, within fixed bounds. With a constant interval, copies would flood the outbox while the broker is down, or flood the queue while the listener is stopped.
+/// The backoff equals the time for which the message has been overdue, within fixed bounds. With a
+/// constant interval, copies would flood the outbox while the broker is down, or flood the queue
+/// while the listener is stopped.
 async fn resend_interval(
     connection: &mut AnyConnection,
     namespace: &Namespace,
@@ -295,7 +307,8 @@ pub(super) async fn send_copy(
             .try_map(|row| stored(&row, 0))
             .fetch_optional(&mut *connection)
             .await?;
-        // A corrupt message becomes a failing row of the outbox, where it holds up no other instance.
+        // A corrupt message becomes a failing row of the outbox, where it holds up no other
+        // instance.
         if let Some(message) = held.and_then(|held| held.decode())
             && let Some(queues) = route.queues_for(&message)
         {

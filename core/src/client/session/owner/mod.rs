@@ -1,8 +1,12 @@
-//! The interface between a session and its *owner*, the listener container that settles the session's messages.
+//! The interface between a session and its *owner*, the listener container that settles the
+//! session's messages.
 //!
-//! Before an operation of the application reaches the broker, the session asks its [`SessionOwner`] for permission. This is called taking a *turn*. The owner can also *hold* a transacted send, which means that it keeps the send as an [`Output`] and submits it later.
+//! Before an operation of the application reaches the broker, the session asks its [`SessionOwner`]
+//! for permission. This is called taking a *turn*. The owner can also *hold* a transacted send,
+//! which means that it keeps the send as an [`Output`] and submits it later.
 //!
-//! The owner makes all decisions. It carries them out through an [`OwnedSession`], whose methods only translate the decisions into provider commands.
+//! The owner makes all decisions. It carries them out through an [`OwnedSession`], whose methods
+//! only translate the decisions into provider commands.
 
 mod output;
 
@@ -31,7 +35,8 @@ pub trait SessionOwner: Send + Sync {
     /// If the owner decides to hold the send, it calls `prepare` once and returns `true`.
     fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Output) -> bool;
 
-    /// Grants `access` immediately if the owner has nothing to wait for and nothing to submit first.
+    /// Grants `access` immediately if the owner has nothing to wait for and nothing to submit
+    /// first.
     fn try_turn(&self, access: Access) -> bool;
 
     /// Waits until `operation` may reach the broker.
@@ -45,13 +50,15 @@ pub trait SessionOwner: Send + Sync {
 /// The broker's refusal of an output or a commit.
 #[derive(Clone, Debug)]
 pub struct Rejection {
-    /// The position of the message in its *run*, which is a sequence of messages that the owner handles together. The owner supplied this value when it submitted the output or the commit.
+    /// The position of the message in its *run*, which is a sequence of messages that the owner
+    /// handles together. The owner supplied this value when it submitted the output or the commit.
     pub position: usize,
     /// What was refused.
     pub what: Rejected,
     /// The provider's error.
     pub error: JmsError,
-    /// Whether the session still holds the received messages. This is `false` if their consumer has closed during a commit.
+    /// Whether the session still holds the received messages. This is `false` if their consumer has
+    /// closed during a commit.
     pub is_held: bool,
 }
 
@@ -66,7 +73,8 @@ pub enum Rejected {
     Commit,
 }
 
-/// A transaction that the owner runs in addition to the session's own transaction. It is rolled back if it is dropped without a commit.
+/// A transaction that the owner runs in addition to the session's own transaction. It is rolled
+/// back if it is dropped without a commit.
 #[derive(Debug)]
 pub struct RunTransaction {
     session: Session,
@@ -132,7 +140,8 @@ impl Committing<'_> {
     }
 }
 
-/// The owner's handle to a session. If a method takes several deliveries, they must be in order and come from the same consumer.
+/// The owner's handle to a session. If a method takes several deliveries, they must be in order and
+/// come from the same consumer.
 #[derive(Clone, Debug)]
 pub struct OwnedSession(Session);
 
@@ -156,7 +165,8 @@ impl OwnedSession {
         &self.0.inner
     }
 
-    /// Keeps the session and its connection open until the guard is dropped, even if a handler calls `close`.
+    /// Keeps the session and its connection open until the guard is dropped, even if a handler
+    /// calls `close`.
     #[inline]
     #[must_use]
     pub fn enter_handler(&self) -> HandlerGuard<'_> {
@@ -175,14 +185,17 @@ impl OwnedSession {
         self.inner().connection.factory().send_timeout()
     }
 
-    /// Sets the redelivery delay that applies if the session's own commit fails because of a partial send (a rejected send that may have reached some subscribers).
+    /// Sets the redelivery delay that applies if the session's own commit fails because of a
+    /// partial send (a rejected send that may have reached some subscribers).
     ///
-    /// The delay must be set in advance, because such a commit releases its messages before the owner sees the error.
+    /// The delay must be set in advance, because such a commit releases its messages before the
+    /// owner sees the error.
     pub fn set_partial_send_delay(&self, delay: Duration) {
         self.inner().state.lock().partial_send_delay = Some(delay);
     }
 
-    /// Returns whether the provider reports that a consumer's prefetch window is full of messages that are waiting for a retry.
+    /// Returns whether the provider reports that a consumer's prefetch window is full of messages
+    /// that are waiting for a retry.
     #[must_use]
     pub fn is_full_of_retries(&self) -> bool {
         self.inner()
@@ -193,7 +206,8 @@ impl OwnedSession {
             .any(|tracker| tracker.buffer.is_full_of_retries())
     }
 
-    /// Returns whether the provider is holding messages back, so that a message that may have caused a crash can run alone.
+    /// Returns whether the provider is holding messages back, so that a message that may have
+    /// caused a crash can run alone.
     #[must_use]
     pub fn is_isolating(&self) -> bool {
         self.inner()
@@ -206,7 +220,8 @@ impl OwnedSession {
 
     /// Waits for the next message of `consumer`, and receives it if `accepts` returns `true`.
     ///
-    /// The message is not acknowledged. Returns `None` if `accepts` refuses the message, or if the consumer has closed or failed. This method is cancel safe.
+    /// The message is not acknowledged. Returns `None` if `accepts` refuses the message, or if the
+    /// consumer has closed or failed. This method is cancel safe.
     pub async fn receive_if(
         &self,
         consumer: &super::Consumer,
@@ -237,9 +252,13 @@ impl OwnedSession {
             .find_map(|tracker| tracker.buffer.problem())
     }
 
-    /// Tells the session whether earlier messages will still be unsettled when the next message is received.
+    /// Tells the session whether earlier messages will still be unsettled when the next message is
+    /// received.
     ///
-    /// While `has_earlier` is set, a redelivered message stays in the prefetch buffer, and no prefetch window is extended. Receiving a redelivered message or extending a window would send `MarkDelivered`, which also applies to all earlier deliveries. A lost connection would then cost each of the earlier messages a delivery attempt.
+    /// While `has_earlier` is set, a redelivered message stays in the prefetch buffer, and no
+    /// prefetch window is extended. Receiving a redelivered message or extending a window would
+    /// send `MarkDelivered`, which also applies to all earlier deliveries. A lost connection would
+    /// then cost each of the earlier messages a delivery attempt.
     pub fn set_has_earlier(&self, has_earlier: bool) {
         for tracker in self.inner().state.lock().subscriptions.values_mut() {
             tracker.has_earlier = has_earlier;
@@ -249,21 +268,24 @@ impl OwnedSession {
         }
     }
 
-    /// Excludes the time until the next receive from the processing time that adaptive prefetch measures.
+    /// Excludes the time until the next receive from the processing time that adaptive prefetch
+    /// measures.
     pub fn stop_measuring(&self) {
         for (subscription, tracker) in &mut self.inner().state.lock().subscriptions {
             self.inner().adapt_prefetch(*subscription, tracker, None);
         }
     }
 
-    /// Returns whether the session's own transaction contains more than the deliveries of one consumer, such as a send or a delivery of a second consumer.
+    /// Returns whether the session's own transaction contains more than the deliveries of one
+    /// consumer, such as a send or a delivery of a second consumer.
     #[must_use]
     pub fn has_other_work(&self) -> bool {
         let state = self.inner().state.lock();
         state.transaction.is_some() || state.rollback_only.is_some() || state.unsettled.len() > 1
     }
 
-    /// Sets the headers of the running handler's reply. Returns no output if an outbox has captured the reply.
+    /// Sets the headers of the running handler's reply. Returns no output if an outbox has captured
+    /// the reply.
     ///
     /// # Errors
     /// Fails if an outbox could never send the reply.
@@ -298,7 +320,8 @@ impl OwnedSession {
         Sending::new(self.inner())
     }
 
-    /// Acknowledges `deliveries` in `transaction`, and submits the commit. The deliveries count as settled while the commit is in progress.
+    /// Acknowledges `deliveries` in `transaction`, and submits the commit. The deliveries count as
+    /// settled while the commit is in progress.
     pub fn commit<'a>(
         &self,
         position: usize,
@@ -340,7 +363,8 @@ impl OwnedSession {
 
     /// Adds acks for the unsettled deliveries from `first` to `last` to their consumer's ack batch.
     ///
-    /// Returns `true` if the caller should yield, so that the provider's task can transmit a flushed batch.
+    /// Returns `true` if the caller should yield, so that the provider's task can transmit a
+    /// flushed batch.
     ///
     /// # Errors
     /// Fails if a delivery is still unsettled although the session or its connection has ended.
@@ -358,7 +382,8 @@ impl OwnedSession {
 
     /// Settles `delivery` with `kind`, unless the delivery is already settled.
     ///
-    /// If `rolls_back` is set, this method also rolls back the session's own transaction, and releases all other deliveries.
+    /// If `rolls_back` is set, this method also rolls back the session's own transaction, and
+    /// releases all other deliveries.
     ///
     /// # Errors
     /// Fails if the broker does not confirm the release.
@@ -397,12 +422,14 @@ impl OwnedSession {
             return;
         };
 
-        // Flush while the deliveries still count as unsettled. Otherwise, a range of batched acks could cover them.
+        // Flush while the deliveries still count as unsettled. Otherwise, a range of batched acks
+        // could cover them.
         session.flush_batch(subscription, tracker);
         let numbers: Vec<_> = numbers
             .map(|number| (number, tracker.unsettled.remove(number)))
             .collect();
-        // A delivery whose commit is in progress counts as settled and must not be requeued. Split the ranges at each settled delivery.
+        // A delivery whose commit is in progress counts as settled and must not be requeued. Split
+        // the ranges at each settled delivery.
         for run in numbers.split(|(_, was_unsettled)| !was_unsettled) {
             let (Some(&(first, _)), Some(&(last, _))) = (run.first(), run.last()) else {
                 continue;
@@ -418,7 +445,8 @@ impl OwnedSession {
         remove_if_settled(state, subscription);
     }
 
-    /// Rolls back the session's own transaction, and returns all unsettled deliveries for immediate redelivery.
+    /// Rolls back the session's own transaction, and returns all unsettled deliveries for immediate
+    /// redelivery.
     ///
     /// # Errors
     /// Fails if the broker does not confirm the recovery.
@@ -442,13 +470,15 @@ impl OwnedSession {
 
     /// Runs user code that handles the rejection of an earlier message.
     ///
-    /// Another handler may be running at the same time. The user code cannot settle messages, and its transacted sends are discarded as if they had been rolled back.
+    /// Another handler may be running at the same time. The user code cannot settle messages, and
+    /// its transacted sends are discarded as if they had been rolled back.
     pub async fn handle_rejection<F: Future>(&self, future: F) -> F::Output {
         handling_rejection(future).await
     }
 }
 
-/// Returns the subscription and the delivery numbers of `deliveries`, or `None` if the iterator is empty.
+/// Returns the subscription and the delivery numbers of `deliveries`, or `None` if the iterator is
+/// empty.
 #[inline]
 fn split<'a>(
     mut deliveries: impl Iterator<Item = &'a Delivery>,
@@ -496,7 +526,8 @@ impl Drop for Waiter<'_> {
 impl Session {
     /// Waits until the calling handler may use this session directly.
     ///
-    /// The handler may do so once the earlier messages are settled and its held sends have been submitted. Does nothing outside a listener container.
+    /// The handler may do so once the earlier messages are settled and its held sends have been
+    /// submitted. Does nothing outside a listener container.
     ///
     /// # Errors
     /// Fails if a held send is rejected, or if an earlier message must be redelivered first.
@@ -511,7 +542,8 @@ impl Session {
 
     /// Waits until all messages that precede the calling handler's message are settled.
     ///
-    /// This keeps a send on another session from overtaking the outputs of the earlier messages. Outside a listener container, this function returns immediately. It is cancel safe.
+    /// This keeps a send on another session from overtaking the outputs of the earlier messages.
+    /// Outside a listener container, this function returns immediately. It is cancel safe.
     ///
     /// # Errors
     /// Fails if an earlier message must be redelivered first.
@@ -571,7 +603,8 @@ impl SessionInner {
 
     /// Marks the deliveries of a failed commit as unsettled again.
     ///
-    /// Returns `false` if their consumer has closed, in which case the broker may have requeued the messages.
+    /// Returns `false` if their consumer has closed, in which case the broker may have requeued the
+    /// messages.
     fn take_back(
         &self,
         subscription: SubscriptionId,
@@ -580,7 +613,9 @@ impl SessionInner {
     ) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
-            // The consumer has closed. If the broker rolled the transaction back before it saw the close, it is still waiting for these deliveries to be settled. Release them here, because the session no longer tracks them.
+            // The consumer has closed. If the broker rolled the transaction back before it saw the
+            // close, it is still waiting for these deliveries to be settled. Release them here,
+            // because the session no longer tracks them.
             let cause =
                 Cause::failed_commit(format!("the commit failed: {error}"), error.is_full());
             let kind = AckKind::Redelivered { delay: None, cause };

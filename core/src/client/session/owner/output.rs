@@ -21,7 +21,8 @@ use crate::schedule::{SchedulerRequest, needs_scheduler};
 pub struct Output {
     message: Arc<Message>,
     timeout: Option<Duration>,
-    /// Whether the message is a handler's return value. If it is not, the handler has sent the message itself and has seen the message id.
+    /// Whether the message is a handler's return value. If it is not, the handler has sent the
+    /// message itself and has seen the message id.
     is_reply: bool,
     needs_session: bool,
 }
@@ -91,7 +92,8 @@ impl<'a> Sending<'a> {
         }
     }
 
-    /// Submits `outputs` in `transaction`. If `may_block` is `false`, flow control rejects the outputs immediately instead of blocking them.
+    /// Submits `outputs` in `transaction`. If `may_block` is `false`, flow control rejects the
+    /// outputs immediately instead of blocking them.
     pub fn submit_in(
         &mut self,
         transaction: &RunTransaction,
@@ -151,7 +153,8 @@ impl<'a> Sending<'a> {
             }
             match (receipt.await, temporary) {
                 (Ok(_), _) => {}
-                // The temporary destination was deleted, so nobody is waiting for this message any more. The transaction may still commit.
+                // The temporary destination was deleted, so nobody is waiting for this message any
+                // more. The transaction may still commit.
                 (Err(error @ ProviderError::InvalidDestination { .. }), Some(destination)) => {
                     DiscardReason::TemporaryDeleted.count(1);
                     tracing::warn!(%destination, %error, "reply dropped: the temporary reply destination was deleted");
@@ -183,7 +186,8 @@ impl<'a> Sending<'a> {
 }
 
 impl SessionInner {
-    /// Offers a transacted send to `owner`. Returns the message's id if the owner holds the send, or `None` if the send must be submitted now.
+    /// Offers a transacted send to `owner`. Returns the message's id if the owner holds the send,
+    /// or `None` if the send must be submitted now.
     pub(in crate::client::session) fn try_hold(
         &self,
         owner: &dyn SessionOwner,
@@ -250,7 +254,8 @@ impl SessionInner {
 
     /// Returns whether a send can be held and submitted later.
     ///
-    /// A send cannot be held if the client itself may reject or store the message, or if the sender needs the broker's answer.
+    /// A send cannot be held if the client itself may reject or store the message, or if the sender
+    /// needs the broker's answer.
     fn can_defer(
         &self,
         destination: &Destination,
@@ -315,7 +320,9 @@ impl SessionInner {
             .message_id
             .as_ref()
             .map_or(0, |id| id.sequence);
-        // A broker may drop a send as a duplicate unless its sequence number is higher than all earlier sequence numbers. An output that is repeated or has been overtaken therefore needs a new id.
+        // A broker may drop a send as a duplicate unless its sequence number is higher than all
+        // earlier sequence numbers. An output that is repeated or has been overtaken therefore
+        // needs a new id.
         if sequence <= state.last_sequence {
             let headers = Arc::make_mut(&mut message).headers_mut();
             let id = producer.next_message_id();

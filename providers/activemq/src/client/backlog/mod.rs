@@ -1,8 +1,8 @@
 //! Lists and removes the backlog of a running ActiveMQ, for `corriere migrate --drain`.
 //!
-//! The provider SPI does not suit this task. It hides a message's original destination, and it dead-letters the
-//! messages that it cannot decode. This module therefore sends OpenWire commands directly. Each operation has its own
-//! connection, so a failure leaves no state behind.
+//! The provider SPI does not suit this task. It hides a message's original destination, and it
+//! dead-letters the messages that it cannot decode. This module therefore sends OpenWire commands
+//! directly. Each operation has its own connection, so a failure leaves no state behind.
 
 mod reader;
 mod scheduler;
@@ -48,8 +48,8 @@ pub struct Survey {
     pub client_ids: Vec<Arc<str>>,
 }
 
-/// A durable subscription, exactly as ActiveMQ lists it. ActiveMQ deletes the pending messages if a subscriber
-/// states any other settings.
+/// A durable subscription, exactly as ActiveMQ lists it. ActiveMQ deletes the pending messages if a
+/// subscriber states any other settings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub struct Subscription {
@@ -152,9 +152,11 @@ impl Source {
         Ok(survey)
     }
 
-    /// Returns the durable subscriptions of all clients, as ActiveMQ lists them for a network connector.
+    /// Returns the durable subscriptions of all clients, as ActiveMQ lists them for a network
+    /// connector.
     pub async fn subscriptions(&self) -> Result<Vec<Subscription>, ProviderError> {
-        // Recent versions answer only if the request precedes the login, and older ones answer at any time.
+        // Recent versions answer only if the request precedes the login, and older ones answer at
+        // any time.
         let mut wire = self.log_in(None, Some(subscription_request())).await?;
         let mut listed = None;
         wire.settle(|structure| {
@@ -255,7 +257,8 @@ impl Source {
         Ok(Reader::new(wire, consumer))
     }
 
-    /// Connects in order to read the scheduled messages. Returns `None` if the broker has no `schedulerSupport`.
+    /// Connects in order to read the scheduled messages. Returns `None` if the broker has no
+    /// `schedulerSupport`.
     pub async fn scheduler(&self) -> Result<Option<Scheduler>, ProviderError> {
         Scheduler::open(self.connect(None).await?).await
     }

@@ -19,8 +19,9 @@ use crate::codec::structures::{
 
 const MAX_BATCH_MESSAGES: usize = 1_000;
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// Two batches, so that ActiveMQ loads one while the caller stores the other. The prefetch size also limits how many
-/// messages an interruption leaves on both brokers, so it must stay well below `duplicate_id_cache_size`.
+/// Two batches, so that ActiveMQ loads one while the caller stores the other. The prefetch size
+/// also limits how many messages an interruption leaves on both brokers, so it must stay well below
+/// `duplicate_id_cache_size`.
 const PREFETCH: i32 = 2_000;
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two messages that ends a batch.
@@ -37,9 +38,9 @@ pub struct Batch {
 
 /// A connection for one queue or durable subscription.
 ///
-/// Call [`Reader::next_batch`], store the batch, and call [`Reader::acknowledge`]. An empty batch means only that
-/// ActiveMQ has paused. [`Reader::is_empty`] then tells whether anything is left. After an error, call only
-/// [`Reader::close`].
+/// Call [`Reader::next_batch`], store the batch, and call [`Reader::acknowledge`]. An empty batch
+/// means only that ActiveMQ has paused. [`Reader::is_empty`] then tells whether anything is left.
+/// After an error, call only [`Reader::close`].
 #[derive(Debug)]
 pub struct Reader {
     wire: Wire,
@@ -61,7 +62,8 @@ impl Reader {
         }
     }
 
-    /// Waits until ActiveMQ has stored the acknowledgements, and returns the prefetched messages to it.
+    /// Waits until ActiveMQ has stored the acknowledgements, and returns the prefetched messages to
+    /// it.
     pub async fn pause(&mut self) -> Result<(), ProviderError> {
         self.acks.clear();
         match self.consumer.take() {
@@ -70,11 +72,12 @@ impl Reader {
         }
     }
 
-    /// Pauses, and asks whether any message is left. A queue's messages count even if another consumer has them.
+    /// Pauses, and asks whether any message is left. A queue's messages count even if another
+    /// consumer has them.
     pub async fn is_empty(&mut self) -> Result<bool, ProviderError> {
         self.pause().await?;
-        // A browse and a pull both end with an empty dispatch. Only queues can be browsed, and only a subscription
-        // loads its messages before it answers a pull.
+        // A browse and a pull both end with an empty dispatch. Only queues can be browsed, and only
+        // a subscription loads its messages before it answers a pull.
         let browser = self.settings.subscription_name.is_none();
         let probe = ConsumerInfo {
             browser,
@@ -212,8 +215,8 @@ impl Reader {
 }
 
 fn to_transfer(source: &mut Message) -> Result<Transfer, ConversionError> {
-    // One send can reach a dead-letter queue or a wildcard subscription by several ways, or return to a queue later.
-    // The broker sequence id is of no use, because the JDBC store renumbers it.
+    // One send can reach a dead-letter queue or a wildcard subscription by several ways, or return
+    // to a queue later. The broker sequence id is of no use, because the JDBC store renumbers it.
     let id = source
         .message_id
         .as_ref()

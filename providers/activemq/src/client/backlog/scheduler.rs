@@ -1,11 +1,12 @@
 //! Lists and removes scheduled messages (jobs) through ActiveMQ's management topic.
 //!
-//! ActiveMQ lists a job as it was sent, without its next delivery time. It can list a range of delivery times,
-//! though, so [`Scheduler`] walks through time and narrows the range down to a second wherever it finds a job.
+//! ActiveMQ lists a job as it was sent, without its next delivery time. It can list a range of
+//! delivery times, though, so [`Scheduler`] walks through time and narrows the range down to a
+//! second wherever it finds a job.
 //!
-//! ActiveMQ discards the listing of a job whose time to live has passed, although it will still deliver that job.
-//! Each listing consumes a sequence number. A *marker*, which is a job in the far future and is therefore listed last,
-//! reveals how many were consumed.
+//! ActiveMQ discards the listing of a job whose time to live has passed, although it will still
+//! deliver that job. Each listing consumes a sequence number. A *marker*, which is a job in the far
+//! future and is therefore listed last, reveals how many were consumed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +38,8 @@ const IMMINENT: Duration = Duration::from_secs(5);
 
 /// A connection to ActiveMQ's scheduler.
 ///
-/// Call [`Scheduler::next_batch`], store the jobs and [`Scheduler::remove`] them, until there is no batch. Then call
-/// [`Scheduler::finish`].
+/// Call [`Scheduler::next_batch`], store the jobs and [`Scheduler::remove`] them, until there is no
+/// batch. Then call [`Scheduler::finish`].
 #[derive(Debug)]
 pub struct Scheduler {
     wire: Wire,
@@ -173,8 +174,8 @@ impl Scheduler {
             .await
     }
 
-    /// Returns the jobs of the next second that has any, in the form in which Corriere exports its own. The duplicate
-    /// id of each is its job id.
+    /// Returns the jobs of the next second that has any, in the form in which Corriere exports its
+    /// own. The duplicate id of each is its job id.
     pub async fn next_batch(&mut self) -> Result<Option<Batch>, ProviderError> {
         let horizon = self.start + HORIZON_MILLIS;
         let mut width = PRECISION_MILLIS;
@@ -234,7 +235,8 @@ impl Scheduler {
         self.wire.settle(drop).await
     }
 
-    /// Waits for the imminent jobs, closes the connection and returns how many jobs are left, listed or not.
+    /// Waits for the imminent jobs, closes the connection and returns how many jobs are left,
+    /// listed or not.
     pub async fn finish(mut self) -> Result<u64, ProviderError> {
         sleep_until(self.quiet_at).await;
         let sequence = |job: &Message| {
@@ -291,7 +293,8 @@ fn to_transfer(mut job: Message, due: Timestamp) -> Result<(Transfer, Schedule),
     let deliveries =
         past_deliveries(&schedule, message.headers().timestamp, due).map_err(problem)?;
     let headers = message.headers_mut();
-    // The listing has replaced the id, the delivery mode and the type. Applications cancel a job by its job id.
+    // The listing has replaced the id, the delivery mode and the type. Applications cancel a job by
+    // its job id.
     headers.preserved_id = Some(id.as_str().into());
     headers.delivery_mode = DeliveryMode::Persistent;
     headers.message_type = None;
@@ -307,7 +310,8 @@ fn to_transfer(mut job: Message, due: Timestamp) -> Result<(Transfer, Schedule),
     ))
 }
 
-/// Calculates how many deliveries of a limited schedule precede the one at `due`. ActiveMQ does not report this.
+/// Calculates how many deliveries of a limited schedule precede the one at `due`. ActiveMQ does not
+/// report this.
 fn past_deliveries(
     schedule: &Schedule,
     sent: Timestamp,

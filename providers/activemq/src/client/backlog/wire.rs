@@ -1,4 +1,5 @@
-//! A connection that reads only when its owner asks for a command, so that TCP limits what is buffered.
+//! A connection that reads only when its owner asks for a command, so that TCP limits what is
+//! buffered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +39,8 @@ pub(super) struct Wire {
 }
 
 impl Wire {
-    /// Connects, and sends `greeting` and the login. [`Wire::settle`] reports whether the broker accepts them.
+    /// Connects, and sends `greeting` and the login. [`Wire::settle`] reports whether the broker
+    /// accepts them.
     pub(super) async fn open(
         address: &Address,
         mut options: ConnectOptions,
@@ -127,7 +129,8 @@ impl Wire {
         id
     }
 
-    /// Closes a consumer or the connection, and waits for all responses. Unacknowledged messages stay on the broker.
+    /// Closes a consumer or the connection, and waits for all responses. Unacknowledged messages
+    /// stay on the broker.
     pub(super) async fn remove(&mut self, id: Structure) -> Result<(), ProviderError> {
         self.send(RemoveInfo {
             response_required: true,

@@ -24,7 +24,8 @@ pub(super) struct UnackedMessage {
     pub(super) is_last_attempt: bool,
     /// The earliest time for redelivery.
     pub(super) not_before: Option<Instant>,
-    /// The error of the latest attempt, unless that was only back pressure or an earlier message's failure.
+    /// The error of the latest attempt, unless that was only back pressure or an earlier message's
+    /// failure.
     pub(super) last_error: Option<Arc<str>>,
     /// Whether all later messages wait until `not_before`.
     pub(super) blocks_consumer: bool,
@@ -78,7 +79,8 @@ impl UnackedMessage {
         let outcome =
             self.attempts
                 .record_failure(cause.kind, delay, &policy, jitter_seed(&self.id));
-        // A delay ends when its message expires, because an expired message must not hold back the others.
+        // A delay ends when its message expires, because an expired message must not hold back the
+        // others.
         self.not_before = match outcome
             .delay()
             .map(|delay| delay.min(longest_delay(&self.message)))
@@ -105,8 +107,8 @@ impl UnackedMessage {
     }
 }
 
-/// Derives the seed for redelivery jitter from the message id, so that a given message always gets the same
-/// delays.
+/// Derives the seed for redelivery jitter from the message id, so that a given message always gets
+/// the same delays.
 fn jitter_seed(id: &MessageId) -> u64 {
     let mut hasher = DefaultHasher::new();
     id.to_string().hash(&mut hasher);

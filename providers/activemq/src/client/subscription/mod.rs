@@ -1,15 +1,16 @@
 //! Client-side state of a subscription: unacknowledged messages, credit and local redelivery.
 //!
-//! ActiveMQ keeps a list of the messages it has dispatched to each consumer, and only accepts acks for a
-//! contiguous range of that list. The client mirrors the list in `unacked` so that it can compute valid
-//! ranges.
+//! ActiveMQ keeps a list of the messages it has dispatched to each consumer, and only accepts acks
+//! for a contiguous range of that list. The client mirrors the list in `unacked` so that it can
+//! compute valid ranges.
 //!
-//! Each message has an arrival number and a delivery number. The arrival number is assigned when the message
-//! arrives from the broker and never changes. A new delivery number is assigned each time the client delivers
-//! or redelivers the message.
+//! Each message has an arrival number and a delivery number. The arrival number is assigned when
+//! the message arrives from the broker and never changes. A new delivery number is assigned each
+//! time the client delivers or redelivers the message.
 //!
-//! A postponed message keeps its arrival number, so many of them would starve all later messages. Those that are due
-//! therefore become ready one at a time, the longest due first: after each other message, and when there is no other.
+//! A postponed message keeps its arrival number, so many of them would starve all later messages.
+//! Those that are due therefore become ready one at a time, the longest due first: after each other
+//! message, and when there is no other.
 
 mod entry;
 mod retries;
@@ -36,7 +37,8 @@ use super::pull::Pull;
 use crate::codec::structures::{ConsumerId, Destination, MessageId};
 use crate::number_map::NumberMap;
 
-/// How far a listener's buffer may exceed its prefetch size when many retries are due. Each failure recalls the whole buffer.
+/// How far a listener's buffer may exceed its prefetch size when many retries are due. Each failure
+/// recalls the whole buffer.
 const MAX_EXCESS_DELIVERIES: usize = 1_000;
 
 /// The client-side state of a consumer or queue browser.
@@ -47,11 +49,13 @@ pub(super) struct Subscription {
     pub(super) destination: Destination,
     pub(super) session: SessionId,
     pub(super) flow: Flow,
-    /// Whether the subscription has a prefetch window. `false` for browsers and zero-prefetch consumers.
+    /// Whether the subscription has a prefetch window. `false` for browsers and zero-prefetch
+    /// consumers.
     pub(super) has_window: bool,
     pub(super) subscriber: Subscriber,
     redelivery: Redelivery,
-    /// The messages that the broker considers unacknowledged, keyed by the order in which they arrived.
+    /// The messages that the broker considers unacknowledged, keyed by the order in which they
+    /// arrived.
     unacked: NumberMap<UnackedMessage>,
     arrivals: u64,
     /// The arrival numbers of the buffered messages that are ready for delivery.
@@ -70,17 +74,19 @@ pub(super) struct Subscription {
     prefetched: usize,
     /// The delivery numbers of the postponed messages among the `prefetched` deliveries.
     prefetched_turns: BTreeSet<u64>,
-    /// Number of messages that the application has received and the broker still considers unacknowledged.
+    /// Number of messages that the application has received and the broker still considers
+    /// unacknowledged.
     in_progress: usize,
-    /// The number of messages by which DELIVERED acks have extended the prefetch window on the broker.
+    /// The number of messages by which DELIVERED acks have extended the prefetch window on the
+    /// broker.
     extended: usize,
     /// Whether more messages have waited than the limits allow, which is logged once.
     has_overflowed: bool,
     /// Whether that is so at present.
     is_full: bool,
     epoch: u32,
-    /// The number of redelivery requests sent to a Corriere broker. The broker stamps each dispatch with its
-    /// own copy of this number, which lets the client detect stale dispatches.
+    /// The number of redelivery requests sent to a Corriere broker. The broker stamps each dispatch
+    /// with its own copy of this number, which lets the client detect stale dispatches.
     broker_epoch: u32,
     is_closed: bool,
     /// Whether the client has sent `RemoveInfo` to close this consumer on the broker.
@@ -96,19 +102,19 @@ pub(super) enum Flow {
         prefetch: u32,
         extension: Option<u32>,
     },
-    /// A consumer that grants credit explicitly. ActiveMQ does not support this, so the client emulates it by
-    /// pulling one message at a time.
+    /// A consumer that grants credit explicitly. ActiveMQ does not support this, so the client
+    /// emulates it by pulling one message at a time.
     Pull(Pull),
-    /// A queue browser on ActiveMQ. The client buffers prefetched messages until the application grants
-    /// credit for them. `is_finished` is set once the broker has signalled the end of the browse, and
-    /// `is_reported` once the client has emitted `Event::BrowseEnded`.
+    /// A queue browser on ActiveMQ. The client buffers prefetched messages until the application
+    /// grants credit for them. `is_finished` is set once the broker has signalled the end of the
+    /// browse, and `is_reported` once the client has emitted `Event::BrowseEnded`.
     Browser {
         credit: u32,
         is_finished: bool,
         is_reported: bool,
     },
-    /// Flow control is left to a Corriere broker. `drains` holds the pending drain requests, which the broker
-    /// completes in order.
+    /// Flow control is left to a Corriere broker. `drains` holds the pending drain requests, which
+    /// the broker completes in order.
     BrokerManaged {
         drains: VecDeque<Confirmer>,
         is_browser: bool,
@@ -147,8 +153,8 @@ pub(super) struct ReleaseOutcome {
     pub(super) exhausted: Vec<AckRange>,
     /// The range of messages to release to a Corriere broker for redelivery.
     pub(super) returned: Option<AckRange>,
-    /// The times at which the released messages are due for redelivery. The caller must schedule a timer for
-    /// each.
+    /// The times at which the released messages are due for redelivery. The caller must schedule a
+    /// timer for each.
     pub(super) due: Vec<Instant>,
 }
 
@@ -192,9 +198,9 @@ impl Subscription {
         }
     }
 
-    /// Returns whether a dispatch that carries the redelivery counter `epoch` is stale. A dispatch is stale
-    /// if a Corriere broker sent it before processing the client's latest redelivery request. The broker will
-    /// then send the message again.
+    /// Returns whether a dispatch that carries the redelivery counter `epoch` is stale. A dispatch
+    /// is stale if a Corriere broker sent it before processing the client's latest redelivery
+    /// request. The broker will then send the message again.
     pub(super) fn is_stale(&self, epoch: i32) -> bool {
         self.broker_redelivers() && self.broker_epoch.cast_signed() != epoch
     }
@@ -276,7 +282,8 @@ impl Subscription {
         self.is_listener() && self.prefetched >= prefetch as usize + MAX_EXCESS_DELIVERIES
     }
 
-    /// Removes the oldest message that may be delivered, and moves those that it passes to `retries`.
+    /// Removes the oldest message that may be delivered, and moves those that it passes to
+    /// `retries`.
     fn take_ready(&mut self, now: impl Fn() -> Instant) -> Option<u64> {
         self.retries.end_delays(&now, &mut self.ready);
         if std::mem::take(&mut self.is_postponed_next) {
@@ -316,7 +323,8 @@ impl Subscription {
         }
     }
 
-    /// Makes a released or recalled message ready. A postponed one waits for its delay and its turn instead.
+    /// Makes a released or recalled message ready. A postponed one waits for its delay and its turn
+    /// instead.
     fn requeue(&mut self, arrival: u64) {
         let Some(entry) = self.unacked.get(arrival) else {
             return;
@@ -342,8 +350,9 @@ impl Subscription {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.scope != RetryScope::Consumer)
     }
 
-    /// Returns the number of messages that wait for a retry, and must not use up a listener's window. That includes the
-    /// postponed ones in the prefetch buffer, which could otherwise fill the window for as long as they keep coming due.
+    /// Returns the number of messages that wait for a retry, and must not use up a listener's
+    /// window. That includes the postponed ones in the prefetch buffer, which could otherwise fill
+    /// the window for as long as they keep coming due.
     pub(super) fn waiting(&self) -> usize {
         let waiting = self.retries.count() + self.prefetched_turns.len();
         if self.is_listener() && !self.retries.is_full() {
@@ -353,7 +362,8 @@ impl Subscription {
         }
     }
 
-    /// Returns whether a listener's retries have used up their memory, if that has changed since the last call.
+    /// Returns whether a listener's retries have used up their memory, if that has changed since
+    /// the last call.
     pub(super) fn take_overflow_change(&mut self) -> Option<bool> {
         let is_full = self.retries.is_full() && self.is_listener();
         if is_full && !std::mem::replace(&mut self.has_overflowed, true) {
@@ -374,8 +384,8 @@ impl Subscription {
         self.ready.is_empty()
     }
 
-    /// Returns whether new messages must wait behind an undelivered message to preserve order, or because too
-    /// many wait already.
+    /// Returns whether new messages must wait behind an undelivered message to preserve order, or
+    /// because too many wait already.
     pub(super) fn is_blocked(&self) -> bool {
         if self.is_listener() {
             return !self.ready.is_empty() || self.retries.is_full();
@@ -383,8 +393,8 @@ impl Subscription {
         !self.is_non_blocking() && !self.ready.is_empty()
     }
 
-    /// Marks all deliveries up to `number` as received by the application. Returns the number of newly marked
-    /// deliveries.
+    /// Marks all deliveries up to `number` as received by the application. Returns the number of
+    /// newly marked deliveries.
     pub(super) fn mark_delivered(&mut self, number: u64) -> usize {
         let number = number.min(self.last_number);
         if number <= self.delivered_up_to {
@@ -411,8 +421,8 @@ impl Subscription {
         count
     }
 
-    /// Extends the prefetch window if needed. Returns the message id and message count to send in a DELIVERED
-    /// ack, or `None` if the window is unchanged.
+    /// Extends the prefetch window if needed. Returns the message id and message count to send in a
+    /// DELIVERED ack, or `None` if the window is unchanged.
     pub(super) fn extend_window(&mut self) -> Option<(MessageId, usize)> {
         let Flow::Window {
             prefetch,
@@ -425,7 +435,8 @@ impl Subscription {
             usize::try_from(bound).unwrap_or(usize::MAX)
         });
         let missing = (self.in_progress.min(bound) + self.waiting()).saturating_sub(self.extended);
-        // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client does.
+        // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client
+        // does.
         let is_due = missing > 0
             && missing.saturating_mul(2) >= usize::try_from(prefetch).unwrap_or(usize::MAX);
         if !is_due {
@@ -448,8 +459,8 @@ impl Subscription {
         self.unacked.get(*arrival).map(|entry| entry.id.clone())
     }
 
-    /// Stops tracking the deliveries `first..=last`, which the application has acknowledged outside a
-    /// transaction. Returns the ack ranges to send to the broker.
+    /// Stops tracking the deliveries `first..=last`, which the application has acknowledged outside
+    /// a transaction. Returns the ack ranges to send to the broker.
     pub(super) fn settle(&mut self, first: u64, last: u64) -> Vec<AckRange> {
         let arrivals = self.take_numbers(first, last);
         self.untrack(&arrivals)
@@ -466,7 +477,8 @@ impl Subscription {
         self.give_up(arrivals, cause)
     }
 
-    /// Returns the ranges for the broker to dead-letter. The other messages wait for [`Self::take_rejected`].
+    /// Returns the ranges for the broker to dead-letter. The other messages wait for
+    /// [`Self::take_rejected`].
     fn give_up(&mut self, arrivals: Vec<u64>, cause: &Cause) -> Vec<AckRange> {
         // A Corriere broker logs its dead letters itself.
         if !cause.is_logged && !self.broker_redelivers() {
@@ -499,7 +511,8 @@ impl Subscription {
         );
     }
 
-    /// Returns whether the client would send the dead letter of `message` itself, to the consumer's own queue.
+    /// Returns whether the client would send the dead letter of `message` itself, to the consumer's
+    /// own queue.
     pub(super) fn sends_letter_of(&self, message: &Message) -> bool {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.dead_letter_queue.is_some())
             && message.headers().is_persistent()
@@ -513,8 +526,8 @@ impl Subscription {
         self.rejected.push(self.arrivals);
     }
 
-    /// Returns the completed `cause`, and the messages that need a letter. They stay unacknowledged until
-    /// [`Self::finish_rejected`].
+    /// Returns the completed `cause`, and the messages that need a letter. They stay unacknowledged
+    /// until [`Self::finish_rejected`].
     pub(super) fn take_rejected(&mut self, cause: &Cause) -> Option<(Cause, Vec<Rejected>)> {
         let Redelivery::Client(policy) = &self.redelivery else {
             return None;
@@ -545,18 +558,18 @@ impl Subscription {
         self.untrack(&[arrival])
     }
 
-    /// Stops tracking the deliveries `first..=last`, which never reached the application. Returns the ack
-    /// ranges to send to the broker. Unlike `settle`, this does not mark earlier deliveries as received by
-    /// the application.
+    /// Stops tracking the deliveries `first..=last`, which never reached the application. Returns
+    /// the ack ranges to send to the broker. Unlike `settle`, this does not mark earlier deliveries
+    /// as received by the application.
     pub(super) fn skip(&mut self, first: u64, last: u64) -> Vec<AckRange> {
         let arrivals = self.remove_numbers(first, last);
         self.untrack(&arrivals)
     }
 
-    /// Records that the deliveries `first..=last` were acknowledged in a transaction. Returns the ack ranges
-    /// to send to the broker, and the messages' arrival numbers (their keys in `unacked`). When the
-    /// transaction ends, pass the arrival numbers to [`Subscription::on_commit`] or
-    /// [`Subscription::on_rollback`].
+    /// Records that the deliveries `first..=last` were acknowledged in a transaction. Returns the
+    /// ack ranges to send to the broker, and the messages' arrival numbers (their keys in
+    /// `unacked`). When the transaction ends, pass the arrival numbers to
+    /// [`Subscription::on_commit`] or [`Subscription::on_rollback`].
     pub(super) fn settle_in_transaction(
         &mut self,
         first: u64,
@@ -581,8 +594,8 @@ impl Subscription {
         self.numbers.insert_all(restored);
     }
 
-    /// Releases failed deliveries for redelivery. Prefetched deliveries that have not reached the application
-    /// are requeued too.
+    /// Releases failed deliveries for redelivery. Prefetched deliveries that have not reached the
+    /// application are requeued too.
     pub(super) fn release(
         &mut self,
         first: u64,
@@ -591,7 +604,8 @@ impl Subscription {
         cause: &Cause,
         now: Instant,
     ) -> ReleaseOutcome {
-        // Advance the epoch even if the range is empty, because the caller has already advanced its own.
+        // Advance the epoch even if the range is empty, because the caller has already advanced its
+        // own.
         self.epoch = self.epoch.wrapping_add(1);
         let failed = self.take_numbers(first, last);
         let unseen = self.remove_numbers(self.delivered_up_to + 1, u64::MAX);
@@ -638,9 +652,9 @@ impl Subscription {
         released
     }
 
-    /// Discards the local copies of the `failed` messages and of all buffered messages, because the broker
-    /// will dispatch them again. Returns the range of message ids that covers the failed messages, for use in
-    /// an ack.
+    /// Discards the local copies of the `failed` messages and of all buffered messages, because the
+    /// broker will dispatch them again. Returns the range of message ids that covers the failed
+    /// messages, for use in an ack.
     fn release_to_broker(&mut self, failed: &[u64]) -> Option<AckRange> {
         let id_of = |arrival: &u64| self.unacked.get(*arrival).map(|entry| entry.id.clone());
         let first = failed.first().and_then(id_of)?;
@@ -656,8 +670,8 @@ impl Subscription {
         })
     }
 
-    /// Returns the delayed messages that `request` selects, and applies its change to them. Also returns the ranges to
-    /// acknowledge, or for the broker to dead-letter.
+    /// Returns the delayed messages that `request` selects, and applies its change to them. Also
+    /// returns the ranges to acknowledge, or for the broker to dead-letter.
     pub(super) fn waiting_retries(
         &mut self,
         request: &RetryRequest,
@@ -711,7 +725,8 @@ impl Subscription {
         self.retries.end_delay(due, arrival, &mut self.ready);
     }
 
-    /// Closes the subscription and discards prefetched messages that have not reached the application.
+    /// Closes the subscription and discards prefetched messages that have not reached the
+    /// application.
     pub(super) fn close(&mut self) {
         self.is_closed = true;
         self.ready.clear();
@@ -744,7 +759,8 @@ impl Subscription {
         last.map_or(-1, |(_, entry)| entry.id.broker_sequence_id)
     }
 
-    /// Removes and returns all pending drain requests, so that the caller can complete them with an error.
+    /// Removes and returns all pending drain requests, so that the caller can complete them with an
+    /// error.
     pub(super) fn take_drains(&mut self) -> Vec<Confirmer> {
         match &mut self.flow {
             Flow::Pull(pull) => std::mem::take(pull).into_drains().collect(),
@@ -774,8 +790,8 @@ impl Subscription {
         arrivals
     }
 
-    /// Stops tracking the messages with the given arrival numbers, and returns the ack ranges that cover
-    /// them.
+    /// Stops tracking the messages with the given arrival numbers, and returns the ack ranges that
+    /// cover them.
     fn untrack(&mut self, arrivals: &[u64]) -> Vec<AckRange> {
         let ranges = self.ranges(arrivals);
         if self.retries.holds_groups() {

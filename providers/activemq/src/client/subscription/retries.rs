@@ -1,4 +1,5 @@
-//! Keeps the messages that wait for their own retry or for a retry in their group, while other messages pass them.
+//! Keeps the messages that wait for their own retry or for a retry in their group, while other
+//! messages pass them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -13,7 +14,8 @@ use super::entry::UnackedMessage;
 pub(super) struct Retries {
     /// The failed messages, by due time and arrival.
     delayed: BTreeMap<(Instant, u64), Delayed>,
-    /// The postponed messages that are due, by due time and arrival. They hold back their groups until they get a turn.
+    /// The postponed messages that are due, by due time and arrival. They hold back their groups
+    /// until they get a turn.
     turns: BTreeMap<(Instant, u64), Delayed>,
     groups: HashMap<String, Group>,
     count: usize,
@@ -32,9 +34,9 @@ struct Delayed {
 struct Group {
     /// The number of the group's delayed messages.
     delayed: usize,
-    /// The group's postponed messages, until they are settled or fail. They are likely to be postponed again, so their
-    /// followers keep waiting here during their turns. In the prefetch buffer, the followers would leave the broker no
-    /// room for other groups.
+    /// The group's postponed messages, until they are settled or fail. They are likely to be
+    /// postponed again, so their followers keep waiting here during their turns. In the prefetch
+    /// buffer, the followers would leave the broker no room for other groups.
     postponed: BTreeSet<u64>,
     /// The arrival number and the size of each message that the group holds back.
     followers: Vec<(u64, usize)>,
@@ -151,7 +153,8 @@ impl Retries {
         }
     }
 
-    /// Records that a message is settled or has failed. If it was postponed, the later ones of its group may continue.
+    /// Records that a message is settled or has failed. If it was postponed, the later ones of its
+    /// group may continue.
     pub(super) fn end_postponement(
         &mut self,
         arrival: u64,

@@ -5,8 +5,8 @@ use super::*;
 struct DispatchList(Vec<i64>);
 
 impl DispatchList {
-    /// Removes the messages in `range` from the list. Panics if the first or last message is not in the list,
-    /// or if `range.count` does not match the number of messages.
+    /// Removes the messages in `range` from the list. Panics if the first or last message is not in
+    /// the list, or if `range.count` does not match the number of messages.
     fn settle(&mut self, range: &AckRange) {
         let position = |id: &MessageId| {
             let number = id.producer_sequence_id;
@@ -319,7 +319,8 @@ fn redelivery_request_invalidates_messages_that_were_dispatched_before_it() {
     );
     arrive(&mut subscription, 4..=4);
     assert_eq!(delivered(&mut subscription), [(5, "4".to_owned(), 1, 1)]);
-    // An empty release is not sent, so the broker's epoch is unchanged and message 4 is redelivered locally.
+    // An empty release is not sent, so the broker's epoch is unchanged and message 4 is redelivered
+    // locally.
     assert_eq!(
         subscription
             .release(1, 3, None, &failure(), Instant::now())
@@ -355,7 +356,8 @@ fn followers_keep_out_of_the_window_until_their_postponed_message_is_settled() {
     subscription.release(1, 1, Some(Duration::ZERO), &postponed, Instant::now());
     assert!(subscription.next(Instant::now).is_some());
 
-    // The postponed message fills the prefetch buffer. The broker must still get room for each further message.
+    // The postponed message fills the prefetch buffer. The broker must still get room for each
+    // further message.
     let mut window = 1 + subscription.extend_window().map_or(0, |(_, count)| count);
     for number in 2..=4 {
         assert!(window >= number as usize, "no room for message {number}");

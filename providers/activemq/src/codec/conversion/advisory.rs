@@ -1,4 +1,5 @@
-//! Converts between an [`Advisory`] and the OpenWire command that ActiveMQ attaches to an advisory message.
+//! Converts between an [`Advisory`] and the OpenWire command that ActiveMQ attaches to an advisory
+//! message.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use corriere_core::{Destination, Properties};
 use crate::codec::Structure;
 use crate::codec::structures::{self as wire, DestinationOperation};
 
-/// Returns the advisory that `message` carries, if any. `properties` are the message's decoded properties.
+/// Returns the advisory that `message` carries, if any. `properties` are the message's decoded
+/// properties.
 pub(super) fn read(message: &wire::Message, properties: &Properties) -> Option<Advisory> {
     let topic = &message
         .destination

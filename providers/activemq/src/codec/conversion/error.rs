@@ -15,7 +15,8 @@ pub enum ConversionError {
     /// The body cannot be decoded.
     #[error("cannot decode message body: {0}")]
     Body(DecodeError),
-    /// The message has body bytes even though its type is the plain JMS `Message`, which has no body.
+    /// The message has body bytes even though its type is the plain JMS `Message`, which has no
+    /// body.
     #[error("unexpected body of {length} bytes in a message whose type has no body")]
     UnexpectedBody {
         /// The content length in bytes.
@@ -57,7 +58,8 @@ pub enum ConversionError {
         /// The kind of object that the number identifies: `message` or `transaction`.
         object: &'static str,
     },
-    /// The message id has no producer id, and its `text_view` field does not hold a valid id either.
+    /// The message id has no producer id, and its `text_view` field does not hold a valid id
+    /// either.
     #[error(
         "invalid message id: it has no producer id, and its text form (`text_view`) is missing or invalid"
     )]

@@ -19,8 +19,8 @@ thread_local! {
 }
 
 impl MessageId {
-    /// Returns the id of the send. `text_view` does not affect it, so that a preserved id cannot make two sends
-    /// look like duplicates.
+    /// Returns the id of the send. `text_view` does not affect it, so that a preserved id cannot
+    /// make two sends look like duplicates.
     ///
     /// # Errors
     /// Fails if the sequence number is negative or the producer id is missing.
@@ -53,8 +53,8 @@ impl MessageId {
             .then(|| self.to_string().into())
     }
 
-    /// Returns the id in `text_view` if the other fields do not identify the send: they are missing, or
-    /// the encoder has filled them with a producer that is not in ActiveMQ's format.
+    /// Returns the id in `text_view` if the other fields do not identify the send: they are
+    /// missing, or the encoder has filled them with a producer that is not in ActiveMQ's format.
     fn text_view_as_id(&self) -> Option<corriere_core::MessageId> {
         let text = self.text_view.as_deref()?;
         match &self.producer_id {
@@ -131,8 +131,8 @@ impl TransactionId {
 }
 
 impl XaTransactionId {
-    /// Converts to a core `Xid`. A null global transaction id or branch qualifier becomes an empty byte
-    /// string.
+    /// Converts to a core `Xid`. A null global transaction id or branch qualifier becomes an empty
+    /// byte string.
     #[must_use]
     pub fn to_core(&self) -> Xid {
         // A branch can be in doubt for a long time, so its id must not keep the read buffer alive.

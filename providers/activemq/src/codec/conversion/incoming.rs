@@ -14,10 +14,12 @@ use crate::codec::primitive::{PrimitiveLimits, PrimitiveMap};
 use crate::codec::structures::{Destination, Message, MessageDispatch, MessageId};
 
 impl Message {
-    /// Converts to a core message with a delivery count of 0. See [`conversion`](crate::conversion).
+    /// Converts to a core message with a delivery count of 0. See
+    /// [`conversion`](crate::conversion).
     ///
     /// # Errors
-    /// Fails if the message is malformed, exceeds `limits` or cannot be represented as a core message.
+    /// Fails if the message is malformed, exceeds `limits` or cannot be represented as a core
+    /// message.
     pub fn to_core(
         &self,
         limits: ConversionLimits,
@@ -122,7 +124,8 @@ impl Message {
         if let Some(user) = &self.user_id {
             properties.set_unchecked(USER_ID, Value::String(user.clone()));
         }
-        // In a listing of scheduled messages, ActiveMQ reports the destination of each message only in this field.
+        // In a listing of scheduled messages, ActiveMQ reports the destination of each message only
+        // in this field.
         if let Some(Ok(target)) = self.original_destination.as_ref().map(Destination::to_core)
             && properties.get(JOB_ID).is_some()
         {
@@ -140,8 +143,8 @@ impl Message {
 
 impl MessageDispatch {
     /// Converts the dispatched message to a core message and derives its delivery count from
-    /// `redelivery_counter`. Returns `None` if the dispatch contains no message, which is how the broker
-    /// signals the end of a browse or pull.
+    /// `redelivery_counter`. Returns `None` if the dispatch contains no message, which is how the
+    /// broker signals the end of a browse or pull.
     ///
     /// # Errors
     /// See [`Message::to_core`].
@@ -186,8 +189,8 @@ fn to_core(
     destination.map_err(|error| ConversionError::Destination { field, error })
 }
 
-/// Converts milliseconds since the Unix epoch to a timestamp. Returns `None` if the value is zero or
-/// negative.
+/// Converts milliseconds since the Unix epoch to a timestamp. Returns `None` if the value is zero
+/// or negative.
 fn to_timestamp(milliseconds: i64) -> Option<Timestamp> {
     u64::try_from(milliseconds)
         .ok()

@@ -9,14 +9,14 @@ use flate2::bufread::ZlibDecoder;
 use super::{ConversionError, ConversionLimits};
 use crate::codec::structures::{Message, MessageKind};
 
-/// A body that is being decompressed. Like the Java client, it ignores any input after the end of the zlib
-/// stream.
+/// A body that is being decompressed. Like the Java client, it ignores any input after the end of
+/// the zlib stream.
 #[derive(Debug)]
 pub struct Inflater {
     decoder: ZlibDecoder<Reader<Bytes>>,
     inflated: Vec<u8>,
-    /// The length with which the body of a `BytesMessage` is prefixed. Output beyond it is ignored, because the
-    /// Java client compresses its whole buffer, including unused capacity.
+    /// The length with which the body of a `BytesMessage` is prefixed. Output beyond it is ignored,
+    /// because the Java client compresses its whole buffer, including unused capacity.
     declared: Option<i32>,
     /// The length at which decompression stops.
     end: usize,
@@ -24,8 +24,8 @@ pub struct Inflater {
 }
 
 impl Inflater {
-    /// Returns `None` if the body is not compressed. Like the Java client, this function ignores the `compressed`
-    /// flag if the body is empty.
+    /// Returns `None` if the body is not compressed. Like the Java client, this function ignores
+    /// the `compressed` flag if the body is empty.
     pub fn new(
         message: &Message,
         limits: ConversionLimits,
@@ -66,12 +66,13 @@ impl Inflater {
         self.inflated.len()
     }
 
-    /// Decompresses at most `max_bytes` more bytes, and returns the body if it is complete. The output is not
-    /// preallocated, because the declared length is untrusted.
+    /// Decompresses at most `max_bytes` more bytes, and returns the body if it is complete. The
+    /// output is not preallocated, because the declared length is untrusted.
     pub fn step(&mut self, max_bytes: usize) -> Result<Option<Bytes>, ConversionError> {
         let length = self.inflated.len();
         let wanted = max_bytes.min(self.end - length);
-        // A large buffer still doubles, but not beyond the end. Otherwise it would be copied again to shrink it.
+        // A large buffer still doubles, but not beyond the end. Otherwise it would be copied again
+        // to shrink it.
         if length > 0 && length + wanted > self.inflated.capacity() {
             self.inflated
                 .reserve_exact(length.max(wanted).min(self.end - length));

@@ -15,8 +15,8 @@
 //! | `data_structure` of an advisory | the properties of an [`Advisory`](corriere_core::advisory::Advisory) |
 //! | other fields | not mapped, see [`Message::unmapped_fields`](crate::structures::Message::unmapped_fields) |
 //!
-//! As in Java, the priority is clamped to 0..=9 and a non-positive expiration means no expiry. A negative
-//! timestamp becomes 0. Outgoing bodies are never compressed.
+//! As in Java, the priority is clamped to 0..=9 and a non-positive expiration means no expiry. A
+//! negative timestamp becomes 0. Outgoing bodies are never compressed.
 //!
 //! ```
 //! use corriere_activemq::conversion::ConversionLimits;
@@ -61,9 +61,9 @@ use crate::codec::format::DEFAULT_MAXIMUM_FRAME_SIZE;
 /// Limits on the decoded size of an untrusted message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConversionLimits {
-    /// The maximum decoded size in bytes, applied separately to the body and the properties. The frame size
-    /// limit is not enough, because decoded data is larger than its encoding: a compressed body can expand a
-    /// thousandfold.
+    /// The maximum decoded size in bytes, applied separately to the body and the properties. The
+    /// frame size limit is not enough, because decoded data is larger than its encoding: a
+    /// compressed body can expand a thousandfold.
     pub memory: usize,
 }
 
@@ -80,8 +80,8 @@ const USER_ID: &str = "JMSXUserID";
 /// The wire property in which Corriere peers exchange the original encoding of an AMQP message.
 const AMQP_SECTIONS: &str = "JMS_AMQP_SECTIONS";
 
-/// Returns a copy of `bytes` if it is small, so that it does not keep the whole read buffer alive. A large
-/// slice is returned without copying.
+/// Returns a copy of `bytes` if it is small, so that it does not keep the whole read buffer alive.
+/// A large slice is returned without copying.
 fn copy_if_small(bytes: &Bytes) -> Bytes {
     const MIN_SHARED_BYTES: usize = 16 * 1024;
     if bytes.len() < MIN_SHARED_BYTES {

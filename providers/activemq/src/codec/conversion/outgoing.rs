@@ -1,7 +1,8 @@
 //! Encodes core messages as OpenWire messages.
 //!
-//! A message is written straight into the connection's output, so its text, properties and ids are copied only once.
-//! The fields are those of [`Message`] and [`MessageDispatch`], in the same order.
+//! A message is written straight into the connection's output, so its text, properties and ids are
+//! copied only once. The fields are those of [`Message`] and [`MessageDispatch`], in the same
+//! order.
 
 use std::sync::Arc;
 
@@ -58,8 +59,8 @@ impl Envelope {
 }
 
 impl Message {
-    /// Converts a core message to an OpenWire message. OpenWire fields that have no core equivalent are set
-    /// to their defaults. See [`conversion`](crate::conversion).
+    /// Converts a core message to an OpenWire message. OpenWire fields that have no core equivalent
+    /// are set to their defaults. See [`conversion`](crate::conversion).
     ///
     /// # Errors
     /// Fails if a header, the properties or the body are too large for OpenWire to encode.
@@ -213,8 +214,8 @@ struct WireId<'a> {
 }
 
 impl<'a> WireId<'a> {
-    /// Splits the id of a message. An id that is not in ActiveMQ's format is preserved in `text_view`, which
-    /// OpenWire version 9 does not transmit.
+    /// Splits the id of a message. An id that is not in ActiveMQ's format is preserved in
+    /// `text_view`, which OpenWire version 9 does not transmit.
     fn of(headers: &'a Headers) -> Result<Option<Self>, EncodeError> {
         let Some(id) = &headers.message_id else {
             return Ok(None);
@@ -279,7 +280,8 @@ impl<'a> WireProperties<'a> {
                 (GROUP_FIRST, Value::Boolean(true)) => wire.is_group_first = true,
                 // The acceptor reports it in `original_destination`.
                 (FORWARDED_FROM, _) => {}
-                // This includes explicit zero and false values, which the dedicated fields treat as unset.
+                // This includes explicit zero and false values, which the dedicated fields treat as
+                // unset.
                 _ => wire.marshalled.push((name, property)),
             }
         }

@@ -281,8 +281,8 @@ fn conversion_fails_if_the_compressed_body_is_corrupt() {
     ));
 }
 
-/// The Java client compresses its whole buffer, including unused capacity, so the decompressed data can be
-/// longer than the body.
+/// The Java client compresses its whole buffer, including unused capacity, so the decompressed data
+/// can be longer than the body.
 #[test]
 fn compressed_bytes_body_is_truncated_to_declared_length() {
     let mut padded = compressed(Body::bytes("body\0\0\0"));

@@ -12,10 +12,10 @@ const NESTED_MARKER: &[u8] = b"\0openwire:nested\0";
 
 /// Decodes the nested map or list that is stored in `value`. Returns `None` for an ordinary value.
 ///
-/// OpenWire allows nested maps and lists, but the `Value` type of `corriere-core` does not. A nested value is
-/// therefore stored as a byte array that holds a marker prefix followed by the value's wire encoding. An
-/// application's byte array that happens to start with the marker is wrapped in the same way, so that it is
-/// not mistaken for a map or list.
+/// OpenWire allows nested maps and lists, but the `Value` type of `corriere-core` does not. A
+/// nested value is therefore stored as a byte array that holds a marker prefix followed by the
+/// value's wire encoding. An application's byte array that happens to start with the marker is
+/// wrapped in the same way, so that it is not mistaken for a map or list.
 #[must_use]
 pub fn nested_value(value: &Value) -> Option<Primitive> {
     let Value::Bytes(bytes) = value else {

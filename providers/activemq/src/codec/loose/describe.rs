@@ -1,13 +1,14 @@
-//! The `describe!` macro, which generates the Rust type, encoder, decoder and test samples of an OpenWire
-//! structure from a single definition.
+//! The `describe!` macro, which generates the Rust type, encoder, decoder and test samples of an
+//! OpenWire structure from a single definition.
 
-/// Defines OpenWire structures. Each definition lists a type code, a name and the fields in wire order.
+/// Defines OpenWire structures. Each definition lists a type code, a name and the fields in wire
+/// order.
 ///
 /// There are three kinds of definition:
 /// - `command` prepends the `BaseCommand` fields.
 /// - `structure` has only the listed fields.
-/// - `fields` has no type code. An optional `beside` block declares members that are not encoded; the type's
-///   own decoder must set them.
+/// - `fields` has no type code. An optional `beside` block declares members that are not encoded;
+///   the type's own decoder must set them.
 ///
 /// To restrict a field or command to certain protocol versions, append a version range, as in
 /// `client_id: Text [10..]`.
@@ -17,8 +18,8 @@ macro_rules! describe {
         $crate::codec::loose::describe! {
             $(#[$meta])*
             fields $name {
-                /// The id that the sender assigned to this command. The response carries this id as its
-                /// correlation id.
+                /// The id that the sender assigned to this command. The response carries this id as
+                /// its correlation id.
                 command_id: i32,
                 /// Whether the sender expects a response.
                 response_required: bool,
@@ -80,7 +81,8 @@ macro_rules! describe {
                 Ok(Self {
                     $(
                         $field: if true $(&& ($versions).contains(&reader.version().number()))? {
-                            // A closure for `map_err` would generate two more functions for every field.
+                            // A closure for `map_err` would generate two more functions for every
+                            // field.
                             match <$kind as $crate::codec::loose::Field>::read(reader) {
                                 Ok(value) => value,
                                 Err(error) => return Err(error.within(stringify!($field))),

@@ -141,8 +141,8 @@ impl<T: Nested> Field for T {
     }
 }
 
-/// Encodes a nullable nested structure. Fields that OpenWire marks as cacheable use the same encoding,
-/// because the marshalling cache is always disabled.
+/// Encodes a nullable nested structure. Fields that OpenWire marks as cacheable use the same
+/// encoding, because the marshalling cache is always disabled.
 impl<T: Nested> Field for Option<T> {
     #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -180,7 +180,8 @@ impl<T: Nested> Field for Option<Vec<T>> {
         if !reader.flag()? {
             return Ok(None);
         }
-        // Each element takes at least 2 bytes. Do not preallocate, because decoded elements are much larger.
+        // Each element takes at least 2 bytes. Do not preallocate, because decoded elements are
+        // much larger.
         let count = reader.short_length(2)?;
         let mut elements = Vec::new();
         for _ in 0..count {

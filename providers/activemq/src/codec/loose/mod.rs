@@ -1,5 +1,5 @@
-//! OpenWire's loose encoding. Unlike the tight encoding, it does not pack booleans into a bit stream. The
-//! marshalling cache is not used.
+//! OpenWire's loose encoding. Unlike the tight encoding, it does not pack booleans into a bit
+//! stream. The marshalling cache is not used.
 //!
 //! - `reader.rs` and `writer.rs` read and write scalars.
 //! - `field.rs` encodes each field type.

@@ -36,8 +36,8 @@ pub(crate) trait Described: Fields {
     fn set_command_id(&mut self, _id: i32) {}
 }
 
-/// A type that can be encoded as a nested structure inside another structure. An implementation may cover
-/// several type codes, as `Destination` does for queues and topics.
+/// A type that can be encoded as a nested structure inside another structure. An implementation may
+/// cover several type codes, as `Destination` does for queues and topics.
 pub(crate) trait Nested: Sized {
     /// The name used for this type in error messages.
     const NAME: &'static str;
@@ -53,11 +53,12 @@ pub(crate) trait Nested: Sized {
         }
     }
 
-    /// Decodes the fields of a structure whose type code is `data_type`. The caller must have read the code
-    /// and checked it with `accepts`.
+    /// Decodes the fields of a structure whose type code is `data_type`. The caller must have read
+    /// the code and checked it with `accepts`.
     fn read_as(data_type: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
 
-    /// Like [`Nested::read_as`], but boxes the result. A large type overrides this to be moved only once.
+    /// Like [`Nested::read_as`], but boxes the result. A large type overrides this to be moved only
+    /// once.
     fn read_boxed(data_type: u8, reader: &mut Reader<'_>) -> Result<Box<Self>, DecodeError> {
         Self::read_as(data_type, reader).map(Box::new)
     }

@@ -11,7 +11,8 @@ use crate::codec::format::WireFormat;
 use crate::codec::memo::{ShardedMemo, digest};
 use crate::codec::version::Version;
 
-/// A cursor over encoded bytes. Its position is unspecified after an error, unless a method states it.
+/// A cursor over encoded bytes. Its position is unspecified after an error, unless a method states
+/// it.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     bytes: &'a Bytes,
@@ -160,7 +161,8 @@ impl<'a> Reader<'a> {
         decode_text(bytes).ok_or_else(|| self.error_at(length, DecodeErrorKind::Text))
     }
 
-    /// Like [`Self::text`], but reads text that is not UTF-8 as Latin-1, which has a character for every byte.
+    /// Like [`Self::text`], but reads text that is not UTF-8 as Latin-1, which has a character for
+    /// every byte.
     pub(crate) fn text_or_latin1(&mut self, length: usize) -> Result<Arc<str>, DecodeError> {
         let bytes = self.take(length)?;
         Ok(decode_text(bytes).unwrap_or_else(|| {
@@ -179,8 +181,8 @@ impl<'a> Reader<'a> {
         self.text(length.into())
     }
 
-    /// Like [`Reader::short_text`], but interns the string, so that a name repeated in consecutive frames is
-    /// allocated only once.
+    /// Like [`Reader::short_text`], but interns the string, so that a name repeated in consecutive
+    /// frames is allocated only once.
     pub(crate) fn name(&mut self) -> Result<Arc<str>, DecodeError> {
         thread_local!(static NAMES: ShardedMemo<Vec<u8>, Arc<str>> = const { ShardedMemo::new() });
         let length = self.u16()?.into();
@@ -190,7 +192,8 @@ impl<'a> Reader<'a> {
         name.map_err(|kind| self.error_at(length, kind))
     }
 
-    /// Calls `read` to decode a nested structure. Fails if the maximum nesting depth would be exceeded.
+    /// Calls `read` to decode a nested structure. Fails if the maximum nesting depth would be
+    /// exceeded.
     #[inline]
     pub(crate) fn nested<T>(
         &mut self,
@@ -232,8 +235,9 @@ fn decode_text(bytes: &[u8]) -> Option<Arc<str>> {
     }
 }
 
-/// Decodes what ActiveMQ passes on although it is not a Unicode string in modified UTF-8: the standard UTF-8 of its STOMP
-/// and C++ clients, and half of a surrogate pair, which Java's `substring` can leave. That half becomes U+FFFD.
+/// Decodes what ActiveMQ passes on although it is not a Unicode string in modified UTF-8: the
+/// standard UTF-8 of its STOMP and C++ clients, and half of a surrogate pair, which Java's
+/// `substring` can leave. That half becomes U+FFFD.
 #[cold]
 fn decode_irregular_text(bytes: &[u8]) -> Option<Arc<str>> {
     let mut text = String::with_capacity(bytes.len());

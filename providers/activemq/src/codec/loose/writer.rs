@@ -137,7 +137,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Calls `write` to encode a nested structure. Fails if the maximum nesting depth would be exceeded.
+    /// Calls `write` to encode a nested structure. Fails if the maximum nesting depth would be
+    /// exceeded.
     pub(crate) fn nested(
         &mut self,
         write: impl FnOnce(&mut Self) -> Result<(), EncodeError>,

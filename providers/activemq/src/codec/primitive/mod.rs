@@ -40,8 +40,8 @@ impl<T: Into<Value>> From<T> for Primitive {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrimitiveMap(pub Vec<(Arc<str>, Primitive)>);
 
-/// Limits for decoding untrusted values. Regardless of these limits, decoding fails if a length prefix
-/// exceeds the remaining input.
+/// Limits for decoding untrusted values. Regardless of these limits, decoding fails if a length
+/// prefix exceeds the remaining input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrimitiveLimits {
     /// Maximum number of entries per map.

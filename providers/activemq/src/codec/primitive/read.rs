@@ -116,7 +116,8 @@ impl<'a> Decoder<'a> {
     fn text(&mut self, length: usize) -> Result<Arc<str>, DecodeError> {
         self.check_limit(length, "string bytes", self.limits.bytes)?;
         self.charge(length)?;
-        // ActiveMQ passes properties and bodies on unread, and its C++ client writes a string in any encoding.
+        // ActiveMQ passes properties and bodies on unread, and its C++ client writes a string in
+        // any encoding.
         self.reader.text_or_latin1(length)
     }
 

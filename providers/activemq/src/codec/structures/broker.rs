@@ -4,7 +4,8 @@ use super::{BrokerId, ConsumerInfo, Text};
 use crate::codec::loose::describe;
 
 describe! {
-    /// Identifies the broker to its peer. The broker sends this command after wire format negotiation.
+    /// Identifies the broker to its peer. The broker sends this command after wire format
+    /// negotiation.
     command 2 BrokerInfo {
         /// The broker's id.
         broker_id: Option<BrokerId>,

@@ -36,8 +36,8 @@ macro_rules! codes {
 codes! {
     /// The type of an acknowledgement (`MessageAck.ackType`).
     AckType, "ack type" {
-        /// The application has received the messages but has not acknowledged them yet. The broker extends
-        /// the prefetch window so that it can dispatch more messages.
+        /// The application has received the messages but has not acknowledged them yet. The broker
+        /// extends the prefetch window so that it can dispatch more messages.
         Delivered = 0,
         /// The messages cannot be processed and should be dead-lettered.
         Poison = 1,

@@ -25,11 +25,13 @@ describe! {
         broker_master_connector: bool,
         /// Whether the client accepts [`ConnectionControl`](super::ConnectionControl) commands.
         manageable: bool,
-        /// Java's `clientMaster` flag, which is `false` only on the extra connections of a fan-out transport.
+        /// Java's `clientMaster` flag, which is `false` only on the extra connections of a fan-out
+        /// transport.
         client_master: bool,
         /// Whether the client reconnects automatically.
         fault_tolerant: bool [6..],
-        /// Whether the client's failover transport opened this connection to replace a lost connection.
+        /// Whether the client's failover transport opened this connection to replace a lost
+        /// connection.
         failover_reconnect: bool [6..],
         /// The client's address, set by the broker.
         client_ip: Text [8..],
@@ -51,13 +53,14 @@ describe! {
         broker_path: Option<Vec<BrokerId>>,
         /// Whether the broker may dispatch this producer's messages asynchronously.
         dispatch_async: bool,
-        /// The size of the producer's flow control window: the number of bytes that it may send before it
-        /// must wait for a [`ProducerAck`](super::ProducerAck). A value of 0 disables the window.
+        /// The size of the producer's flow control window: the number of bytes that it may send
+        /// before it must wait for a [`ProducerAck`](super::ProducerAck). A value of 0 disables the
+        /// window.
         window_size: i32,
     }
 
-    /// Creates or deletes a destination. Advisory messages also carry this structure to announce such a
-    /// change.
+    /// Creates or deletes a destination. Advisory messages also carry this structure to announce
+    /// such a change.
     command 8 DestinationInfo {
         /// The connection that owns the destination.
         connection_id: Option<ConnectionId>,
@@ -86,8 +89,8 @@ describe! {
         /// The id of the object to close: a [`ConnectionId`], [`SessionId`],
         /// [`ConsumerId`](super::ConsumerId) or [`ProducerId`].
         object_id: Option<Structure>,
-        /// The broker sequence id of the last message delivered to the application. The value is -1 if no
-        /// message was delivered, or -2 if the client does not know.
+        /// The broker sequence id of the last message delivered to the application. The value is -1
+        /// if no message was delivered, or -2 if the client does not know.
         last_delivered_sequence_id: i64 [5..],
     }
 }

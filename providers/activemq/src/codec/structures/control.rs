@@ -12,8 +12,8 @@ describe! {
     /// Announces that the sender is closing the connection.
     command 11 ShutdownInfo {}
 
-    /// An administrative instruction for the receiving process, such as `shutdown`. Corriere ignores this
-    /// command.
+    /// An administrative instruction for the receiving process, such as `shutdown`. Corriere
+    /// ignores this command.
     command 14 ControlCommand {
         /// The text of the control command for the peer to execute.
         command: Text,
@@ -64,7 +64,8 @@ describe! {
         connected_brokers: Text [6..],
         /// The URL to reconnect to.
         reconnect_to: Text [6..],
-        /// Whether the client should reconnect so that connections are rebalanced across the cluster.
+        /// Whether the client should reconnect so that connections are rebalanced across the
+        /// cluster.
         rebalance_connection: bool [6..],
         /// An opaque token that Corriere does not use.
         token: Option<Bytes> [8..],

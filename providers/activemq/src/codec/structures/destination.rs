@@ -50,11 +50,11 @@ impl Destination {
             }
     }
 
-    /// Returns the members of a composite destination, skipping empty names. A non-composite destination
-    /// yields only itself.
+    /// Returns the members of a composite destination, skipping empty names. A non-composite
+    /// destination yields only itself.
     ///
-    /// Each member has the same kind as the composite unless its name has a prefix, such as `topic://` in
-    /// `orders,topic://prices`.
+    /// Each member has the same kind as the composite unless its name has a prefix, such as
+    /// `topic://` in `orders,topic://prices`.
     pub fn elements(&self) -> impl Iterator<Item = Self> {
         self.physical_name
             .split(',')
@@ -66,8 +66,8 @@ impl Destination {
             })
     }
 
-    /// Returns the id of the connection that owns this temporary destination. The id is parsed from the
-    /// destination name.
+    /// Returns the id of the connection that owns this temporary destination. The id is parsed from
+    /// the destination name.
     #[must_use]
     pub fn owner(&self) -> Option<&str> {
         let (owner, _) = self.physical_name.rsplit_once(':')?;

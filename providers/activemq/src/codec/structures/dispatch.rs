@@ -25,7 +25,8 @@ describe! {
         consumer_id: ConsumerId,
         /// The message's destination.
         destination: Option<Destination>,
-        /// The dispatched message. `None` signals that a browse has ended or that a pull found no message.
+        /// The dispatched message. `None` signals that a browse has ended or that a pull found no
+        /// message.
         message: Option<Box<Message>>,
         /// The number of earlier failed deliveries.
         redelivery_counter: i32,
@@ -47,8 +48,8 @@ describe! {
         last_message_id: Option<MessageId>,
         /// The number of messages in the range.
         message_count: i32,
-        /// The failure that caused the client to reject the messages. Set on a `POISON` ack, which asks the
-        /// broker to dead-letter them.
+        /// The failure that caused the client to reject the messages. Set on a `POISON` ack, which
+        /// asks the broker to dead-letter them.
         poison_cause: Option<Throwable> [7..],
     }
 

@@ -18,8 +18,8 @@ describe! {
         value: Arc<str>,
     }
 
-    /// A session id, displayed as `<connection>:<session>`. Every connection has an implicit session with the
-    /// number -1.
+    /// A session id, displayed as `<connection>:<session>`. Every connection has an implicit
+    /// session with the number -1.
     #[derive(Hash)]
     structure 121 SessionId {
         /// The id of the owning connection.
@@ -39,8 +39,8 @@ describe! {
         value: i64,
     }
 
-    /// A producer id, displayed as `<connection>:<session>:<producer>`. The wire encoding uses a different
-    /// order: connection, producer, session.
+    /// A producer id, displayed as `<connection>:<session>:<producer>`. The wire encoding uses a
+    /// different order: connection, producer, session.
     #[derive(Hash)]
     structure 123 ProducerId {
         /// The id of the owning connection.
@@ -58,8 +58,8 @@ describe! {
         value: Arc<str>,
     }
 
-    /// A message id, displayed as `<producer>:<sequence>`. This string is the `JMSMessageID`, and does not
-    /// include `broker_sequence_id`.
+    /// A message id, displayed as `<producer>:<sequence>`. This string is the `JMSMessageID`, and
+    /// does not include `broker_sequence_id`.
     #[derive(Hash)]
     structure 110 MessageId {
         /// The string form of an id that is not in ActiveMQ's format. Usually `None`.
@@ -128,8 +128,8 @@ impl fmt::Display for MessageId {
 impl FromStr for ProducerId {
     type Err = IdentifierError;
 
-    /// Parses `<connection>:<session>:<producer>`. Numbers such as `+7` or `007` are rejected, so that a
-    /// parsed id always formats back to the same string.
+    /// Parses `<connection>:<session>:<producer>`. Numbers such as `+7` or `007` are rejected, so
+    /// that a parsed id always formats back to the same string.
     fn from_str(text: &str) -> Result<Self, IdentifierError> {
         let ProducerIdRef {
             connection_id,
@@ -169,8 +169,8 @@ impl<'a> ProducerIdRef<'a> {
 impl FromStr for MessageId {
     type Err = IdentifierError;
 
-    /// Parses `<producer>:<sequence>`. Numbers such as `+7` or `007` are rejected, so that a parsed id always
-    /// formats back to the same string.
+    /// Parses `<producer>:<sequence>`. Numbers such as `+7` or `007` are rejected, so that a parsed
+    /// id always formats back to the same string.
     fn from_str(text: &str) -> Result<Self, IdentifierError> {
         let parts = split_number(text).and_then(|(producer, producer_sequence_id)| {
             Some(Self {

@@ -1,5 +1,5 @@
-//! Record types of ActiveMQ's legacy journal. They use the OpenWire encoding, but ActiveMQ never sends them
-//! over the network.
+//! Record types of ActiveMQ's legacy journal. They use the OpenWire encoding, but ActiveMQ never
+//! sends them over the network.
 
 use super::{Destination, MessageAck, MessageId, Text, TransactionId};
 use crate::codec::loose::describe;

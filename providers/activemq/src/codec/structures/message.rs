@@ -9,15 +9,16 @@ use crate::codec::error::{DecodeError, EncodeError};
 use crate::codec::loose::{Fields, Nested, Reader, Writer, describe};
 
 describe! {
-    /// The wire form of a message. See [`conversion`](crate::conversion) for the mapping to `corriere-core`.
+    /// The wire form of a message. See [`conversion`](crate::conversion) for the mapping to
+    /// `corriere-core`.
     fields Message beside {
         /// The JMS message type, such as text or bytes. Each type has its own OpenWire type code.
         kind: MessageKind,
         /// The location of an external body. Encoded only for [`MessageKind::Blob`].
         blob: Option<Box<Blob>>,
     } {
-        /// The id that the sender assigned to this command. The response carries this id as its correlation
-        /// id.
+        /// The id that the sender assigned to this command. The response carries this id as its
+        /// correlation id.
         command_id: i32,
         /// Whether the sender expects a response.
         response_required: bool,
@@ -41,8 +42,8 @@ describe! {
         correlation_id: Text,
         /// Whether `JMSDeliveryMode` is persistent.
         persistent: bool,
-        /// `JMSExpiration`, in milliseconds since the Unix epoch. A value of 0 means that the message never
-        /// expires.
+        /// `JMSExpiration`, in milliseconds since the Unix epoch. A value of 0 means that the
+        /// message never expires.
         expiration: i64,
         /// The `JMSPriority` header.
         priority: i8,
@@ -66,7 +67,8 @@ describe! {
         redelivery_counter: i32,
         /// The brokers that forwarded the message.
         broker_path: Option<Vec<BrokerId>>,
-        /// The time at which the message arrived at the broker, in milliseconds since the Unix epoch.
+        /// The time at which the message arrived at the broker, in milliseconds since the Unix
+        /// epoch.
         arrival: i64,
         /// The user who sent the message (`JMSXUserID`).
         user_id: Text,
@@ -185,8 +187,8 @@ impl Nested for Message {
     }
 }
 
-/// Allows a boxed message to be used as a field. `MessageDispatch` boxes its message to keep the struct
-/// small.
+/// Allows a boxed message to be used as a field. `MessageDispatch` boxes its message to keep the
+/// struct small.
 impl Nested for Box<Message> {
     const NAME: &'static str = <Message as Nested>::NAME;
 

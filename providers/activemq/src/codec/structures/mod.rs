@@ -2,8 +2,9 @@
 //!
 //! Types and fields are named as in ActiveMQ, with Rust casing. Nullable fields are `Option`s.
 //!
-//! ActiveMQ models destinations, transaction ids and messages as class hierarchies. This module uses a single
-//! Rust type for each hierarchy, and the type code on the wire identifies the subclass.
+//! ActiveMQ models destinations, transaction ids and messages as class hierarchies. This module
+//! uses a single Rust type for each hierarchy, and the type code on the wire identifies the
+//! subclass.
 
 mod broker;
 mod codes;
@@ -52,8 +53,8 @@ use crate::codec::loose::{Described, Nested, Reader, Writer};
 /// A nullable string of at most 65,535 bytes in modified UTF-8.
 pub type Text = Option<Arc<str>>;
 
-/// Generates the [`Structure`] enum from a list of types. The types listed under `families`, such as
-/// `Message` and `Destination`, each cover several OpenWire type codes.
+/// Generates the [`Structure`] enum from a list of types. The types listed under `families`, such
+/// as `Message` and `Destination`, each cover several OpenWire type codes.
 macro_rules! structures {
     ([$($name:ident,)*] families [$($family:ident,)*]) => {
         /// Any OpenWire data structure: the content of a frame or of a polymorphic field.
@@ -148,7 +149,8 @@ macro_rules! structures {
                     $(|source| Self::$family(Box::new(Nested::sample_any(source))),)*
                 ];
                 match known[source.below(known.len())](source) {
-                    // Use a `KeepAliveInfo` instead if the chosen structure does not exist in this version.
+                    // Use a `KeepAliveInfo` instead if the chosen structure does not exist in this
+                    // version.
                     $(Self::$name(_) if !$name::is_in(source.version()) => {
                         Self::KeepAliveInfo(Box::default())
                     })*
@@ -224,7 +226,8 @@ structures! {
 }
 
 impl Structure {
-    /// Returns the id that correlates a command with its response, or `None` if this is not a command.
+    /// Returns the id that correlates a command with its response, or `None` if this is not a
+    /// command.
     #[must_use]
     pub fn command_id(&self) -> Option<i32> {
         self.command().map(|(id, _)| id)

@@ -1,4 +1,5 @@
-//! Implements OpenWire encoding for `Password`, the `corriere-core` type that is redacted in `Debug` output.
+//! Implements OpenWire encoding for `Password`, the `corriere-core` type that is redacted in
+//! `Debug` output.
 
 use std::sync::Arc;
 

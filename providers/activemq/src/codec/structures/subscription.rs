@@ -15,8 +15,8 @@ describe! {
         /// The prefetch size in messages. If it is 0, the consumer must request each message with a
         /// `MessagePull`.
         prefetch_size: i32,
-        /// The maximum number of topic messages that the broker keeps for a slow consumer, in addition to the
-        /// prefetched messages.
+        /// The maximum number of topic messages that the broker keeps for a slow consumer, in
+        /// addition to the prefetched messages.
         maximum_pending_message_limit: i32,
         /// Whether the broker dispatches to the consumer asynchronously.
         dispatch_async: bool,
@@ -32,7 +32,8 @@ describe! {
         exclusive: bool,
         /// Whether the consumer requests topic messages published before it subscribed.
         retroactive: bool,
-        /// The consumer's priority. The broker dispatches to consumers with a higher priority first.
+        /// The consumer's priority. The broker dispatches to consumers with a higher priority
+        /// first.
         priority: i8,
         /// The brokers that forwarded this command.
         broker_path: Option<Vec<BrokerId>>,
@@ -58,8 +59,8 @@ describe! {
         selector: Text,
         /// The name of the subscription.
         subscription_name: Text,
-        /// The destination that the subscriber specified. It may be a wildcard or composite that matches
-        /// several topics.
+        /// The destination that the subscriber specified. It may be a wildcard or composite that
+        /// matches several topics.
         subscribed_destination: Option<Destination>,
         /// Whether to skip messages published on the subscriber's connection.
         no_local: bool [11..],

@@ -1,5 +1,5 @@
-//! The OpenWire representation of Java exceptions. A class name received from a peer is treated as a plain
-//! string and is never used to instantiate a type.
+//! The OpenWire representation of Java exceptions. A class name received from a peer is treated as
+//! a plain string and is never used to instantiate a type.
 
 use std::sync::Arc;
 
@@ -42,8 +42,8 @@ describe! {
 
 macro_rules! java_exceptions {
     ($($(#[$meta:meta])* $name:ident = $class:literal,)*) => {
-        /// The Java exception classes that the acceptor sends. All OpenWire clients recognise these classes.
-        /// Jakarta Messaging clients map the `javax.jms` names to `jakarta.jms`.
+        /// The Java exception classes that the acceptor sends. All OpenWire clients recognise these
+        /// classes. Jakarta Messaging clients map the `javax.jms` names to `jakarta.jms`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum JavaException {
@@ -59,7 +59,8 @@ macro_rules! java_exceptions {
                 }
             }
 
-            /// Looks up an exception by its class name, in either the `javax` or the `jakarta` package.
+            /// Looks up an exception by its class name, in either the `javax` or the `jakarta`
+            /// package.
             #[must_use]
             pub fn of_class(class: &str) -> Option<Self> {
                 let old = class.strip_prefix("jakarta.").map(|rest| format!("javax.{rest}"));
@@ -77,7 +78,8 @@ java_exceptions! {
     Jms = "javax.jms.JMSException",
     /// Authentication or authorisation failed.
     Security = "java.lang.SecurityException",
-    /// Authentication or authorisation failed. Unlike `Security`, this class is a subclass of `JMSException`.
+    /// Authentication or authorisation failed. Unlike `Security`, this class is a subclass of
+    /// `JMSException`.
     JmsSecurity = "javax.jms.JMSSecurityException",
     /// The operation is not valid in the current state.
     IllegalState = "javax.jms.IllegalStateException",
@@ -112,8 +114,8 @@ impl Throwable {
         }
     }
 
-    /// Creates an `XAException`. The XA error code is appended to the exception message, because clients
-    /// parse it from there.
+    /// Creates an `XAException`. The XA error code is appended to the exception message, because
+    /// clients parse it from there.
     #[must_use]
     pub fn xa_error(code: i32, message: &str) -> Self {
         Self::new(
@@ -122,14 +124,15 @@ impl Throwable {
         )
     }
 
-    /// Returns the `JavaException` variant for this exception's class name, or `None` if the class is not
-    /// recognised.
+    /// Returns the `JavaException` variant for this exception's class name, or `None` if the class
+    /// is not recognised.
     #[must_use]
     pub fn exception(&self) -> Option<JavaException> {
         JavaException::of_class(&self.class)
     }
 
-    /// Parses the XA error code from the end of the exception message. Returns `None` if there is no code.
+    /// Parses the XA error code from the end of the exception message. Returns `None` if there is
+    /// no code.
     #[must_use]
     pub fn xa_error_code(&self) -> Option<i32> {
         self.message
@@ -214,7 +217,8 @@ fn read_one(reader: &mut Reader<'_>) -> Result<Throwable, DecodeError> {
     let message = Field::read(reader).map_err(|error: DecodeError| error.within("message"))?;
     let mut stack_trace = Vec::new();
     if reader.stack_traces() {
-        /// The smallest encoded size of a stack trace element: three null strings and a line number.
+        /// The smallest encoded size of a stack trace element: three null strings and a line
+        /// number.
         const MIN_ELEMENT_BYTES: usize = 7;
         for _ in 0..reader.short_length(MIN_ELEMENT_BYTES)? {
             let element = StackTraceElement::read_all(reader);

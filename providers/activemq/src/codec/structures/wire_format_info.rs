@@ -1,4 +1,5 @@
-//! Defines `WireFormatInfo`, the handshake frame that each peer sends first to negotiate the wire format.
+//! Defines `WireFormatInfo`, the handshake frame that each peer sends first to negotiate the wire
+//! format.
 
 use bytes::Bytes;
 
@@ -7,8 +8,8 @@ use crate::codec::loose::{Field, Reader, Writer, describe};
 use crate::codec::primitive::{PrimitiveLimits, PrimitiveMap};
 
 describe! {
-    /// The wire format settings that a peer proposes. This frame is sent before negotiation, so its encoding
-    /// is the same in all versions.
+    /// The wire format settings that a peer proposes. This frame is sent before negotiation, so its
+    /// encoding is the same in all versions.
     structure 1 WireFormatInfo {
         /// The magic bytes that identify OpenWire.
         magic: Magic,
@@ -20,8 +21,8 @@ describe! {
 }
 
 impl WireFormatInfo {
-    /// The maximum size of a `WireFormatInfo` frame in bytes. The same limit applies to the decoded size of
-    /// its properties.
+    /// The maximum size of a `WireFormatInfo` frame in bytes. The same limit applies to the decoded
+    /// size of its properties.
     pub const MAXIMUM_FRAME_SIZE: usize = 128 * 1024;
 
     const LIMITS: PrimitiveLimits = PrimitiveLimits {
@@ -46,8 +47,8 @@ impl WireFormatInfo {
     /// Decodes the properties.
     ///
     /// # Errors
-    /// Fails if the property map is malformed, contains nested values or has more than 64 entries. Also fails
-    /// if a name or value exceeds 512 bytes.
+    /// Fails if the property map is malformed, contains nested values or has more than 64 entries.
+    /// Also fails if a name or value exceeds 512 bytes.
     pub fn properties(&self) -> Result<PrimitiveMap, DecodeError> {
         let Some(bytes) = &self.marshalled_properties else {
             return Ok(PrimitiveMap::default());

@@ -1,8 +1,10 @@
-//! Decides which records of a partition may be delivered, and what to commit. This module performs no I/O.
+//! Decides which records of a partition may be delivered, and what to commit. This module performs
+//! no I/O.
 //!
-//! Kafka does not count deliveries, so a record that crashes the process is found by narrowing down. An owner
-//! delivers only below the *claim* that it has committed, and removes the claim when it releases the partition. A
-//! claim that the next owner finds therefore marks a crash, and bounds the *suspects*.
+//! Kafka does not count deliveries, so a record that crashes the process is found by narrowing
+//! down. An owner delivers only below the *claim* that it has committed, and removes the claim when
+//! it releases the partition. A claim that the next owner finds therefore marks a crash, and bounds
+//! the *suspects*.
 //!
 //! | Crashes before the suspects are settled | The next owner |
 //! | --- | --- |
@@ -10,8 +12,9 @@
 //! | 2 | Claims so few that at most 16 are running |
 //! | 3 | Delivers the suspects one at a time, and commits each attempt first |
 //!
-//! Only a committed attempt counts as a failure, so a crash costs the other records nothing. Each step
-//! leaves fewer suspects for the next, slower one, so a process that is killed for other reasons loses little time.
+//! Only a committed attempt counts as a failure, so a crash costs the other records nothing. Each
+//! step leaves fewer suspects for the next, slower one, so a process that is killed for other
+//! reasons loses little time.
 
 #[cfg(test)]
 mod tests;
@@ -35,22 +38,24 @@ pub(super) enum Admission {
     Skip,
     /// Offer it again after a settlement or a commit.
     Wait,
-    /// Call [`Ledger::begin_attempt`] when no other suspect is running in this process, and offer it again.
+    /// Call [`Ledger::begin_attempt`] when no other suspect is running in this process, and offer
+    /// it again.
     Isolate,
 }
 
 /// The progress of one owner in one partition.
 ///
-/// The owner [offers](Self::offer) the records in order, and [settles](Self::settle) them in any order. It commits one
-/// [checkpoint](Self::checkpoint) at a time, periodically and whenever the ledger [needs](Self::needs_commit) one, and
-/// reports each success to [`Self::on_commit`].
+/// The owner [offers](Self::offer) the records in order, and [settles](Self::settle) them in any
+/// order. It commits one [checkpoint](Self::checkpoint) at a time, periodically and whenever the
+/// ledger [needs](Self::needs_commit) one, and reports each success to [`Self::on_commit`].
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     /// The offset below which every record has been delivered or skipped.
     next: i64,
     /// The delivered offsets that are not settled, in ascending order.
     unsettled: VecDeque<i64>,
-    /// The number of bits that a commit may need to tell the `unsettled` offsets from the settled records between them.
+    /// The number of bits that a commit may need to tell the `unsettled` offsets from the settled
+    /// records between them.
     reserved_bits: usize,
     /// The ranges that earlier owners have settled, in ascending order.
     settled_ahead: VecDeque<Range<i64>>,
@@ -70,7 +75,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Continues from the previous owner's last commit. `log_end` is the end of the partition, if it is known.
+    /// Continues from the previous owner's last commit. `log_end` is the end of the partition, if
+    /// it is known.
     pub(super) fn take_over(previous: Checkpoint, log_end: Option<i64>) -> Self {
         let mut ledger = Self {
             next: previous.offset,
@@ -97,7 +103,8 @@ impl Ledger {
         ledger
     }
 
-    /// Takes an end of the partition that was read after the takeover. No earlier owner has seen the records behind it.
+    /// Takes an end of the partition that was read after the takeover. No earlier owner has seen
+    /// the records behind it.
     pub(super) fn on_log_end(&mut self, log_end: i64) {
         // This owner may have passed that end by now, and begun an attempt of the next record.
         let reached = log_end.max(self.next + 1);
@@ -119,7 +126,8 @@ impl Ledger {
         self.unsettled.len()
     }
 
-    /// Passes the offsets below `offset`, which have no records because of compaction, retention or transactions.
+    /// Passes the offsets below `offset`, which have no records because of compaction, retention or
+    /// transactions.
     pub(super) fn advance(&mut self, offset: i64) {
         self.next = self.next.max(offset);
         while self
@@ -131,8 +139,9 @@ impl Ledger {
         }
     }
 
-    /// Records the timestamp of a record before it is offered. Returns `true` if an earlier owner has settled another
-    /// record at its offset, as happens when a topic is restored or truncated. What those owners knew is then forgotten.
+    /// Records the timestamp of a record before it is offered. Returns `true` if an earlier owner
+    /// has settled another record at its offset, as happens when a topic is restored or truncated.
+    /// What those owners knew is then forgotten.
     pub(super) fn detect_replacement(&mut self, offset: i64, timestamp: u64) -> bool {
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
         let is_replaced = timestamp > self.latest_settled_timestamp
@@ -147,7 +156,8 @@ impl Ledger {
         is_replaced
     }
 
-    /// Returns the end of the range that an earlier owner has settled, if the next offset is in one.
+    /// Returns the end of the range that an earlier owner has settled, if the next offset is in
+    /// one.
     pub(super) fn settled_end(&self) -> Option<i64> {
         let range = self.settled_ahead.front()?;
         range.contains(&self.next).then_some(range.end)
@@ -223,11 +233,13 @@ impl Ledger {
         }
     }
 
-    /// Takes the records that wait for a retry of their own or of their key, with their failures. They have not crashed
-    /// this process, and must not keep the rest of the partition slow for as long as they wait.
+    /// Takes the records that wait for a retry of their own or of their key, with their failures.
+    /// They have not crashed this process, and must not keep the rest of the partition slow for as
+    /// long as they wait.
     pub(super) fn set_held(&mut self, held: &BTreeMap<i64, u32>) {
         self.held = held.len();
-        // A record that fails once in each process and then crashes it must still run out of attempts.
+        // A record that fails once in each process and then crashes it must still run out of
+        // attempts.
         for (offset, failures) in held.iter().filter(|(_, failures)| **failures > 0) {
             self.retries.entry(*offset).or_default().failures = *failures;
         }

@@ -1,5 +1,5 @@
-//! Each test has a wrong history, which the checker must reject with the brokers' limits applied, and a control that
-//! differs only in the fault, which it must accept.
+//! Each test has a wrong history, which the checker must reject with the brokers' limits applied,
+//! and a control that differs only in the fault, which it must accept.
 
 mod events;
 mod health;

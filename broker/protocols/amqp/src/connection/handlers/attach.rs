@@ -23,12 +23,13 @@ use crate::connection::state::Connection;
 use crate::connection::terminus::{self, Filters, SHARED_SUBSCRIPTIONS};
 use crate::error::{Condition, Error, Result};
 
-/// Maximum length of a link name. Clients often build the name from their container id and the address.
+/// Maximum length of a link name. Clients often build the name from their container id and the
+/// address.
 const MAX_NAME_BYTES: usize = 2_048;
 
 impl Connection {
-    /// Handles an `attach` frame. The response echoes the request, updated to describe the broker's end of
-    /// the link.
+    /// Handles an `attach` frame. The response echoes the request, updated to describe the broker's
+    /// end of the link.
     pub(in crate::connection) async fn on_attach(
         &mut self,
         channel: u16,
@@ -104,7 +105,8 @@ impl Connection {
                 let destination = self
                     .resolve(key, &mut target.address, target.dynamic, kind)
                     .await?;
-                // The response omits the requested properties, which selects the default `delete-on-close`.
+                // The response omits the requested properties, which selects the default
+                // `delete-on-close`.
                 target.dynamic_node_properties = None;
                 destination.map_or(Target::AnonymousRelay, Target::Destination)
             }
@@ -187,8 +189,8 @@ impl Connection {
         Ok(LinkRole::Consumer(subscription))
     }
 
-    /// Accepts a link that has no source, which clients use to delete a durable subscription. If the
-    /// subscription does not exist, the error is reported when the link is closed.
+    /// Accepts a link that has no source, which clients use to delete a durable subscription. If
+    /// the subscription does not exist, the error is reported when the link is closed.
     fn open_unsubscriber(&mut self, key: LinkKey, attach: &mut Attach) -> Result<LinkRole> {
         let capabilities = attach.desired_capabilities.as_ref();
         let is_shared = has_symbol(capabilities, "shared");
@@ -205,8 +207,9 @@ impl Connection {
         Ok(LinkRole::Unsubscriber)
     }
 
-    /// Returns the destination of a terminus (a link's source or target), or `None` if it has no address. For
-    /// a dynamic terminus, creates a temporary destination and stores its address in `address`.
+    /// Returns the destination of a terminus (a link's source or target), or `None` if it has no
+    /// address. For a dynamic terminus, creates a temporary destination and stores its address in
+    /// `address`.
     async fn resolve(
         &mut self,
         key: LinkKey,

@@ -9,8 +9,8 @@ use crate::connection::state::Connection;
 use crate::error::{Error, Result};
 
 impl Connection {
-    /// Finishes `operation` now if `receipt` is already complete, and otherwise stores it until the receipt
-    /// completes.
+    /// Finishes `operation` now if `receipt` is already complete, and otherwise stores it until the
+    /// receipt completes.
     pub(super) fn track(&mut self, operation: Operation, receipt: Receipt) -> Result<()> {
         self.track_with_cost(operation, receipt, Cost::default())
     }

@@ -53,8 +53,8 @@ impl Request {
 }
 
 impl Connection {
-    /// Handles a message that the client sent to the transaction coordinator to declare or discharge a
-    /// transaction.
+    /// Handles a message that the client sent to the transaction coordinator to declare or
+    /// discharge a transaction.
     pub(super) fn coordinate(&mut self, delivery: IncomingDelivery, message: &[u8]) -> Result<()> {
         let result = match Request::parse(message) {
             Ok(Request::Declare) => match self.transactions.declare(delivery.producer) {
@@ -160,8 +160,8 @@ impl Connection {
     }
 
     /// Undoes the outcomes of a rolled-back transaction. Deliveries that the client has settled are
-    /// redelivered. Unsettled deliveries stay with the client, which must choose their outcomes again (AMQP
-    /// 1.0, section 4.4.4.2).
+    /// redelivered. Unsettled deliveries stay with the client, which must choose their outcomes
+    /// again (AMQP 1.0, section 4.4.4.2).
     fn revert_outcomes(&mut self, transaction: Transaction) {
         for (delivery, _) in transaction.outcomes {
             let Some(
@@ -194,8 +194,8 @@ impl Connection {
         }
     }
 
-    /// Removes a delivery from its session's unsettled deliveries and returns the removed entry. Returns
-    /// `None` if the delivery is already settled or its link has been detached.
+    /// Removes a delivery from its session's unsettled deliveries and returns the removed entry.
+    /// Returns `None` if the delivery is already settled or its link has been detached.
     fn take_transacted(&mut self, delivery: Delivery) -> Option<Delivery> {
         self.consumers.get(&delivery.subscription)?;
         self.sessions

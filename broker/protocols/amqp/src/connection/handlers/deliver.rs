@@ -16,8 +16,8 @@ use crate::message;
 
 /// The amount of unwritten output at which no further messages are encoded.
 const MAX_DELIVERY_BACKLOG_BYTES: usize = 128 * 1024;
-/// Each session holds a copy of the message that it is writing. While these copies exceed this total size, the
-/// connection starts no further large message.
+/// Each session holds a copy of the message that it is writing. While these copies exceed this
+/// total size, the connection starts no further large message.
 const MAX_PARTLY_WRITTEN_BYTES: usize = 16 * 1024 * 1024;
 
 impl Connection {
@@ -109,7 +109,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Handles the deliveries and events that the provider has already queued, without waiting for more.
+    /// Handles the deliveries and events that the provider has already queued, without waiting for
+    /// more.
     pub(super) fn receive_inbound(&mut self) -> Result<()> {
         while let Ok(inbound) = self.inbound.try_recv() {
             self.handle_inbound(inbound)?;
@@ -117,8 +118,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Writes messages for each consumer in the `scheduled` queue in turn, until the queue is empty or the
-    /// output buffer is full.
+    /// Writes messages for each consumer in the `scheduled` queue in turn, until the queue is empty
+    /// or the output buffer is full.
     pub(in crate::connection) fn write_deliveries(&mut self, writer: &mut Writer) -> Result<()> {
         self.receive_inbound()?;
         while self.output.backlog() < MAX_DELIVERY_BACKLOG_BYTES
@@ -163,7 +164,8 @@ impl Connection {
                 session.blocked.insert(id);
                 break;
             }
-            // The memory check above covers one large message, so reschedule the consumer before another.
+            // The memory check above covers one large message, so reschedule the consumer before
+            // another.
             let needs_memory_check =
                 !session.is_writing() && consumer.is_next_large() && !take(&mut may_start_large);
             if needs_memory_check || self.output.backlog() >= MAX_DELIVERY_BACKLOG_BYTES {
@@ -199,7 +201,8 @@ impl Connection {
             }
         }
         if is_presettled {
-            // At-most-once delivery requires the broker to remove the messages before they reach the socket.
+            // At-most-once delivery requires the broker to remove the messages before they reach
+            // the socket.
             self.acks.flush(&self.upstream);
         }
         if let Some(number) = last_written {

@@ -14,14 +14,14 @@ use crate::error::{Condition, Error, Result};
 /// The way in which a link ends, which decides what happens to its unsettled messages.
 #[derive(Clone, Copy)]
 pub(in crate::connection) enum Ending {
-    /// The client has closed the link, and could have reported the messages that its application saw. The others
-    /// are requeued unchanged. The default outcome does not apply, because Qpid JMS sets it to `modified` but
-    /// leaves its prefetched messages unsettled.
+    /// The client has closed the link, and could have reported the messages that its application
+    /// saw. The others are requeued unchanged. The default outcome does not apply, because Qpid JMS
+    /// sets it to `modified` but leaves its prefetched messages unsettled.
     Clean,
     /// Either side has closed the link with an error. The messages are flagged as redelivered.
     Error,
-    /// The client has vanished. The oldest message also counts as a failed attempt, because it may have crashed
-    /// the client.
+    /// The client has vanished. The oldest message also counts as a failed attempt, because it may
+    /// have crashed the client.
     Lost,
 }
 
@@ -51,7 +51,8 @@ impl Connection {
         if matches!(role, LinkRole::Detached) {
             return Ok(());
         }
-        // A client that closes its link because of an error does not intend to discard its messages.
+        // A client that closes its link because of an error does not intend to discard its
+        // messages.
         let error = match unsubscribe.filter(|_| detach.closed && detach.error.is_none()) {
             Some(command) => Error::unless_fatal(self.unsubscribe(command, role).await)?.err(),
             None => None,
@@ -127,8 +128,8 @@ impl Connection {
 
     /// Closes a link and deletes the temporary destination that was created for it, if any.
     ///
-    /// A durable subscription is not deleted. If the link has one, this method returns an unsubscribe
-    /// command, which the caller can submit to delete it.
+    /// A durable subscription is not deleted. If the link has one, this method returns an
+    /// unsubscribe command, which the caller can submit to delete it.
     fn close_link(&mut self, link: Link, ending: Ending) -> Option<Command> {
         match link.role {
             LinkRole::Producer(id) => self.close_producer(id),
@@ -138,7 +139,8 @@ impl Connection {
         let Some(command @ Command::DeleteTemporary { .. }) = link.on_close else {
             return link.on_close;
         };
-        // If the node has other consumers, this command fails and the node is deleted with the connection.
+        // If the node has other consumers, this command fails and the node is deleted with the
+        // connection.
         self.upstream.submit_oneway(command);
         None
     }

@@ -1,7 +1,7 @@
 //! Handles the client's frames and the provider's deliveries and confirmations.
 //!
-//! An error that a handler returns to the event loop closes the connection. Errors that concern a single
-//! message or link are reported to the client by the handler.
+//! An error that a handler returns to the event loop closes the connection. Errors that concern a
+//! single message or link are reported to the client by the handler.
 
 mod attach;
 mod completion;

@@ -48,7 +48,8 @@ impl Connection {
         })
     }
 
-    /// Discards a transfer frame. If the frame is part of a transaction, marks the transaction rollback-only.
+    /// Discards a transfer frame. If the frame is part of a transaction, marks the transaction
+    /// rollback-only.
     fn discard_frame(&mut self, transfer: &Transfer, error: &Error) {
         if let Some(DeliveryState::TransactionalState(state)) = &transfer.state {
             self.transactions
@@ -56,13 +57,14 @@ impl Connection {
         }
     }
 
-    /// Processes one `transfer` frame of an incoming message. If this returns an error, the caller detaches
-    /// the link.
+    /// Processes one `transfer` frame of an incoming message. If this returns an error, the caller
+    /// detaches the link.
     fn receive_frame(&mut self, id: ProducerId, transfer: &Transfer, payload: &[u8]) -> Result<()> {
         let Some(producer) = self.producers.get_mut(&id) else {
             return Ok(());
         };
-        // The limit covers all links together, so that a client cannot multiply it by interleaving messages.
+        // The limit covers all links together, so that a client cannot multiply it by interleaving
+        // messages.
         if self.incomplete_bytes + payload.len() > self.max_message_bytes {
             let limit = self.max_message_bytes;
             return Err(Condition::MESSAGE_SIZE_EXCEEDED.error(format_args!(
@@ -102,7 +104,8 @@ impl Connection {
             return self.finish_incoming(delivery, Err(error));
         }
         let transaction = delivery.transaction.map(TransactionNumber::id);
-        // A timeout would lose the message, unless the outcome or the commit reports it to the client.
+        // A timeout would lose the message, unless the outcome or the commit reports it to the
+        // client.
         let timeout =
             (delivery.is_settled && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
         // Link credit slows the client, so even a pre-settled send does not count as asynchronous.
@@ -124,8 +127,8 @@ impl Connection {
         )
     }
 
-    /// Reports the result of a send as an `accepted` or `rejected` outcome. A pre-settled send cannot receive
-    /// an outcome, so its failure is reported by detaching the link.
+    /// Reports the result of a send as an `accepted` or `rejected` outcome. A pre-settled send
+    /// cannot receive an outcome, so its failure is reported by detaching the link.
     pub(super) fn finish_incoming(
         &mut self,
         delivery: IncomingDelivery,

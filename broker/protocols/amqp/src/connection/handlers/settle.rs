@@ -1,5 +1,5 @@
-//! Settles deliveries with the outcome that the client reports, such as `accepted` or `released` (AMQP 1.0,
-//! section 3.4).
+//! Settles deliveries with the outcome that the client reports, such as `accepted` or `released`
+//! (AMQP 1.0, section 3.4).
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,8 @@ impl Connection {
             Some(DeliveryState::Modified(outcome)) => (Some(Outcome::Modified(outcome)), None),
             Some(DeliveryState::Received(_) | DeliveryState::Declared(_)) | None => (None, None),
         };
-        // The broker settles the client's messages first, so the client's state of them is irrelevant.
+        // The broker settles the client's messages first, so the client's state of them is
+        // irrelevant.
         if role == Role::Sender || (outcome.is_none() && !settled) {
             return Ok(());
         }
@@ -90,7 +91,8 @@ impl Connection {
             }
             first = delivery.id.wrapping_add(1);
         }
-        // The rest of the outcome is applied first, so that a failing message still reaches its redelivery limit.
+        // The rest of the outcome is applied first, so that a failing message still reaches its
+        // redelivery limit.
         failed_links
             .into_values()
             .try_for_each(|(link, error)| self.fail_link(link, error.clone()))
@@ -129,8 +131,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Notifies the client that the outcome it sent for `delivery` has taken effect. Does nothing if the
-    /// client has already settled the delivery.
+    /// Notifies the client that the outcome it sent for `delivery` has taken effect. Does nothing
+    /// if the client has already settled the delivery.
     pub(super) fn confirm_outcome(&mut self, delivery: Delivery, outcome: Outcome) -> Result<()> {
         if delivery.is_settled || !self.consumers.contains_key(&delivery.subscription) {
             return Ok(());
@@ -149,8 +151,8 @@ impl Connection {
     }
 }
 
-/// Removes unused fields from an outcome and truncates its error text. This limits memory use, because one
-/// disposition can apply the outcome to many deliveries.
+/// Removes unused fields from an outcome and truncates its error text. This limits memory use,
+/// because one disposition can apply the outcome to many deliveries.
 fn remove_unused_fields(mut outcome: Outcome) -> Outcome {
     match &mut outcome {
         Outcome::Modified(modified) => modified.message_annotations = None,

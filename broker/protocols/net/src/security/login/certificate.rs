@@ -29,8 +29,8 @@ impl ClientCertificate {
     }
 }
 
-/// Takes the name from the subject's common name, or else from the first URI, DNS name or email address among
-/// the alternative names. The groups are the subject's organizational units.
+/// Takes the name from the subject's common name, or else from the first URI, DNS name or email
+/// address among the alternative names. The groups are the subject's organizational units.
 #[cfg(feature = "tls")]
 fn parse(der: &[u8]) -> Result<ExternalUser, AuthenticationError> {
     use std::time::{Duration, SystemTime};

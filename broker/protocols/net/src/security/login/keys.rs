@@ -14,7 +14,8 @@ use ureq::http::Uri;
 
 use super::{AuthenticationError, LoginSettingError, is_loopback};
 
-/// The age at which keys are fetched again, so that a key that the provider has withdrawn stops working.
+/// The age at which keys are fetched again, so that a key that the provider has withdrawn stops
+/// working.
 const MAX_KEY_AGE: Duration = Duration::from_secs(300);
 /// How long a login waits for that refresh before it uses the old keys.
 const REFRESH_WAIT: Duration = Duration::from_secs(1);
@@ -78,8 +79,9 @@ impl KeyCache {
         })
     }
 
-    /// Returns the keys that may have signed a token with this header. The result is empty only if a fetch that
-    /// began during this call found no such key, so the first token after a key rotation is accepted.
+    /// Returns the keys that may have signed a token with this header. The result is empty only if
+    /// a fetch that began during this call found no such key, so the first token after a key
+    /// rotation is accepted.
     pub(super) async fn candidates(
         self: &Arc<Self>,
         header: &Header,
@@ -105,8 +107,8 @@ impl KeyCache {
         Ok(keys)
     }
 
-    /// Fetches the keys if that is needed, and still is after the fetches of other logins. A fetch outlives a
-    /// cancelled call.
+    /// Fetches the keys if that is needed, and still is after the fetches of other logins. A fetch
+    /// outlives a cancelled call.
     async fn refresh_if(self: &Arc<Self>, is_needed: impl Fn(&State) -> bool) {
         if !is_needed(&self.state.lock()) {
             return;
@@ -203,8 +205,8 @@ impl State {
 }
 
 impl Key {
-    /// Returns `None` for an encryption key or an unsupported kind of key, which providers publish in the same
-    /// set.
+    /// Returns `None` for an encryption key or an unsupported kind of key, which providers publish
+    /// in the same set.
     fn parse(json: &Value) -> Option<Self> {
         if json["use"].as_str().is_some_and(|purpose| purpose != "sig") {
             return None;

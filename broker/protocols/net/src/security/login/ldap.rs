@@ -1,4 +1,5 @@
-//! Verifies passwords against an LDAP directory: searches for the user and their groups, then binds as the user.
+//! Verifies passwords against an LDAP directory: searches for the user and their groups, then binds
+//! as the user.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
@@ -26,8 +27,8 @@ const USER_PLACEHOLDER: &str = "{user}";
 const MAX_CONNECTIONS: usize = 8;
 /// The time limit of a login or a recheck, including the wait for a connection.
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// The results of a bind that say nothing about the password: `operationsError`, `busy`, `unavailable` and
-/// `other`. Servers report a locked or disabled account with various codes.
+/// The results of a bind that say nothing about the password: `operationsError`, `busy`,
+/// `unavailable` and `other`. Servers report a locked or disabled account with various codes.
 const SERVER_FAILURES: [u32; 4] = [1, 51, 52, 80];
 const UNAVAILABLE: AuthenticationError =
     AuthenticationError::Unavailable("the broker cannot query the LDAP directory; see its log");
@@ -35,10 +36,11 @@ const UNAVAILABLE: AuthenticationError =
 /// The settings of [`Ldap`].
 #[derive(Clone, Debug)]
 pub struct LdapOptions {
-    /// `ldaps://HOST[:PORT]`, or `ldap://HOST[:PORT]` with `StartTLS`. TLS is omitted only for an `ldap://` URL
-    /// with a loopback address and without `ca`.
+    /// `ldaps://HOST[:PORT]`, or `ldap://HOST[:PORT]` with `StartTLS`. TLS is omitted only for an
+    /// `ldap://` URL with a loopback address and without `ca`.
     pub url: String,
-    /// The distinguished name and the password with which the broker searches. `None` searches anonymously.
+    /// The distinguished name and the password with which the broker searches. `None` searches
+    /// anonymously.
     pub bind: Option<(String, Password)>,
     /// The subtree that contains the users.
     pub user_base: String,
@@ -46,9 +48,11 @@ pub struct LdapOptions {
     pub user_filter: String,
     /// The subtree that contains the groups. With `None`, users have no groups.
     pub group_base: Option<String>,
-    /// How long results are cached, and how often the users of open connections are looked up again.
+    /// How long results are cached, and how often the users of open connections are looked up
+    /// again.
     pub refresh_interval: Duration,
-    /// The PEM file with the CAs of the server's certificate. `None` selects the system's trust store.
+    /// The PEM file with the CAs of the server's certificate. `None` selects the system's trust
+    /// store.
     pub ca: Option<PathBuf>,
 }
 
@@ -61,7 +65,8 @@ struct Directory {
     options: LdapOptions,
     tls: Option<Arc<ClientConfig>>,
     connections: Semaphore,
-    /// Lets each IP address use one connection at a time, so that one machine cannot starve other clients.
+    /// Lets each IP address use one connection at a time, so that one machine cannot starve other
+    /// clients.
     sources: Throttle<IpAddr>,
     /// Lets rechecks use one connection at a time. Holds the time at which the last one failed.
     rechecks: tokio::sync::Mutex<Option<Instant>>,
@@ -69,9 +74,11 @@ struct Directory {
     logins: Mutex<HashMap<String, Cached<(Hash, Entry)>>>,
     /// The recent search results, by user name. Only users who have logged in are added.
     entries: Mutex<HashMap<String, Cached<Option<Entry>>>>,
-    /// The latest search result for each user, however old. The size of the directory limits their number.
+    /// The latest search result for each user, however old. The size of the directory limits their
+    /// number.
     last_known: Mutex<HashMap<String, Option<Entry>>>,
-    /// Whether a result in `last_known` has changed since the owners of schedules were last rechecked.
+    /// Whether a result in `last_known` has changed since the owners of schedules were last
+    /// rechecked.
     has_changed: AtomicBool,
     /// The users who own schedules. They are looked up even while they are not connected.
     schedule_owners: Mutex<BTreeSet<String>>,
@@ -92,7 +99,8 @@ struct Entry {
 }
 
 impl Ldap {
-    /// Checks the settings and reads the CA file. The directory is not contacted before the first login.
+    /// Checks the settings and reads the CA file. The directory is not contacted before the first
+    /// login.
     ///
     /// # Errors
     /// Fails if the URL or the filter is invalid, or if the CA file is unreadable or invalid.
@@ -133,8 +141,9 @@ impl Ldap {
         })))
     }
 
-    /// Verifies the password of the user `name`, which must be in lower case. The result `Unavailable` reveals
-    /// nothing about the password, so the caller need not count it as a failed login.
+    /// Verifies the password of the user `name`, which must be in lower case. The result
+    /// `Unavailable` reveals nothing about the password, so the caller need not count it as a
+    /// failed login.
     pub(in crate::security) async fn verify(
         &self,
         name: &str,
@@ -147,7 +156,8 @@ impl Ldap {
         }
         let entry = match self.0.cached(&self.0.logins, name) {
             Some((hash, entry)) if hash.matches(password) => entry,
-            // The password may have changed. But the comparison was a guess, even if the directory is down.
+            // The password may have changed. But the comparison was a guess, even if the directory
+            // is down.
             Some(_) => self
                 .0
                 .log_in(name, password, peer)
@@ -158,8 +168,9 @@ impl Ldap {
         self.user(name, &entry)
     }
 
-    /// Returns what the directory last said about the owner of a schedule, or `None` if it has not been asked yet. The
-    /// error means that the user was removed. From now on, [`Self::recheck_schedule_owners`] includes the user.
+    /// Returns what the directory last said about the owner of a schedule, or `None` if it has not
+    /// been asked yet. The error means that the user was removed. From now on,
+    /// [`Self::recheck_schedule_owners`] includes the user.
     pub(super) fn schedule_owner(
         &self,
         name: &str,
@@ -173,8 +184,8 @@ impl Ldap {
         )
     }
 
-    /// Looks up the owners of schedules, each at most once per refresh interval. Returns whether any user has changed
-    /// since the previous call. An outage of the directory changes nothing.
+    /// Looks up the owners of schedules, each at most once per refresh interval. Returns whether
+    /// any user has changed since the previous call. An outage of the directory changes nothing.
     pub(in crate::security) async fn recheck_schedule_owners(&self) -> bool {
         let owners = self.0.schedule_owners.lock().clone();
         for name in owners {
@@ -236,7 +247,8 @@ impl Directory {
         match &result {
             Ok(entry) => {
                 self.record(name, entry.as_ref());
-                // A client that this result disconnects must not return on the strength of an earlier login.
+                // A client that this result disconnects must not return on the strength of an
+                // earlier login.
                 self.logins.lock().remove(name);
             }
             Err(_) => *failed_at = Some(Instant::now()),
@@ -273,7 +285,8 @@ impl Directory {
         }
     }
 
-    /// Looks up a user on a new connection. Returns `None` if the user is unknown or `password` is wrong.
+    /// Looks up a user on a new connection. Returns `None` if the user is unknown or `password` is
+    /// wrong.
     async fn query(&self, name: &str, password: Option<&str>) -> Result<Option<Entry>, LdapError> {
         let _permit = self.connections.acquire().await;
         let mut settings = LdapConnSettings::new();
@@ -288,7 +301,8 @@ impl Directory {
             let _ = ldap.unbind().await;
             result
         };
-        // The connection ends when `ldap` is dropped. If it fails first, the pending request fails too.
+        // The connection ends when `ldap` is dropped. If it fails first, the pending request fails
+        // too.
         tokio::join!(requests, connection.drive()).0
     }
 
@@ -375,8 +389,8 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    /// Waits until the directory reports a different entry, and returns the error for the client. An outage of
-    /// the directory disconnects nobody.
+    /// Waits until the directory reports a different entry, and returns the error for the client.
+    /// An outage of the directory disconnects nobody.
     pub(super) async fn changed(&self) -> &'static str {
         loop {
             sleep(self.directory.options.refresh_interval).await;
@@ -408,8 +422,8 @@ fn user_filter(template: &str, name: &str) -> String {
     template.replace(USER_PLACEHOLDER, &ldap_escape(name))
 }
 
-/// Returns the filter for the groups of `user`, whose only attribute is `uid`. It covers `groupOfNames`,
-/// `groupOfUniqueNames`, `posixGroup` and the groups of Active Directory.
+/// Returns the filter for the groups of `user`, whose only attribute is `uid`. It covers
+/// `groupOfNames`, `groupOfUniqueNames`, `posixGroup` and the groups of Active Directory.
 fn group_filter(user: &SearchEntry) -> String {
     let dn = ldap_escape(user.dn.as_str());
     let uids = user.attrs.values().flatten();

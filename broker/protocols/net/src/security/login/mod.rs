@@ -1,9 +1,9 @@
 //! External login: client certificates, OIDC access tokens and LDAP.
 //!
-//! Each method yields an [`ExternalUser`]. Its name and its groups start with the method's prefix, as in
-//! `ldap:ada`. Local user names cannot contain a colon, so an external user never shares the subscriptions or
-//! duplicate ids of a local user, or of a user of another method. Likewise, an external group that happens to be
-//! called `admins` is only `ldap:admins`.
+//! Each method yields an [`ExternalUser`]. Its name and its groups start with the method's prefix,
+//! as in `ldap:ada`. Local user names cannot contain a colon, so an external user never shares the
+//! subscriptions or duplicate ids of a local user, or of a user of another method. Likewise, an
+//! external group that happens to be called `admins` is only `ldap:admins`.
 
 mod certificate;
 #[cfg(feature = "oidc")]
@@ -41,7 +41,8 @@ const MAX_NAME_BYTES: usize = 512;
 /// How often a wait for an expiry looks at the system clock, which can jump.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The login methods that a broker accepts in addition to its local users. By default, it accepts none.
+/// The login methods that a broker accepts in addition to its local users. By default, it accepts
+/// none.
 #[derive(Debug, Default)]
 pub struct ExternalLogin {
     /// Whether a client that gives no credentials logs in with its TLS certificate.
@@ -88,7 +89,8 @@ impl ExternalLogin {
             .any(|prefix| name.starts_with(prefix))
     }
 
-    /// Returns the principal under which the schedules of `user` run, or `None` if the user is known to be gone.
+    /// Returns the principal under which the schedules of `user` run, or `None` if the user is
+    /// known to be gone.
     pub(super) fn schedule_owner(&self, user: &str, rules: &Arc<Rules>) -> Option<Principal> {
         #[cfg(feature = "ldap")]
         if let Some(ldap) = &self.ldap
@@ -105,8 +107,8 @@ impl ExternalLogin {
         self.most_privileged(user, rules)
     }
 
-    /// Returns the principal that `user` would have as a member of every group of its method, or `None` if that
-    /// method is not enabled.
+    /// Returns the principal that `user` would have as a member of every group of its method, or
+    /// `None` if that method is not enabled.
     fn most_privileged(&self, user: &str, rules: &Arc<Rules>) -> Option<Principal> {
         let prefix = self
             .prefixes()
@@ -192,8 +194,8 @@ impl ExternalUser {
     }
 }
 
-/// Percent-encodes the bytes that are unsafe in a log or a header, and the `/` that separates the user from a
-/// client id. Different names stay different.
+/// Percent-encodes the bytes that are unsafe in a log or a header, and the `/` that separates the
+/// user from a client id. Different names stay different.
 fn escape(name: &str) -> String {
     let mut escaped = String::new();
     for byte in name.bytes() {
@@ -210,7 +212,8 @@ fn escape(name: &str) -> String {
 #[derive(Debug)]
 pub(crate) struct Login {
     pub(crate) principal: Principal,
-    /// The groups of an external user, which can differ from one login to the next. Empty for a local user.
+    /// The groups of an external user, which can differ from one login to the next. Empty for a
+    /// local user.
     pub(crate) external_groups: Vec<String>,
     /// `None` for a local user, whose login is ended by a reload of the users file.
     pub(crate) validity: Option<Validity>,
@@ -244,7 +247,8 @@ pub(crate) enum Validity {
 }
 
 impl Validity {
-    /// Waits until the login is no longer valid, and returns the reason. This method is cancel safe.
+    /// Waits until the login is no longer valid, and returns the reason. This method is cancel
+    /// safe.
     pub(crate) async fn lapsed(&self) -> &'static str {
         match self {
             Self::Until { time, reason } => {
@@ -253,7 +257,8 @@ impl Validity {
                 }
                 reason
             }
-            // The box keeps the state of a directory query out of the task of every other connection.
+            // The box keeps the state of a directory query out of the task of every other
+            // connection.
             #[cfg(feature = "ldap")]
             Self::Listed(listing) => Box::pin(listing.changed()).await,
         }

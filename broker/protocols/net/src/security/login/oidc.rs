@@ -19,7 +19,8 @@ const EXPIRED: &str = "the access token has expired";
 /// The settings of [`Oidc`].
 #[derive(Clone, Debug)]
 pub struct OidcOptions {
-    /// The provider's URL, exactly as in the `iss` claim. It must use HTTPS, except on a loopback address.
+    /// The provider's URL, exactly as in the `iss` claim. It must use HTTPS, except on a loopback
+    /// address.
     pub issuer: String,
     /// The value that the `aud` claim must contain.
     pub audience: String,
@@ -27,7 +28,8 @@ pub struct OidcOptions {
     pub user_claim: String,
     /// The claim with the groups. Dots select a nested claim, as in `realm_access.roles`.
     pub groups_claim: String,
-    /// The PEM file with the CAs of the provider's certificate. `None` selects the system's trust store.
+    /// The PEM file with the CAs of the provider's certificate. `None` selects the system's trust
+    /// store.
     pub ca: Option<PathBuf>,
 }
 
@@ -38,15 +40,16 @@ pub struct Oidc {
     keys: Arc<KeyCache>,
 }
 
-/// Returns whether a client presents a token. An HTTP `Bearer` header has the empty user name. Otherwise, the
-/// password must look like a JSON Web Token, whose first part encodes `{"`.
+/// Returns whether a client presents a token. An HTTP `Bearer` header has the empty user name.
+/// Otherwise, the password must look like a JSON Web Token, whose first part encodes `{"`.
 pub(in crate::security) fn is_token(user: Option<&str>, password: &str) -> bool {
     user == Some("")
         || (password.starts_with("ey") && password.len() > 40 && password.split('.').count() == 3)
 }
 
 impl Oidc {
-    /// Checks the settings and reads the CA file. The provider is not contacted before the first login.
+    /// Checks the settings and reads the CA file. The provider is not contacted before the first
+    /// login.
     ///
     /// # Errors
     /// Fails if the issuer is not a secure URL, or if the CA file is unreadable or invalid.
@@ -139,7 +142,8 @@ fn explain(error: &ErrorKind) -> AuthenticationError {
     }
 }
 
-/// Returns the claim `name`, or null. The name is a path only if no claim has it, because names are often URLs.
+/// Returns the claim `name`, or null. The name is a path only if no claim has it, because names are
+/// often URLs.
 fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
     claims
         .get(name)

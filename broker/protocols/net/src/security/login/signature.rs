@@ -14,7 +14,8 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Installs the provider, unless the application has its own, installed or selected by a Cargo feature.
+/// Installs the provider, unless the application has its own, installed or selected by a Cargo
+/// feature.
 pub(super) fn install() {
     if CryptoProvider::try_get_default().is_none() {
         // A failure means that another thread was first.

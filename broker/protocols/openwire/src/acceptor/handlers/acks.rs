@@ -15,9 +15,9 @@ const EMPTY_RANGE: (u64, u64) = (0, 0);
 impl Connection {
     /// Handles a `MessageAck`. The caller must call [`Connection::flush_acks`] after a run of acks.
     ///
-    /// After a reconnect, a client may acknowledge messages that were dispatched on its previous connection.
-    /// A non-transacted ack for such messages is ignored. A transacted ack marks the transaction
-    /// rollback-only, because the broker may redeliver the messages.
+    /// After a reconnect, a client may acknowledge messages that were dispatched on its previous
+    /// connection. A non-transacted ack for such messages is ignored. A transacted ack marks the
+    /// transaction rollback-only, because the broker may redeliver the messages.
     pub(crate) fn acknowledge(
         &mut self,
         ack: &wire::MessageAck,
@@ -108,10 +108,11 @@ impl Connection {
         }
     }
 
-    /// Submits the acks that have been merged. It must be called before any other command, and before the task waits.
+    /// Submits the acks that have been merged. It must be called before any other command, and
+    /// before the task waits.
     ///
-    /// ActiveMQ's clients acknowledge each message separately. Merging the adjacent acks of one read lets the broker
-    /// settle them, and refill the prefetch window, in one step.
+    /// ActiveMQ's clients acknowledge each message separately. Merging the adjacent acks of one
+    /// read lets the broker settle them, and refill the prefetch window, in one step.
     pub(crate) fn flush_acks(&mut self) {
         if let Some(ack) = self.merged_ack.take()
             && let Some(upstream) = &self.upstream
@@ -164,11 +165,13 @@ impl Connection {
         self.submit(command, PendingAction::Respond(responder))
     }
 
-    /// Returns whether `ack` applies to its entire message id range, regardless of its `message_count`.
+    /// Returns whether `ack` applies to its entire message id range, regardless of its
+    /// `message_count`.
     ///
     /// Like ActiveMQ, the acceptor ignores `message_count` in transactions and on non-durable topic
-    /// subscriptions. The count can be too low in those cases, because the client omits messages that its
-    /// listener failed to process. The count is also ignored for DELIVERED acks and for Corriere clients.
+    /// subscriptions. The count can be too low in those cases, because the client omits messages
+    /// that its listener failed to process. The count is also ignored for DELIVERED acks and for
+    /// Corriere clients.
     fn covers_whole_range(&self, ack: &wire::MessageAck, consumer: &Consumer) -> bool {
         let is_topic = consumer.destination.as_ref().is_some_and(is_topic);
         self.dialect.has_exact_acks()
@@ -177,11 +180,11 @@ impl Connection {
             || ack.ack_type == AckType::Delivered
     }
 
-    /// Marks a transaction rollback-only because it acknowledged a message that was not dispatched on this
-    /// connection. This happens when a failover client replays its acks after reconnecting.
+    /// Marks a transaction rollback-only because it acknowledged a message that was not dispatched
+    /// on this connection. This happens when a failover client replays its acks after reconnecting.
     ///
-    /// Corriere clients are exempt. They never replay acks, so an unknown ack from them is only a harmless
-    /// duplicate.
+    /// Corriere clients are exempt. They never replay acks, so an unknown ack from them is only a
+    /// harmless duplicate.
     fn fail_transaction_on_unknown_ack(
         &mut self,
         ack: &wire::MessageAck,
@@ -197,8 +200,8 @@ impl Connection {
         }
     }
 
-    /// Translates an ack into at most two provider commands. A redundant ack produces no commands. If
-    /// `covers_whole_range` is `true`, the ack's `message_count` is ignored.
+    /// Translates an ack into at most two provider commands. A redundant ack produces no commands.
+    /// If `covers_whole_range` is `true`, the ack's `message_count` is ignored.
     fn translate_ack(
         &self,
         ack: &wire::MessageAck,
@@ -209,7 +212,8 @@ impl Connection {
     ) -> [Option<Command>; 2] {
         let (first, last) = (ack.first_message_id.as_ref(), ack.last_message_id.as_ref());
         let [mut first_range, second_range] = match (ack.ack_type, first) {
-            // Older clients set only the last id on an expiry ack. Earlier messages have not expired.
+            // Older clients set only the last id on an expiry ack. Earlier messages have not
+            // expired.
             (AckType::Individual, _) | (AckType::Expired, None) => {
                 let number = last.and_then(|last| consumer.unacked.number_of(last));
                 [number.map(|number| (number, number)), None]
@@ -221,8 +225,8 @@ impl Connection {
                 consumer.unacked.ranges(first, last, count)
             }
         };
-        // A Corriere client has already advanced its epoch, so the provider must too, even for an empty
-        // range.
+        // A Corriere client has already advanced its epoch, so the provider must too, even for an
+        // empty range.
         let begins_epoch = self.dialect.has_broker_redelivery()
             && ack.ack_type == AckType::Redelivered
             && !consumer.is_browser;
@@ -231,8 +235,8 @@ impl Connection {
             (ack.ack_type, first_range, second_range)
             && consumer.unacked.is_rolled_back(last)
         {
-            // The poison ack counts the final delivery attempt. The previous attempt has not been counted
-            // yet, so count it here.
+            // The poison ack counts the final delivery attempt. The previous attempt has not been
+            // counted yet, so count it here.
             let earlier = Ack {
                 subscription,
                 first,
@@ -249,8 +253,9 @@ impl Connection {
         [first_range, second_range].map(command)
     }
 
-    /// Records an ack for the delivery numbers `first..=last` and returns the command to submit to the
-    /// provider. A browser's ack only grants credit, so the result is `None` if that ack covers no messages.
+    /// Records an ack for the delivery numbers `first..=last` and returns the command to submit to
+    /// the provider. A browser's ack only grants credit, so the result is `None` if that ack covers
+    /// no messages.
     fn ack_range(
         &self,
         ack: &wire::MessageAck,
@@ -305,9 +310,9 @@ impl Connection {
         }))
     }
 
-    /// Handles a message that cannot be encoded for this client by asking the provider to dead-letter it. If
-    /// the message is already in a DLQ, it stays there for another consumer. A browser or pull consumer
-    /// receives the next message instead.
+    /// Handles a message that cannot be encoded for this client by asking the provider to
+    /// dead-letter it. If the message is already in a DLQ, it stays there for another consumer. A
+    /// browser or pull consumer receives the next message instead.
     pub(crate) fn on_undeliverable(
         &mut self,
         subscription: SubscriptionId,

@@ -82,8 +82,9 @@ impl Connection {
                     "ActiveMQ network connectors",
                 )));
             }
-            // Ignored: irrelevant to a standalone broker, or unsafe to accept from a client. ActiveMQ's failover
-            // transport sends a `Response` when it reconnects during a commit or a rollback.
+            // Ignored: irrelevant to a standalone broker, or unsafe to accept from a client.
+            // ActiveMQ's failover transport sends a `Response` when it reconnects during a commit
+            // or a rollback.
             Structure::BrokerInfo(_)
             | Structure::BrokerSubscriptionInfo(_)
             | Structure::ConnectionControl(_)
@@ -112,7 +113,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Logs a rejected command. Warns only once per command type, because some clients retry indefinitely.
+    /// Logs a rejected command. Warns only once per command type, because some clients retry
+    /// indefinitely.
     pub(super) fn log_rejected_command(&mut self, command: &'static str, rejection: &Rejection) {
         let is_first = self.logged_rejections.insert(command);
         let (peer, client_id) = (self.peer, self.client_id());
@@ -126,7 +128,8 @@ impl Connection {
         }
     }
 
-    /// Handles `ConnectionInfo` by connecting to the provider. Closes any older connection with the same id.
+    /// Handles `ConnectionInfo` by connecting to the provider. Closes any older connection with the
+    /// same id.
     async fn connect(
         &mut self,
         info: ConnectionInfo,
@@ -195,8 +198,9 @@ impl Connection {
             .map_err(CloseReason::Rejected)
     }
 
-    /// Checks that a session, producer or other object in a client command belongs to this connection.
-    /// `connection_id` is the object's owner, and `object` describes the object in the error message.
+    /// Checks that a session, producer or other object in a client command belongs to this
+    /// connection. `connection_id` is the object's owner, and `object` describes the object in the
+    /// error message.
     pub(crate) fn check_owner(&self, connection_id: &str, object: &str) -> Result<(), Rejection> {
         self.provider()?;
         match &self.upstream {

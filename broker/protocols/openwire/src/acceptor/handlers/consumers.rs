@@ -40,7 +40,8 @@ impl Connection {
         result
     }
 
-    /// Logs a rejected consumer. Warns only once per connection, because some clients retry indefinitely.
+    /// Logs a rejected consumer. Warns only once per connection, because some clients retry
+    /// indefinitely.
     pub(crate) fn log_rejected_consumer(
         &mut self,
         consumer: &wire::ConsumerId,
@@ -97,12 +98,14 @@ impl Connection {
         if id.session_id == DEFAULT_SESSION
             && let Some(interest) = AdvisoryInterest::from_destination(destination)
         {
-            // This consumer is as old as the connection, so it would have been suspended with the others.
+            // This consumer is as old as the connection, so it would have been suspended with the
+            // others.
             if info.prefetch_size > 0 {
                 self.resume_timer.cancel();
             }
             let consumer = info.consumer_id;
-            // Another `WatchEvents` would repeat the existing destinations to the other advisory consumers.
+            // Another `WatchEvents` would repeat the existing destinations to the other advisory
+            // consumers.
             let is_watching = self.deliveries.lock().advisory_consumers.is_watching();
             if is_watching {
                 self.on_watch_started(&consumer, interest, responder, Ok(()));
@@ -250,8 +253,8 @@ impl Connection {
             );
         }
         let is_watching = outcome.is_ok();
-        // Clients subscribe to advisories automatically, so do not fail them just because the provider has no
-        // temporary destinations.
+        // Clients subscribe to advisories automatically, so do not fail them just because the
+        // provider has no temporary destinations.
         match outcome {
             Err(ProviderError::Unsupported(_)) => self.respond_ok(responder),
             outcome => self.respond(responder, outcome),
@@ -259,13 +262,14 @@ impl Connection {
         let mut state = self.deliveries.lock();
         let existing = state.advisory_consumers.add(consumer, interest);
         if is_watching {
-            // Hold the lock so that newer advisories cannot overtake those for existing destinations.
+            // Hold the lock so that newer advisories cannot overtake those for existing
+            // destinations.
             self.deliveries.send_advisories(existing);
         }
     }
 
-    /// Handles a `MessagePull` from a zero-prefetch consumer. Corriere clients repurpose the `timeout` field:
-    /// it holds the number of messages requested, or -1 for a drain request.
+    /// Handles a `MessagePull` from a zero-prefetch consumer. Corriere clients repurpose the
+    /// `timeout` field: it holds the number of messages requested, or -1 for a drain request.
     pub(crate) fn pull(
         &mut self,
         pull: &wire::MessagePull,
@@ -320,9 +324,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Forwards the credit grants and drain requests that a Corriere client has queued for `subscription` to
-    /// the provider. Large grants are split into batches. When a drain has completed, sends the client an
-    /// empty `MessageDispatch`.
+    /// Forwards the credit grants and drain requests that a Corriere client has queued for
+    /// `subscription` to the provider. Large grants are split into batches. When a drain has
+    /// completed, sends the client an empty `MessageDispatch`.
     pub(crate) fn forward_credit(&mut self, subscription: SubscriptionId) {
         let Ok(provider) = self.provider() else {
             return;
@@ -344,8 +348,8 @@ impl Connection {
         }
     }
 
-    /// Handles the timeout of a `MessagePull`. Asks the provider to drain the subscription, which revokes the
-    /// credit granted for that pull.
+    /// Handles the timeout of a `MessagePull`. Asks the provider to drain the subscription, which
+    /// revokes the credit granted for that pull.
     pub(crate) fn on_pull_timeout(&mut self, subscription: SubscriptionId) {
         let mut state = self.deliveries.lock();
         let is_waiting = state
@@ -362,8 +366,8 @@ impl Connection {
         }
     }
 
-    /// Called when the provider has finished draining a zero-prefetch consumer, which means that it has used
-    /// or revoked all of the consumer's credit.
+    /// Called when the provider has finished draining a zero-prefetch consumer, which means that it
+    /// has used or revoked all of the consumer's credit.
     pub(crate) fn on_drained(&mut self, subscription: SubscriptionId) {
         let mut state = self.deliveries.lock();
         let Some(consumer) = state.consumers.get_mut(&subscription) else {
@@ -381,10 +385,10 @@ impl Connection {
 
     /// Closes a consumer.
     ///
-    /// `last` is the broker sequence id of the last message that reached the application. Unacknowledged
-    /// messages up to `last` are marked as delivered. A Corriere client can still acknowledge these messages
-    /// after closing the consumer. Messages after `last` were only prefetched, so they are requeued with
-    /// their delivery count unchanged.
+    /// `last` is the broker sequence id of the last message that reached the application.
+    /// Unacknowledged messages up to `last` are marked as delivered. A Corriere client can still
+    /// acknowledge these messages after closing the consumer. Messages after `last` were only
+    /// prefetched, so they are requeued with their delivery count unchanged.
     pub(crate) fn close_consumer(
         &mut self,
         id: &wire::ConsumerId,
@@ -468,11 +472,11 @@ impl Connection {
     }
 }
 
-/// Decodes the credit that a Corriere client sends in the `timeout` field of a `MessagePull`. Returns `None`
-/// for a drain request.
+/// Decodes the credit that a Corriere client sends in the `timeout` field of a `MessagePull`.
+/// Returns `None` for a drain request.
 ///
-/// The credit is not capped at the maximum prefetch. A cap would leave the client waiting forever for the
-/// rest of the messages it requested.
+/// The credit is not capped at the maximum prefetch. A cap would leave the client waiting forever
+/// for the rest of the messages it requested.
 fn pull_credit(timeout: i64) -> Option<u32> {
     let credit = u64::try_from(timeout).ok()?;
     Some(u32::try_from(credit).unwrap_or(u32::MAX).max(1))
@@ -498,11 +502,11 @@ fn check_supported(info: &wire::ConsumerInfo) -> Result<(), Rejection> {
         .map_or(Ok(()), |(_, name)| Err(Rejection::unsupported(name)))
 }
 
-/// Returns the broker-side redelivery policy for third-party clients. Redeliveries are unlimited, because
-/// these clients enforce the limit themselves.
+/// Returns the broker-side redelivery policy for third-party clients. Redeliveries are unlimited,
+/// because these clients enforce the limit themselves.
 ///
-/// The policy has a one-second delay to prevent a busy loop. When a client sends a poison ack for a message
-/// that is already in a DLQ, the broker requeues the message and dispatches it again.
+/// The policy has a one-second delay to prevent a busy loop. When a client sends a poison ack for a
+/// message that is already in a DLQ, the broker requeues the message and dispatches it again.
 fn client_side_redelivery() -> RedeliveryOverrides {
     let delay = Duration::from_secs(1);
     RedeliveryOverrides::default()

@@ -7,11 +7,13 @@ use corriere_core::provider::{Capability, Command, ListedSubscription, SHARED_CL
 
 use super::{Connection, PendingAction, Rejection, Responder};
 
-/// The number of subscriptions in one `BrokerSubscriptionInfo`. An OpenWire array holds at most 32,767 elements.
+/// The number of subscriptions in one `BrokerSubscriptionInfo`. An OpenWire array holds at most
+/// 32,767 elements.
 const SUBSCRIPTIONS_PER_COMMAND: usize = 1_000;
 
 impl Connection {
-    /// Sends a list of subscriptions in at least one command, so that the client can tell that it is empty.
+    /// Sends a list of subscriptions in at least one command, so that the client can tell that it
+    /// is empty.
     pub(crate) fn send_subscriptions(&self, subscriptions: &[ListedSubscription]) {
         let mut infos = subscriptions.iter().map(|subscription| wire::ConsumerInfo {
             client_id: subscription.client_id.clone(),
@@ -33,8 +35,8 @@ impl Connection {
         }
     }
 
-    /// Checks that the provider supports durable subscriptions. `name` is the subscription name for the error
-    /// message.
+    /// Checks that the provider supports durable subscriptions. `name` is the subscription name for
+    /// the error message.
     pub(crate) fn check_durable(&self, name: &str) -> Result<(), Rejection> {
         if self
             .provider()?

@@ -1,5 +1,5 @@
-//! Handlers that translate OpenWire commands to provider commands. The `commands` module routes each command
-//! to its handler.
+//! Handlers that translate OpenWire commands to provider commands. The `commands` module routes
+//! each command to its handler.
 
 mod acks;
 mod commands;

@@ -10,10 +10,12 @@ use crate::acceptor::consumer_info::prefetch;
 use crate::acceptor::deliveries::SlowConsumer;
 
 impl Connection {
-    /// Handles a `ConsumerControl` command with which a third-party client changes a consumer's prefetch.
+    /// Handles a `ConsumerControl` command with which a third-party client changes a consumer's
+    /// prefetch.
     ///
-    /// After a failover, a client may open a consumer with zero prefetch and raise the prefetch later. In
-    /// that case, the acceptor closes the pull consumer and reopens it with the new prefetch.
+    /// After a failover, a client may open a consumer with zero prefetch and raise the prefetch
+    /// later. In that case, the acceptor closes the pull consumer and reopens it with the new
+    /// prefetch.
     pub(crate) fn handle_consumer_control(
         &mut self,
         control: &wire::ConsumerControl,
@@ -82,8 +84,8 @@ impl Connection {
         }
     }
 
-    /// Handles a `ConsumerInfo` without a destination, which a Corriere client sends to change the prefetch.
-    /// `subscription` is `None` if the consumer has been closed meanwhile.
+    /// Handles a `ConsumerInfo` without a destination, which a Corriere client sends to change the
+    /// prefetch. `subscription` is `None` if the consumer has been closed meanwhile.
     pub(crate) fn set_prefetch(
         &mut self,
         subscription: Option<SubscriptionId>,
@@ -126,5 +128,6 @@ impl Connection {
     }
 }
 
-/// The `RemoveInfo.lastDeliveredSequenceId` value that means that no message reached the application.
+/// The `RemoveInfo.lastDeliveredSequenceId` value that means that no message reached the
+/// application.
 const NONE_DELIVERED: i64 = -1;

@@ -15,11 +15,13 @@ use crate::acceptor::cpp_values::{self, Direction};
 use crate::acceptor::inflating::InflatingSend;
 use crate::acceptor::lost_sends::SendInfo;
 
-/// The per-message overhead that ActiveMQ clients add when they calculate a message's size for flow control.
+/// The per-message overhead that ActiveMQ clients add when they calculate a message's size for flow
+/// control.
 const MESSAGE_OVERHEAD_BYTES: usize = 1_024;
 
 impl Connection {
-    /// Submits a message to the provider, or stores it in `inflating` if its body needs more memory.
+    /// Submits a message to the provider, or stores it in `inflating` if its body needs more
+    /// memory.
     pub(crate) fn send(
         &mut self,
         message: Box<wire::Message>,
@@ -49,8 +51,8 @@ impl Connection {
         self.finish_send(&message, inflated, responder)
     }
 
-    /// Inflates the next part of a body, for which the driver has reserved memory. Submits the message after the
-    /// last part.
+    /// Inflates the next part of a body, for which the driver has reserved memory. Submits the
+    /// message after the last part.
     pub(crate) fn continue_inflating(&mut self, mut send: Box<InflatingSend>) {
         let step_bytes = send.step_bytes();
         let inflated = send.inflater.step(step_bytes);
@@ -72,8 +74,8 @@ impl Connection {
         }
     }
 
-    /// Submits a message, with the `inflated` body if there is one. If a transacted send fails, the transaction is
-    /// marked rollback-only.
+    /// Submits a message, with the `inflated` body if there is one. If a transacted send fails, the
+    /// transaction is marked rollback-only.
     fn finish_send(
         &mut self,
         message: &wire::Message,
@@ -139,7 +141,8 @@ impl Connection {
                 PendingAction::SentWithoutBlocking(send_info.destination),
             )
         } else {
-            // A timeout would lose the message, unless the response or the commit reports it to the sender.
+            // A timeout would lose the message, unless the response or the commit reports it to the
+            // sender.
             let timeout = (!responder.is_required && transaction.is_none())
                 .then_some(SendMessage::NO_TIMEOUT);
             (
@@ -153,7 +156,8 @@ impl Connection {
         };
         let cost = Cost {
             bytes: message.size(),
-            // A Corriere client has a window for each producer, and their sum may exceed the lower limit.
+            // A Corriere client has a window for each producer, and their sum may exceed the lower
+            // limit.
             is_async_send: !responder.is_required && !self.dialect.limits_async_sends(),
             has_no_timeout: timeout == Some(SendMessage::NO_TIMEOUT),
         };
@@ -190,7 +194,8 @@ impl Connection {
             }
             plain.to_core(self.conversion_limits())?
         };
-        // A large byte array is a slice that keeps its whole source alive, but only the slice is charged.
+        // A large byte array is a slice that keeps its whole source alive, but only the slice is
+        // charged.
         let size = decoded.size();
         if source_bytes > 2 * size + SMALL_FRAME_BYTES {
             return Err(Rejection::new(
@@ -225,9 +230,9 @@ impl Connection {
         );
     }
 
-    /// Builds the `ProducerAck` for an asynchronous send. Returns `None` if the producer has no flow control
-    /// window. A rejected message also needs a `ProducerAck`, because the producer would otherwise never
-    /// regain that part of its window.
+    /// Builds the `ProducerAck` for an asynchronous send. Returns `None` if the producer has no
+    /// flow control window. A rejected message also needs a `ProducerAck`, because the producer
+    /// would otherwise never regain that part of its window.
     fn producer_ack(
         &self,
         message: &wire::Message,

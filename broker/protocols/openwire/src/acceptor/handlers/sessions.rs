@@ -114,8 +114,8 @@ impl Connection {
         )
     }
 
-    /// Closes a session with its producers and consumers. `last` is the broker sequence id of the last
-    /// message that the session delivered to the application.
+    /// Closes a session with its producers and consumers. `last` is the broker sequence id of the
+    /// last message that the session delivered to the application.
     pub(crate) fn close_session(
         &mut self,
         id: &wire::SessionId,
@@ -149,9 +149,9 @@ impl Connection {
         )
     }
 
-    /// Handles a client's request to close the connection. All further commands except `ShutdownInfo` are
-    /// rejected. As in ActiveMQ, the close is deferred until any sends blocked by flow control have
-    /// completed.
+    /// Handles a client's request to close the connection. All further commands except
+    /// `ShutdownInfo` are rejected. As in ActiveMQ, the close is deferred until any sends blocked
+    /// by flow control have completed.
     ///
     /// `last` is the broker sequence id of the last message that reached the application.
     pub(crate) fn close_connection(
@@ -169,8 +169,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Closes the connection's consumers, sessions and transactions, and rejects further commands. `last` is
-    /// the broker sequence id of the last message that reached the application.
+    /// Closes the connection's consumers, sessions and transactions, and rejects further commands.
+    /// `last` is the broker sequence id of the last message that reached the application.
     pub(crate) fn close_all(&mut self, last: i64) -> Result<(), Rejection> {
         let consumers: Vec<_> = self
             .consumers
@@ -197,8 +197,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Closes the provider connection if the client has a close request pending. Called once no sends or
-    /// commits are outstanding.
+    /// Closes the provider connection if the client has a close request pending. Called once no
+    /// sends or commits are outstanding.
     pub(crate) fn finish_closing(&mut self) {
         let Some(upstream) = &self.upstream else {
             return;
@@ -209,10 +209,11 @@ impl Connection {
         }
     }
 
-    /// Closes the consumers of a closing session and returns the number of messages that will be requeued.
+    /// Closes the consumers of a closing session and returns the number of messages that will be
+    /// requeued.
     ///
-    /// `last` is the broker sequence id of the last message that reached the application. It is ignored for
-    /// Corriere clients, because they have already reported each such message.
+    /// `last` is the broker sequence id of the last message that reached the application. It is
+    /// ignored for Corriere clients, because they have already reported each such message.
     fn close_consumers(
         &mut self,
         consumers: &[SubscriptionId],
@@ -229,9 +230,11 @@ impl Connection {
                 let unacked = &consumer.unacked;
                 let delivered = match last {
                     LAST_DELIVERED_UNKNOWN => unacked.oldest(),
-                    // As in ActiveMQ, all of a durable subscriber's messages up to `last` count as delivered.
+                    // As in ActiveMQ, all of a durable subscriber's messages up to `last` count as
+                    // delivered.
                     last if consumer.is_durable => unacked.up_to(last),
-                    // `last` applies only to the consumer that received the message with that sequence id.
+                    // `last` applies only to the consumer that received the message with that
+                    // sequence id.
                     last => unacked.find_by_sequence(last),
                 };
                 let last_delivered = delivered.unwrap_or(0).max(unacked.last_delivered());

@@ -1,5 +1,5 @@
-//! Handles `DestinationInfo` commands, which create and delete temporary destinations. Other destinations
-//! need no such command, because they are created on first use.
+//! Handles `DestinationInfo` commands, which create and delete temporary destinations. Other
+//! destinations need no such command, because they are created on first use.
 
 use corriere_activemq::structures::{self as wire, DestinationOperation, JavaException};
 use corriere_core::provider::Command;

@@ -1,4 +1,5 @@
-//! Handles local and XA transactions. A commit fails if a failover may have lost any of the transaction's acks.
+//! Handles local and XA transactions. A commit fails if a failover may have lost any of the
+//! transaction's acks.
 
 use corriere_activemq::structures::{self as wire, TransactionOperation};
 use corriere_core::TransactionId;
@@ -97,8 +98,9 @@ impl Connection {
         }
     }
 
-    /// After a failover, ActiveMQ's client replays a transaction's begin and sends, but not its acks. A transaction that
-    /// may have been replayed therefore commits only if it has an ack from every consumer that could have taken part.
+    /// After a failover, ActiveMQ's client replays a transaction's begin and sends, but not its
+    /// acks. A transaction that may have been replayed therefore commits only if it has an ack from
+    /// every consumer that could have taken part.
     fn check_no_ack_is_lost(&self, transaction: &TransactionId) -> Result<(), &'static str> {
         let Some(work) = self.transactions.replayed_work(transaction) else {
             return Ok(());
@@ -118,8 +120,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Forwards an XA request to the provider. The branch's acks are settled later, on `BranchCompleted`,
-    /// because the transaction manager may commit or roll back through another connection.
+    /// Forwards an XA request to the provider. The branch's acks are settled later, on
+    /// `BranchCompleted`, because the transaction manager may commit or roll back through another
+    /// connection.
     fn handle_xa(
         &mut self,
         operation: TransactionOperation,
@@ -232,8 +235,8 @@ impl Connection {
         }
     }
 
-    /// Marks a transaction rollback-only. Called when the acceptor itself rejects a transacted command,
-    /// because the provider never sees that failure and would allow the commit.
+    /// Marks a transaction rollback-only. Called when the acceptor itself rejects a transacted
+    /// command, because the provider never sees that failure and would allow the commit.
     pub(crate) fn mark_rollback_only(
         &self,
         id: Option<&wire::TransactionId>,
@@ -262,8 +265,8 @@ impl Connection {
         self.respond(responder, outcome);
     }
 
-    /// Makes a transaction's acks final if it committed. Otherwise, marks the deliveries as unacknowledged
-    /// again.
+    /// Makes a transaction's acks final if it committed. Otherwise, marks the deliveries as
+    /// unacknowledged again.
     pub(crate) fn finish_transaction(&mut self, transaction: &TransactionId, is_committed: bool) {
         let ranges = self.transactions.remove(transaction);
         let mut state = self.deliveries.lock();

@@ -2,7 +2,8 @@
 //!
 //! # Layout
 //!
-//! Each datagram contains one size-prefixed OpenWire frame. The frame's command id serves as the sequence number of the datagram. All numbers are big-endian.
+//! Each datagram contains one size-prefixed OpenWire frame. The frame's command id serves as the
+//! sequence number of the datagram. All numbers are big-endian.
 //!
 //! | Bytes | Content |
 //! | --- | --- |
@@ -20,14 +21,20 @@
 //!
 //! # Protocol
 //!
-//! Each side numbers its datagrams from 1. A frame that does not fit in one datagram is split into *fragments*, each with its own sequence number. A receiver that notices a gap in the numbers sends a *replay request* for the missing datagrams.
+//! Each side numbers its datagrams from 1. A frame that does not fit in one datagram is split into
+//! *fragments*, each with its own sequence number. A receiver that notices a gap in the numbers
+//! sends a *replay request* for the missing datagrams.
 //!
-//! The transport has no acknowledgements, so the broker provokes a replay request with a [`probe`]. The client's answer names the next datagram that it expects. The answer also repeats the probe's secret number, the *cookie*, which proves that the client received the probe.
+//! The transport has no acknowledgements, so the broker provokes a replay request with a [`probe`].
+//! The client's answer names the next datagram that it expects. The answer also repeats the probe's
+//! secret number, the *cookie*, which proves that the client received the probe.
 //!
 //! # Invariants
 //!
-//! - Sequence numbers and cookies never overlap, so the answer to a probe cannot be confused with a request for lost datagrams.
-//! - [`parse`] rejects probes and [`RESET`]. Otherwise, a forged datagram could make two brokers answer each other forever.
+//! - Sequence numbers and cookies never overlap, so the answer to a probe cannot be confused with a
+//!   request for lost datagrams.
+//! - [`parse`] rejects probes and [`RESET`]. Otherwise, a forged datagram could make two brokers
+//!   answer each other forever.
 //! - The input is untrusted, so every read checks its bounds.
 //! - The broker must not send a datagram that is longer than [`DATAGRAM_BYTES`].
 
@@ -50,7 +57,8 @@ pub(super) const FIRST_COOKIE: u32 = 1 << 30;
 
 /// A frame of an unknown type, which makes the client close its connection.
 ///
-/// The transport has no command for closing a connection. However, when the Java client cannot decode a datagram, it fails its connection and all of its waiting requests.
+/// The transport has no command for closing a connection. However, when the Java client cannot
+/// decode a datagram, it fails its connection and all of its waiting requests.
 pub(super) const RESET: [u8; 5] = [0, 0, 0, 1, 0xff];
 
 /// What a datagram from a client contains.
@@ -60,20 +68,24 @@ pub(super) enum Content<'a> {
     Command(u8),
     /// A part of a frame that is too large for one datagram.
     Fragment { data: &'a [u8], is_last: bool },
-    /// A request to send the datagrams `first..=last` again. If `last` is the cookie, the request is the answer to a probe.
+    /// A request to send the datagrams `first..=last` again. If `last` is the cookie, the request
+    /// is the answer to a probe.
     Replay { first: u32, last: u32 },
 }
 
-/// Returns the sequence number and the content of a client's datagram, or `None` if it is malformed.
+/// Returns the sequence number and the content of a client's datagram, or `None` if it is
+/// malformed.
 pub(super) fn parse(datagram: &[u8]) -> Option<(u32, Content<'_>)> {
-    // These checks also reject the broker's own control datagrams: a reset is too short, a replay request has the id 0, and the id of a probe is above `FIRST_COOKIE`.
+    // These checks also reject the broker's own control datagrams: a reset is too short, a replay
+    // request has the id 0, and the id of a probe is above `FIRST_COOKIE`.
     let id = number_at(datagram, 5)?;
     if id == 0 || id >= FIRST_COOKIE {
         return None;
     }
 
     let content = match *datagram.get(4)? {
-        // The Java client writes a wrong size prefix on fragments, so the length field of the data is checked instead.
+        // The Java client writes a wrong size prefix on fragments, so the length field of the data
+        // is checked instead.
         data_type @ (FRAGMENT | LAST_FRAGMENT) => {
             let data = datagram.get(FRAGMENT_HEADER_BYTES..)?;
             if number_at(datagram, 10)? as usize != data.len() {
@@ -108,7 +120,8 @@ pub(super) fn frame_bytes(bytes: &[u8]) -> Option<usize> {
 
 /// Returns whether `data` looks like the start of a fragmented message whose command id is `id`.
 pub(super) fn starts_message(data: &[u8], id: u32) -> bool {
-    // The types 23 to 29 are `ActiveMQMessage` and its subtypes. A frame is fragmented if it declares more bytes than `data` contains.
+    // The types 23 to 29 are `ActiveMQMessage` and its subtypes. A frame is fragmented if it
+    // declares more bytes than `data` contains.
     matches!(data.get(4), Some(23..=29))
         && number_at(data, 5) == Some(id)
         && frame_bytes(data) > Some(data.len())
@@ -129,14 +142,17 @@ pub(super) fn cookie(hash: u64) -> u32 {
 
 /// Builds a probe, which is a command whose id is far ahead of every real sequence number.
 ///
-/// The client never executes the command, because it believes that earlier datagrams are missing. Instead, the client requests a replay of everything from the next datagram that it expects up to `cookie`.
+/// The client never executes the command, because it believes that earlier datagrams are missing.
+/// Instead, the client requests a replay of everything from the next datagram that it expects up to
+/// `cookie`.
 pub(super) fn probe(cookie: u32) -> Vec<u8> {
     frame(FLUSH, cookie + 1, &[&[0]])
 }
 
 /// Builds a replay request for the datagrams `first..=last`.
 ///
-/// A request from the broker to the client does not use up a sequence number, so its command id is 0.
+/// A request from the broker to the client does not use up a sequence number, so its command id
+/// is 0.
 pub(super) fn replay(first: u32, last: u32) -> Vec<u8> {
     frame(
         REPLAY,
@@ -157,7 +173,8 @@ pub(super) fn fragment(id: u32, data: &[u8], is_last: bool) -> Vec<u8> {
 
 /// Builds a client's answer to a probe, for tests and fuzzing.
 ///
-/// `id` is the answer's own sequence number, and `expected` is the number of the next datagram that the client expects.
+/// `id` is the answer's own sequence number, and `expected` is the number of the next datagram that
+/// the client expects.
 pub(super) fn answer(id: u32, expected: u32, cookie: u32) -> Vec<u8> {
     numbered(replay(expected, cookie), id)
 }

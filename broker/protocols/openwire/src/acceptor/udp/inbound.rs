@@ -9,13 +9,14 @@ use super::datagram::{self, Content, DATAGRAM_BYTES, SHUTDOWN_INFO};
 /// The memory that an early datagram takes in addition to its bytes.
 const ENTRY_BYTES: usize = 64;
 
-/// The longest range that one replay request names. The Java client keeps fewer datagrams than this.
+/// The longest range that one replay request names. The Java client keeps fewer datagrams than
+/// this.
 const MAX_REPLAY_COUNT: u32 = 64;
 
 const MAX_READ_BYTES: usize = 32 * 1024;
 
-/// The client's half of a connection. Fragments are passed on as they arrive, so the acceptor applies its frame size
-/// limit and its memory budget as it does on TCP.
+/// The client's half of a connection. Fragments are passed on as they arrive, so the acceptor
+/// applies its frame size limit and its memory budget as it does on TCP.
 #[derive(Debug)]
 pub(super) struct Inbound {
     /// The sequence number of the next datagram.
@@ -27,7 +28,8 @@ pub(super) struct Inbound {
     early_bytes: usize,
     /// The part of the fragmented frame that has not arrived, or zero between frames.
     missing_bytes: usize,
-    /// The commands that other threads of the client sent between the fragments of the current frame.
+    /// The commands that other threads of the client sent between the fragments of the current
+    /// frame.
     deferred: Vec<u8>,
     ready: VecDeque<u8>,
 }
@@ -46,7 +48,8 @@ impl Inbound {
         }
     }
 
-    /// Takes the well-formed datagram number `id`. If it opens a gap, appends a replay request to `transmit`.
+    /// Takes the well-formed datagram number `id`. If it opens a gap, appends a replay request to
+    /// `transmit`.
     ///
     /// # Errors
     /// Fails if fragments do not form a frame. The end of that frame is never passed on.
@@ -89,7 +92,8 @@ impl Inbound {
         if self.missing_bytes == 0 {
             self.missing_bytes = datagram::frame_bytes(data).unwrap_or_default();
         } else if datagram::starts_message(data, id) {
-            // The client numbers a command before it takes its write lock, and a fragment does not name its command.
+            // The client numbers a command before it takes its write lock, and a fragment does not
+            // name its command.
             return Err(format!(
                 "UDP datagram {id} starts a message within another: threads that send more than {DATAGRAM_BYTES} bytes \
                  at a time need a connection each"

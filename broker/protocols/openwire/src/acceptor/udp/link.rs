@@ -16,20 +16,23 @@ use super::outbound::{Outbound, WINDOW};
 /// The time between probes and replay requests while a datagram may be missing.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time between probes on an idle connection. The client sends no keep-alives of its own, and fails a
-/// request after two seconds, so a lost request must be found well before that.
+/// The time between probes on an idle connection. The client sends no keep-alives of its own, and
+/// fails a request after two seconds, so a lost request must be found well before that.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often a datagram is requested. Each retry also takes a place in the client's replay buffer, which has 50.
+/// How often a datagram is requested. Each retry also takes a place in the client's replay buffer,
+/// which has 50.
 const MAX_RETRIES: u32 = 50;
 
-/// How often the `WireFormatInfo` is sent. The client cannot confirm it, and gives up after 30 s without it.
+/// How often the `WireFormatInfo` is sent. The client cannot confirm it, and gives up after 30 s
+/// without it.
 const WIRE_FORMAT_COPIES: u32 = 10;
 
 /// The input that a connection can hold before it has logged in, and without charging its user.
 pub(super) const FREE_INPUT_BYTES: usize = 128 * 1024;
 
-/// The input that a connection can hold. Nothing can slow the client down, so more input closes the connection.
+/// The input that a connection can hold. Nothing can slow the client down, so more input closes the
+/// connection.
 const MAX_INPUT_BYTES: usize = 8 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +45,9 @@ enum Phase {
     Closed,
 }
 
-/// One connection. After any `handle_` method, and at [`Self::deadline`], call [`Self::poll_transmit`] and
-/// [`Self::poll_input`]. Stop after sending the result of the `poll_transmit` that made [`Self::is_closed`] true.
+/// One connection. After any `handle_` method, and at [`Self::deadline`], call
+/// [`Self::poll_transmit`] and [`Self::poll_input`]. Stop after sending the result of the
+/// `poll_transmit` that made [`Self::is_closed`] true.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) is_authenticated: bool,
@@ -55,14 +59,16 @@ pub(super) struct Link {
     transmit: Vec<Bytes>,
     /// The number that an answer to this connection's probes contains.
     cookie: u32,
-    /// Whether the client has answered a probe of this connection. Until then, the link could stem from a late copy
-    /// of an old handshake, and asking for a replay would repeat the commands of the old connection.
+    /// Whether the client has answered a probe of this connection. Until then, the link could stem
+    /// from a late copy of an old handshake, and asking for a replay would repeat the commands of
+    /// the old connection.
     is_confirmed: bool,
     /// The next outgoing sequence number at the time of the probe that is unanswered.
     probed: Option<u32>,
     /// The datagram that has been sent again since the last tick.
     resent: Option<u32>,
-    /// Whether a command has arrived since the last tick. Only a probe reveals whether a later one was lost.
+    /// Whether a command has arrived since the last tick. Only a probe reveals whether a later one
+    /// was lost.
     has_new_input: bool,
     retries: u32,
     wire_format_copies: u32,
@@ -108,7 +114,8 @@ impl Link {
         };
         match content {
             Content::Replay { first, last } if last == self.cookie => self.on_answer(first, now),
-            // The client also uses this command to name its own unanswered requests. Probes find every loss.
+            // The client also uses this command to name its own unanswered requests. Probes find
+            // every loss.
             Content::Replay { .. } | Content::Command(_) | Content::Fragment { .. } => {
                 self.has_new_input = true;
             }
@@ -283,7 +290,8 @@ impl Link {
         )
     }
 
-    /// Returns the next bytes for the acceptor, which are empty if none are ready, or `None` at the end of the input.
+    /// Returns the next bytes for the acceptor, which are empty if none are ready, or `None` at the
+    /// end of the input.
     pub(super) fn poll_input(&mut self) -> Option<Bytes> {
         if self.phase != Phase::Open && self.inbound.is_drained() {
             return None;

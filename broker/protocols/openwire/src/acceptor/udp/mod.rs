@@ -1,12 +1,14 @@
-//! ActiveMQ's `udp://` transport, as an adapter that presents each client to the OpenWire acceptor as a byte stream.
+//! ActiveMQ's `udp://` transport, as an adapter that presents each client to the OpenWire acceptor
+//! as a byte stream.
 //!
-//! The transport has no handshake and no acknowledgements. Both are built from one habit of the Java client: it answers
-//! a datagram that is numbered too far ahead by asking for the replay of all that it misses. A *probe* is such a
-//! datagram, numbered with a secret cookie. The answer proves the client's address, confirms the datagrams that it
-//! has, and reveals by its own sequence number whether the client's last datagrams were lost.
+//! The transport has no handshake and no acknowledgements. Both are built from one habit of the
+//! Java client: it answers a datagram that is numbered too far ahead by asking for the replay of
+//! all that it misses. A *probe* is such a datagram, numbered with a secret cookie. The answer
+//! proves the client's address, confirms the datagrams that it has, and reveals by its own sequence
+//! number whether the client's last datagrams were lost.
 //!
-//! An address without a connection gets only a probe, whose cookie is a keyed hash of the address. Its datagram is
-//! dropped, and the connection that the answer opens asks for it again.
+//! An address without a connection gets only a probe, whose cookie is a keyed hash of the address.
+//! Its datagram is dropped, and the connection that the answer opens asks for it again.
 
 mod datagram;
 mod inbound;
@@ -79,7 +81,8 @@ impl Protocol for OpenWireUdp {
 
     fn greet(&self, address: SocketAddr, bytes: &[u8]) -> Greeting {
         let cookie = datagram::cookie(self.cookie_key.hash_one(address));
-        // Probes and resets do not parse, so two brokers cannot be made to answer each other forever.
+        // Probes and resets do not parse, so two brokers cannot be made to answer each other
+        // forever.
         match datagram::parse(bytes) {
             None => Greeting::Ignore,
             Some((_, Content::Replay { first: 1, last })) if last == cookie => {
@@ -226,7 +229,8 @@ fn encode(command: impl Into<Structure>) -> Vec<u8> {
     frame
 }
 
-/// Passes datagrams, each preceded by its length in two bytes, to a connection, which gets its input back as output.
+/// Passes datagrams, each preceded by its length in two bytes, to a connection, which gets its
+/// input back as output.
 ///
 /// # Panics
 /// Panics if the connection sends a datagram that the client cannot receive.

@@ -112,7 +112,8 @@ impl Outbound {
                 self.send(frame, transmit);
             }
         } else if datagram::is_response(&self.pending) {
-            // The client matches responses to requests before it joins fragments, so it would wait forever.
+            // The client matches responses to requests before it joins fragments, so it would wait
+            // forever.
             let reason = format!(
                 "the response of {size} bytes does not fit in a UDP datagram; use `tcp://`"
             );

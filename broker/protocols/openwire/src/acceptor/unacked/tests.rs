@@ -7,8 +7,8 @@ use corriere_core::{Message, SubscriptionId};
 use super::*;
 
 impl UnackedDeliveries {
-    /// Resolves the message ids `first` and `last` to a range of delivery numbers. Panics if they resolve to
-    /// two separate ranges.
+    /// Resolves the message ids `first` and `last` to a range of delivery numbers. Panics if they
+    /// resolve to two separate ranges.
     fn range(
         &self,
         first: Option<&wire::MessageId>,

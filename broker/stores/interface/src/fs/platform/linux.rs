@@ -5,7 +5,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
-/// The offset, the length and the memory of a direct read must be multiples of the device's sector size.
+/// The offset, the length and the memory of a direct read must be multiples of the device's sector
+/// size.
 const ALIGNMENT: usize = 4_096;
 const CHUNK_BYTES: usize = 1 << 20;
 

@@ -28,7 +28,8 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Opens and locks a file, which others can still read. Returns [`io::ErrorKind::WouldBlock`] if it is locked.
+/// Opens and locks a file, which others can still read. Returns [`io::ErrorKind::WouldBlock`] if it
+/// is locked.
 pub(crate) fn open_locked(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     let file = options.open(path)?;
     file.try_lock()?;
@@ -48,8 +49,8 @@ pub(crate) fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result
     file.write_all_at(bytes, offset)
 }
 
-/// Returns the device and inode numbers. Does not open the file, because closing it would release the POSIX locks
-/// that SQLite holds in this process.
+/// Returns the device and inode numbers. Does not open the file, because closing it would release
+/// the POSIX locks that SQLite holds in this process.
 pub(crate) fn identity(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
@@ -62,17 +63,17 @@ pub(crate) struct PathCheck {
 
 /// Where [`PathCheck::is_at`] last found a file.
 ///
-/// The journal checks its active segment at every commit. After a `stat` of that file, Linux gives the next write a
-/// new timestamp, which can add an inode write to the fsync. A file cannot leave a directory without changing the
-/// directory's timestamp, so the directory is checked instead.
+/// The journal checks its active segment at every commit. After a `stat` of that file, Linux gives
+/// the next write a new timestamp, which can add an inode write to the fsync. A file cannot leave a
+/// directory without changing the directory's timestamp, so the directory is checked instead.
 #[derive(Debug)]
 struct Sighting {
     path: PathBuf,
     /// The device, the inode number and the change time of the directory.
     directory: (u64, u64, i64, i64),
     first_seen: Instant,
-    /// Whether the file was still there after the file system's clock had advanced, so that any later change
-    /// gives the directory another timestamp.
+    /// Whether the file was still there after the file system's clock had advanced, so that any
+    /// later change gives the directory another timestamp.
     is_settled: bool,
 }
 

@@ -22,7 +22,8 @@ pub(crate) fn open_options() -> OpenOptions {
 }
 
 pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
-    // A flush needs some right to write. This is the only one that users have in `C:\`, the parent of `C:\data`.
+    // A flush needs some right to write. This is the only one that users have in `C:\`, the parent
+    // of `C:\data`.
     match open_with_access(directory, FILE_ADD_SUBDIRECTORY)?.sync_all() {
         // Some network shares cannot flush a directory.
         Err(error)
@@ -37,8 +38,9 @@ pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Opens a file so that others can only read it. Returns [`io::ErrorKind::WouldBlock`] if that conflicts with
-/// another handle. [`File::try_lock`] would keep others from reading who holds the lock.
+/// Opens a file so that others can only read it. Returns [`io::ErrorKind::WouldBlock`] if that
+/// conflicts with another handle. [`File::try_lock`] would keep others from reading who holds the
+/// lock.
 pub(crate) fn open_locked(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     match options.share_mode(FILE_SHARE_READ).open(path) {
         Err(error) if error.raw_os_error() == Some(ERROR_SHARING_VIOLATION) => {
@@ -48,14 +50,14 @@ pub(crate) fn open_locked(path: &Path, options: &mut OpenOptions) -> io::Result<
     }
 }
 
-/// Returns `None`, because Windows cannot lock a directory. There is no need to: a file from [`open_locked`] cannot
-/// be deleted or replaced, and its directory cannot be renamed.
+/// Returns `None`, because Windows cannot lock a directory. There is no need to: a file from
+/// [`open_locked`] cannot be deleted or replaced, and its directory cannot be renamed.
 pub(crate) fn open_lockable_directory(directory: &Path) -> io::Result<Option<File>> {
     fs::metadata(directory).map(|_| None)
 }
 
-/// Moves the file's cursor, as [`write_all_at`] does. Threads can still share the file, because no call uses the
-/// cursor.
+/// Moves the file's cursor, as [`write_all_at`] does. Threads can still share the file, because no
+/// call uses the cursor.
 pub(crate) fn read_exact_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
     let mut done = 0;
     while done < buffer.len() {
@@ -102,7 +104,8 @@ pub(crate) struct PathCheck {}
 
 impl PathCheck {
     pub(crate) fn is_at(&self, file: &File, path: &Path) -> io::Result<bool> {
-        // The volumes are not compared, because Wine loses the volume of an open file when it is renamed.
+        // The volumes are not compared, because Wine loses the volume of an open file when it is
+        // renamed.
         let (_, existing) = identity(path)?;
         let (_, this) = identity_of(file)?;
         Ok(existing == this)

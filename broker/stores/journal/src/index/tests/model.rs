@@ -11,8 +11,9 @@ use corriere_core::Destination;
 use super::SEGMENT_BYTES;
 use crate::format::change::{AppendMeta, Change};
 
-/// A message and its owner (the queue or subscription that holds it). The owner has a generation number,
-/// which distinguishes a recreated subscription from an earlier subscription with the same name.
+/// A message and its owner (the queue or subscription that holds it). The owner has a generation
+/// number, which distinguishes a recreated subscription from an earlier subscription with the same
+/// name.
 #[derive(Clone, Debug)]
 pub(super) struct ModelMessage {
     pub(super) stored: StoredId,
@@ -50,8 +51,8 @@ pub(super) struct Model {
     pub(super) generations: u64,
     pub(super) open: Vec<(StoreTransaction, bool, Vec<Staged>)>,
     pub(super) last_id: u64,
-    /// The ids of all messages ever committed to each queue or subscription, including messages that were
-    /// later removed.
+    /// The ids of all messages ever committed to each queue or subscription, including messages
+    /// that were later removed.
     pub(super) history: BTreeMap<(Recipient, u64), Vec<StoredId>>,
 }
 
@@ -132,8 +133,8 @@ impl Model {
         }
     }
 
-    /// Returns a copy of the appended message for each target queue or subscription. Subscriptions that do
-    /// not exist are skipped.
+    /// Returns a copy of the appended message for each target queue or subscription. Subscriptions
+    /// that do not exist are skipped.
     pub(super) fn fan_out(&mut self, lsn: u64, appended: &AppendMeta) -> Vec<ModelMessage> {
         let owner_of = |to: &Addressee| {
             let Some(name) = &to.subscription else {

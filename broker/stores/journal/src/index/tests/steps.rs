@@ -7,8 +7,8 @@ use corriere_core::id::{ConnectionId, Xid};
 use corriere_core::internal::ConnectionIdInternals;
 use proptest::prelude::*;
 
-/// One step of a randomly generated test. Ids come from small ranges, so that steps often refer to the same
-/// objects.
+/// One step of a randomly generated test. Ids come from small ranges, so that steps often refer to
+/// the same objects.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Append {
@@ -18,7 +18,8 @@ pub(super) enum Step {
         transaction: Option<u8>,
         large: bool,
     },
-    /// Publishes a message to up to three subscriptions and two queues. Each bit of `to` selects one of them.
+    /// Publishes a message to up to three subscriptions and two queues. Each bit of `to` selects
+    /// one of them.
     Publish {
         to: u8,
         moved: bool,

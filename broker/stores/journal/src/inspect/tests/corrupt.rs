@@ -1,4 +1,5 @@
-//! Tests the offline tools on directories with corrupt data, a missing segment or a missing checkpoint.
+//! Tests the offline tools on directories with corrupt data, a missing segment or a missing
+//! checkpoint.
 
 use super::*;
 
@@ -50,8 +51,8 @@ fn repair_skips_a_corrupt_record_that_prevents_startup() {
     );
 }
 
-/// Recovery does not read journal records that precede the checkpoint. A broker therefore detects corruption
-/// in such a record only when it loads the message.
+/// Recovery does not read journal records that precede the checkpoint. A broker therefore detects
+/// corruption in such a record only when it loads the message.
 #[test]
 fn verify_and_repair_detect_a_corrupt_message_that_precedes_the_checkpoint() {
     let files = fifty_messages(true);
@@ -89,8 +90,8 @@ fn verify_and_repair_detect_a_corrupt_message_that_precedes_the_checkpoint() {
     );
 }
 
-/// A truncated segment must be reported as corruption. It cannot result from a torn write, because a
-/// segment's full length is fsynced before any record is written to it.
+/// A truncated segment must be reported as corruption. It cannot result from a torn write, because
+/// a segment's full length is fsynced before any record is written to it.
 #[test]
 fn truncated_last_segment_is_reported_with_or_without_checkpoint() {
     for length in [0, 511, 2_048] {
@@ -147,7 +148,8 @@ fn repair_after_a_bit_flip_loses_at_most_one_message_and_reports_the_loss() {
                 recovery_order((1..=50).filter(|stored| !lost.contains(stored))),
                 "at {offset:#x}"
             );
-            // Corruption in the last batch looks like a torn write, so it may be reported as a note.
+            // Corruption in the last batch looks like a torn write, so it may be reported as a
+            // note.
             let reported = report.lost.len() + report.notes.len();
             assert!(
                 lost.len() <= 1 && (lost.is_empty() || reported > 0),
@@ -200,8 +202,9 @@ fn repair_reports_a_missing_segment_and_salvages_the_other_segments() {
     }
 }
 
-/// In this test, one live message keeps the first segment on disk. The other messages in that segment were
-/// acknowledged, but their ack records were in segments that have since been reclaimed.
+/// In this test, one live message keeps the first segment on disk. The other messages in that
+/// segment were acknowledged, but their ack records were in segments that have since been
+/// reclaimed.
 #[test]
 fn repair_restores_live_messages_when_checkpoint_is_missing() {
     let files = SimFileSystem::new();

@@ -1,4 +1,5 @@
-//! Tests that the offline tools report no problems in an intact data directory and leave it unmodified.
+//! Tests that the offline tools report no problems in an intact data directory and leave it
+//! unmodified.
 
 use corriere_broker_store::readdress;
 
@@ -206,7 +207,8 @@ fn shared_bodies_survive_compaction_and_repair() {
             }],
         );
     }
-    // The record and the large file are named after the first recipient, which no longer needs them.
+    // The record and the large file are named after the first recipient, which no longer needs
+    // them.
     run(&store, vec![StoreOperation::RemoveQueue(queues[0].clone())]);
     let first_segment = segments(&files, DIRECTORY).remove(0);
     for stored in 10..30 {

@@ -1,5 +1,5 @@
-//! Tests the offline tools on intact data directories and on directories with torn writes, corrupt data or
-//! missing files.
+//! Tests the offline tools on intact data directories and on directories with torn writes, corrupt
+//! data or missing files.
 
 mod corrupt;
 mod intact;
@@ -163,8 +163,8 @@ fn mixed_store() -> SimFileSystem {
     kill(store, &files)
 }
 
-/// Builds a crashed store with 50 messages across several segments. If `checkpoint` is set, writes a
-/// checkpoint before the crash.
+/// Builds a crashed store with 50 messages across several segments. If `checkpoint` is set, writes
+/// a checkpoint before the crash.
 fn fifty_messages(checkpoint: bool) -> SimFileSystem {
     let files = SimFileSystem::new();
     let store = open(&files, DIRECTORY).unwrap();
@@ -207,8 +207,8 @@ fn checksums(files: &SimFileSystem) -> Vec<(PathBuf, u32)> {
         .collect()
 }
 
-/// Returns checksums of the journal files. The checkpoint file is excluded because merely opening it with
-/// redb can modify it.
+/// Returns checksums of the journal files. The checkpoint file is excluded because merely opening
+/// it with redb can modify it.
 fn journal_checksums(files: &SimFileSystem) -> Vec<(PathBuf, u32)> {
     checksums(files)
         .into_iter()
@@ -216,7 +216,8 @@ fn journal_checksums(files: &SimFileSystem) -> Vec<(PathBuf, u32)> {
         .collect()
 }
 
-/// Simulates a process crash and reopens the store. Returns the recovered state and the loaded messages.
+/// Simulates a process crash and reopens the store. Returns the recovered state and the loaded
+/// messages.
 fn recover_and_load(files: &SimFileSystem, directory: &str) -> (Recovered, Vec<Arc<Message>>) {
     let files = files.crash(CrashMode::Process);
     let store = open(&files, directory).unwrap_or_else(|error| panic!("{error}"));
@@ -245,8 +246,8 @@ fn stored_ids(recovered: &Recovered) -> Vec<u64> {
         .collect()
 }
 
-/// Sorts stored ids into the order in which recovery returns the messages: the `emails` queue first, then the
-/// `orders` queue.
+/// Sorts stored ids into the order in which recovery returns the messages: the `emails` queue
+/// first, then the `orders` queue.
 fn recovery_order(stored: impl Iterator<Item = u64> + Clone) -> Vec<u64> {
     let emails = stored.clone().filter(|stored| stored.is_multiple_of(5));
     emails

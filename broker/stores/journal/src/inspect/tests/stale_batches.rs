@@ -1,7 +1,8 @@
 //! Tests that the offline tools ignore stale batches.
 //!
-//! Recovery discards all batches that follow a torn write, but does not erase them. New writes normally
-//! overwrite these stale batches. If the writer starts a new segment first, the stale batches remain on disk.
+//! Recovery discards all batches that follow a torn write, but does not erase them. New writes
+//! normally overwrite these stale batches. If the writer starts a new segment first, the stale
+//! batches remain on disk.
 
 use super::*;
 
@@ -116,8 +117,8 @@ fn repair_ignores_a_partially_written_batch_even_without_a_checkpoint() {
     );
 }
 
-/// Repair normally uses the header of a later batch to recognize that a batch is stale. This test corrupts
-/// that later header, so repair must recognize the stale batch by its outdated epoch.
+/// Repair normally uses the header of a later batch to recognize that a batch is stale. This test
+/// corrupts that later header, so repair must recognize the stale batch by its outdated epoch.
 #[test]
 fn repair_does_not_salvage_stale_batches_from_a_corrupt_byte_range() {
     let files = SimFileSystem::new();

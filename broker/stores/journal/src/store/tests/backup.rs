@@ -30,7 +30,8 @@ fn restore_on(files: &SimFileSystem, backup: &[u8]) -> Result<u64, RestoreError>
     restore(&files, backup, Path::new(DIRECTORY))
 }
 
-/// Returns the disk of a crashed broker that has the messages 1 and 2, and was delivering the first.
+/// Returns the disk of a crashed broker that has the messages 1 and 2, and was delivering the
+/// first.
 fn old_disk() -> SimFileSystem {
     let store = store_with(1..=2);
     store.store.record_attempt(

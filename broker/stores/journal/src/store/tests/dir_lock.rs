@@ -42,8 +42,8 @@ fn deleting_the_lock_file_admits_no_second_writer_on_another_machine() {
     );
 }
 
-/// Runs a shell command in the parent of a running store's directory, `broker`. Returns whether a second store
-/// can then open that path, and whether the first store still confirms a send.
+/// Runs a shell command in the parent of a running store's directory, `broker`. Returns whether a
+/// second store can then open that path, and whether the first store still confirms a send.
 fn writers_after(command: &str, sync_on_write: bool) -> (bool, bool) {
     let directory = tempfile::tempdir().unwrap();
     let options = JournalOptions {

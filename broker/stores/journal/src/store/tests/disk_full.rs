@@ -1,5 +1,5 @@
-//! Tests that a full store rejects sends, uses its reserved space for other writes, and reports when space is
-//! available again.
+//! Tests that a full store rejects sends, uses its reserved space for other writes, and reports
+//! when space is available again.
 
 use corriere_broker_simulation::{Fault, Operation};
 use corriere_broker_store::DispatchMark;
@@ -9,8 +9,8 @@ use super::*;
 use crate::index::SizeEstimate;
 use crate::write::writer::WriteClass;
 
-/// Sends messages with consecutive ids, starting at `from`, until the store is full. Returns the ids of the
-/// stored messages.
+/// Sends messages with consecutive ids, starting at `from`, until the store is full. Returns the
+/// ids of the stored messages.
 fn fill(store: &TestStore, from: u64) -> Vec<u64> {
     let mut confirmed = Vec::new();
     for stored in from..from + 5_000 {
@@ -87,8 +87,8 @@ fn store_rejects_sends_but_accepts_acks_when_the_disk_is_full() {
     assert_eq!(stored_ids(&store.store.recover()), [9_700, 9_800]);
 }
 
-/// The checkpoint file doubles in size when it grows. Large message files must leave enough disk space for
-/// that growth, or the store could not restart.
+/// The checkpoint file doubles in size when it grows. Large message files must leave enough disk
+/// space for that growth, or the store could not restart.
 #[test]
 fn store_can_restart_after_large_messages_fill_the_disk() {
     let options = || JournalOptions {
@@ -243,8 +243,8 @@ fn store_at_its_size_limit_rejects_sends_until_space_is_freed() {
     assert!(matches!(store.run(large), Err(StoreError::Full { .. })));
 }
 
-/// A message moves to a subscription when an operator retries a dead letter whose original topic has only
-/// durable subscribers.
+/// A message moves to a subscription when an operator retries a dead letter whose original topic
+/// has only durable subscribers.
 #[test]
 fn full_store_allows_moving_a_message_to_a_subscription() {
     let limited = limited(4_096, 3 * 4_096);
@@ -436,8 +436,8 @@ fn transaction_id_can_be_reused_after_a_commit_fails_on_a_full_disk() {
             store.ok(vec![StoreOperation::Prepare(xid())]);
         }
         let sent_before = exhaust_space_from(&store.files, &store.store, 10);
-        // Because the send is rejected, the commit becomes a rollback. There is no space for the rollback
-        // record either.
+        // Because the send is rejected, the commit becomes a rollback. There is no space for the
+        // rollback record either.
         store.run(sent(2)).unwrap_err();
         store
             .run(vec![StoreOperation::Commit(transaction())])
@@ -545,8 +545,8 @@ fn commit_of_a_prepared_transaction_can_be_retried_after_a_disk_full_error() {
     );
 }
 
-/// Sends 20 messages, then fills the disk and the store's reserved segments. Returns the ids of the 20
-/// messages.
+/// Sends 20 messages, then fills the disk and the store's reserved segments. Returns the ids of the
+/// 20 messages.
 fn exhaust_space(files: &SimFileSystem, store: &JournalStore) -> Vec<u64> {
     exhaust_space_from(files, store, 1)
 }
@@ -561,7 +561,8 @@ fn exhaust_space_from(files: &SimFileSystem, store: &JournalStore, from: u64) ->
     let sent: Vec<u64> = (from..from + 20).collect();
     sent.iter().for_each(|stored| run(send(*stored)).unwrap());
     let error = (1..1_000).find_map(|number| {
-        // Delete the spare segments on every iteration, because the housekeeper may have created another.
+        // Delete the spare segments on every iteration, because the housekeeper may have created
+        // another.
         while store.core.segments.delete_spare(0).unwrap() {}
         files.fill();
         run(vec![StoreOperation::Commit(local(number))]).err()

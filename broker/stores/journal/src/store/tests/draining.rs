@@ -155,8 +155,8 @@ impl Simulation {
         panic!("the store never became full");
     }
 
-    /// Acknowledges messages in a randomly chosen order until only `remaining` messages are left. Asserts
-    /// that the store accepts every ack.
+    /// Acknowledges messages in a randomly chosen order until only `remaining` messages are left.
+    /// Asserts that the store accepts every ack.
     fn drain(&mut self, remaining: usize) {
         let order = self.rng.below(4);
         while self.live.len() > remaining {
@@ -227,8 +227,8 @@ impl Simulation {
         self.live.remove(index)
     }
 
-    /// Updates the delivery state of every live message, then tries to move up to 20 messages. If the store
-    /// rejects a move, the original message must remain in the store.
+    /// Updates the delivery state of every live message, then tries to move up to 20 messages. If
+    /// the store rejects a move, the original message must remain in the store.
     fn update_and_move(&mut self) {
         let state = DeliveryState {
             failed_deliveries: 2,

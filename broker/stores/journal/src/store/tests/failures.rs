@@ -1,4 +1,5 @@
-//! Tests that write and sync errors are fatal to the store, and that a restart recovers all completed writes.
+//! Tests that write and sync errors are fatal to the store, and that a restart recovers all
+//! completed writes.
 
 use std::collections::BTreeSet;
 
@@ -17,15 +18,15 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Removes non-transacted acks from the expected outcome, because a power failure can lose them. Keeps
-    /// the ack of message 2, which is the workload's only transacted ack.
+    /// Removes non-transacted acks from the expected outcome, because a power failure can lose
+    /// them. Keeps the ack of message 2, which is the workload's only transacted ack.
     fn forget_unsynced(&mut self) {
         self.removed.retain(|stored| *stored == 2);
     }
 }
 
-/// Runs a mixed workload and records which operations succeeded. The workload includes sends, acks, a
-/// transaction, a large message and checkpoints.
+/// Runs a mixed workload and records which operations succeeded. The workload includes sends, acks,
+/// a transaction, a large message and checkpoints.
 fn history(store: &TestStore) -> Outcome {
     let mut outcome = Outcome::default();
     let mut run = |operations, added: &[u64], removed: &[u64]| {
@@ -100,8 +101,8 @@ fn check(store: &TestStore, outcome: &Outcome, context: &str) {
 fn store_fails_on_any_write_or_sync_error_and_recovers_after_a_restart() {
     for operation in [Operation::Write, Operation::SyncData] {
         let (mut failures, mut last, mut nth) = (0, 0, 0);
-        // A fault during preallocation does not fail the store. After 20 harmless faults in a row, assume
-        // that `nth` is past the workload's last operation.
+        // A fault during preallocation does not fail the store. After 20 harmless faults in a row,
+        // assume that `nth` is past the workload's last operation.
         while nth < last + 20 {
             nth += 1;
             let store = TestStore::new();
@@ -174,8 +175,8 @@ fn recovery_makes_data_durable_after_a_failed_sync() {
         } else if nth > 200 {
             break;
         }
-        // The next process still sees the unsynced data in the page cache. The power failure then reveals
-        // whether it reached the disk.
+        // The next process still sees the unsynced data in the page cache. The power failure then
+        // reveals whether it reached the disk.
         let next = store.crash(CrashMode::Process);
         next.ok(send(97));
         check(

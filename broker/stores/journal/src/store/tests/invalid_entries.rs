@@ -1,5 +1,5 @@
-//! Tests that an unexpected file or subdirectory in the data directory causes an actionable error instead of
-//! a panic or a hang.
+//! Tests that an unexpected file or subdirectory in the data directory causes an actionable error
+//! instead of a panic or a hang.
 
 use std::fs;
 
@@ -32,8 +32,8 @@ fn options_at(root: &Path) -> JournalOptions {
     }
 }
 
-/// Runs the inspection tools and then opens the store, under a timeout. Returns the result of opening the
-/// store and any errors from the tools.
+/// Runs the inspection tools and then opens the store, under a timeout. Returns the result of
+/// opening the store and any errors from the tools.
 fn inspect_and_open(options: &JournalOptions) -> (Result<Recovered, OpenError>, Vec<String>) {
     let (sender, receiver) = mpsc::channel();
     let options = options.clone();
@@ -168,8 +168,8 @@ fn open_fails_if_a_special_file_has_the_name_of_a_journal_file() {
         let count = count
             .filter(|entry| !entry.file_name().to_string_lossy().contains("spare"))
             .count();
-        // Try the name of an existing segment, and names that the store could later give to a segment, a
-        // spare segment or a large message file.
+        // Try the name of an existing segment, and names that the store could later give to a
+        // segment, a spare segment or a large message file.
         let next = format!("{:016x}.journal", count as u64 * 4_096);
         for name in [
             "0000000000001000.journal",

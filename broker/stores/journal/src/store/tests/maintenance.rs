@@ -42,7 +42,8 @@ impl TestStore {
         }
     }
 
-    /// Returns the ids of the queued messages, after checking each message's sequence number and body.
+    /// Returns the ids of the queued messages, after checking each message's sequence number and
+    /// body.
     fn contents(&self) -> Vec<u64> {
         let check = |it: RecoveredMessage| {
             assert_eq!(self.load(it.stored.0), Ok(message(it.sequence, 300)));
@@ -54,8 +55,8 @@ impl TestStore {
 
 const SURVIVORS: [u64; 4] = [10, 20, 30, 40];
 
-/// Builds a store with several nearly empty segments. Each segment holds one live message, whose index entry
-/// is paged out.
+/// Builds a store with several nearly empty segments. Each segment holds one live message, whose
+/// index entry is paged out.
 fn sparse_store() -> TestStore {
     let store = paged(SimFileSystem::new(), 0);
     (1..=40).for_each(|id| store.ok(send(id)));
@@ -95,7 +96,8 @@ fn crash_during_compaction_neither_loses_nor_resurrects_messages() {
     }
 }
 
-/// Builds a store in which each of the `SURVIVORS` belongs to a prepared branch, and is alone in its segment.
+/// Builds a store in which each of the `SURVIVORS` belongs to a prepared branch, and is alone in
+/// its segment.
 fn store_with_forgotten_branch() -> TestStore {
     let store = paged(SimFileSystem::new(), 0);
     for id in 1..=50 {
@@ -169,8 +171,8 @@ fn branch_can_end_between_its_compaction_and_the_next_checkpoint() {
     assert_eq!(rolled_back.segments(), 1);
 }
 
-/// Exercises stale maintenance records. Compaction and paging build their records while other writes are
-/// still queued, so the index has often changed by the time the records are applied.
+/// Exercises stale maintenance records. Compaction and paging build their records while other
+/// writes are still queued, so the index has often changed by the time the records are applied.
 #[test]
 fn store_matches_the_model_when_writes_are_interleaved_with_compaction_and_paging() {
     for seed in 1..=6 {

@@ -1,5 +1,5 @@
-//! Tests of the journal store, both single-threaded on the simulated file system and multi-threaded on a real
-//! disk.
+//! Tests of the journal store, both single-threaded on the simulated file system and multi-threaded
+//! on a real disk.
 
 mod backup;
 mod dir_lock;
@@ -37,8 +37,8 @@ const DIRECTORY: &str = "data/broker";
 /// A timeout long enough that only a hung test reaches it.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A store on a simulated file system, with small segments and no background threads. Tests drive it by
-/// calling `step`.
+/// A store on a simulated file system, with small segments and no background threads. Tests drive
+/// it by calling `step`.
 struct TestStore {
     files: SimFileSystem,
     store: JournalStore,

@@ -3,7 +3,8 @@
 use super::threads::wait_until;
 use super::*;
 
-/// Returns a store with 40 messages, most of them paged, the large message 41, and the prepared message 42.
+/// Returns a store with 40 messages, most of them paged, the large message 41, and the prepared
+/// message 42.
 fn filled() -> TestStore {
     let options = JournalOptions {
         resident_messages: 8,

@@ -40,7 +40,8 @@ fn load(store: &JournalStore, ids: &[u64]) -> Vec<(StoredId, Result<Arc<Message>
     wait(&receiver)
 }
 
-/// Returns whether a busy store has its two reserved spares, and one more for each of its first two live segments.
+/// Returns whether a busy store has its two reserved spares, and one more for each of its first two
+/// live segments.
 fn has_all_spares(store: &JournalStore) -> bool {
     store.core.segments.spares() >= 2 + store.core.segments.live().len().min(2)
 }
@@ -362,7 +363,8 @@ fn synchronous_ack_completes_while_the_writer_thread_is_blocked_in_fsync() {
     let store = Arc::new(open(&disk_options(&directory)));
     let (sender, outcome) = mpsc::channel();
     let shared = Arc::clone(&store);
-    // The callback runs on the writer thread and imitates an fsync that lasts until the ack completes.
+    // The callback runs on the writer thread and imitates an fsync that lasts until the ack
+    // completes.
     let slow_sync = move |_| {
         drop(
             sender.send(

@@ -160,7 +160,8 @@ fn transaction_with_failed_operation_cannot_commit() {
     };
     let long = StoreTransaction::Local(ConnectionId::from_peer(&"x".repeat(2_000)), 1);
 
-    // Submit the commit once together with the failing operation, and once after that operation has failed.
+    // Submit the commit once together with the failing operation, and once after that operation has
+    // failed.
     for same_step in [true, false] {
         let store = TestStore::new();
         let failed = submit(&store.store, vec![too_long()]);
