@@ -107,6 +107,7 @@ impl<'a> Runner<'a> {
             fs::create_dir_all(assets)?;
             fs::write(&results_path, "")?;
         }
+
         let (results, machine) = (Results::load(&results_path)?, describe_machine(directory)?);
         if let Some(first) = results.0.first() {
             ensure!(
@@ -115,6 +116,7 @@ impl<'a> Runner<'a> {
                 first.machine
             );
         }
+
         let commit = run(Command::new("git").args(["rev-parse", "--short", "HEAD"]));
         Ok(Self {
             options,

@@ -297,6 +297,7 @@ where
         if registry::find(name).is_ok() {
             return Err(name_in_use());
         }
+
         let runtime =
             BrokerRuntime::new(name, config, store, clock).map_err(|error| StartError::Store {
                 name: name.to_owned(),

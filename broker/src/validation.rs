@@ -56,6 +56,7 @@ impl BrokerConfig {
                     reason,
                 })?;
         }
+
         for policy in &self.policies {
             let Some(name) = &policy.expiry_queue else {
                 continue;
@@ -81,6 +82,7 @@ impl BrokerConfig {
                 "`dead_letter_strategy` is `discard`; remove one of the two settings".to_owned(),
             );
         }
+
         let mut queue = Destination::queue(name).map_err(|error| error.to_string())?;
         reserved_names::check(&queue).map_err(|error| error.to_string())?;
         if name
@@ -96,6 +98,7 @@ impl BrokerConfig {
         {
             return Err("a queue cannot be its own dead-letter queue".to_owned());
         }
+
         let mut path = vec![name.to_owned()];
         while let Some(next) = self.dead_letter_queue(&queue) {
             if path.contains(&next) {
@@ -124,12 +127,14 @@ impl BrokerConfig {
                 return Err(invalid("destinations", declared.name(), &reason));
             }
         }
+
         for names in &self.virtual_topics {
             if !names.has_valid_prefix() {
                 let reason = "expected names or `*`, each followed by a dot, as in `Consumer.*.`";
                 return Err(invalid("prefix", &names.prefix, reason));
             }
         }
+
         let is_valid_target = |to: &Destination| {
             to.is_physical()
                 && !to.is_temporary()
@@ -146,6 +151,7 @@ impl BrokerConfig {
                 return Err(invalid("forwards", &rule.name, reason));
             }
         }
+
         for rule in &self.forwards {
             let mut path = Vec::new();
             if self.find_cycle(rule.from.as_destination(), false, &mut path, &mut acyclic) {
@@ -174,6 +180,7 @@ impl BrokerConfig {
         if is_cycle {
             return true;
         }
+
         if !acyclic.contains(&(source.clone(), is_mirrored)) {
             for rule in &self.forwards {
                 if !rule.from.overlaps(source) || (is_mirrored && rule.is_mirror()) {

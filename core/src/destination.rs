@@ -453,6 +453,7 @@ mod tests {
             Destination::queue("?consumer.prefetchSize=1"),
             Err(DestinationError::Empty)
         );
+
         for name in [
             "a,,b",
             "a,temp-queue://b",

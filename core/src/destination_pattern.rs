@@ -215,6 +215,7 @@ mod tests {
             );
             assert_eq!(others.iter().filter(matches).count(), 0, "{text}");
         }
+
         assert!(!pattern(">").matches(&Destination::topic("orders").unwrap()));
         let temporary = Destination::temporary(DestinationKind::Queue, "ID:a:1").unwrap();
         assert!(
@@ -280,6 +281,7 @@ mod tests {
             let error = DestinationPattern::topic(text).unwrap_err().to_string();
             assert!(error.starts_with(expected), "{error}");
         }
+
         assert!(matches!(
             DestinationPattern::queue(""),
             Err(PatternError::Name(_))

@@ -498,11 +498,13 @@ mod tests {
             delays.iter().all(|delay| *delay <= Duration::from_secs(8)),
             "{delays:?}"
         );
+
         let at_the_maximum = delays
             .iter()
             .filter(|delay| **delay == Duration::from_secs(8))
             .count();
         assert!(at_the_maximum < 10, "{at_the_maximum}");
+
         let unbounded = RedeliveryPolicy {
             maximum_delay: None,
             ..policy.clone()
@@ -510,6 +512,7 @@ mod tests {
         assert!(
             unbounded.delay_with_jitter(u32::MAX, 1) > Duration::from_secs(u64::from(u32::MAX))
         );
+
         let none = RedeliveryPolicy {
             initial_delay: Duration::ZERO,
             ..policy

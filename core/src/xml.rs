@@ -429,6 +429,7 @@ mod tests {
             let error = parse(&document, 2).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
+
         let malformed = "|<a>|<a></b>|<a/><a/>|x<a/>|<p:a/>|<1/>|<a>&e;</a>|<a>&#1;</a>|<a>\u{1}</a>|<a b='<'/>|\
                          <a b='1'c='2'/>|<a b='1' b='2'/>|<a><?p?></a>|<a>]]></a>|<\u{24b6}/>|<xml:a/>|\
                          <a xmlns:xml='u'/>|<a xmlns:xmlns='u'/>|<a xmlns='http://www.w3.org/XML/1998/namespace'/>|\

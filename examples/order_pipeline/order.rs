@@ -488,6 +488,7 @@ mod tests {
                 "{price}"
             );
         }
+
         for quantity in ["1000001", "9223372036854775807"] {
             assert_eq!(
                 category(|_, _, line| set(&mut line.quantity, quantity)),
@@ -495,6 +496,7 @@ mod tests {
                 "{quantity}"
             );
         }
+
         assert_eq!(
             category(|_, _, line| set(&mut line.quantity, huge)),
             "invalid number"
@@ -506,6 +508,7 @@ mod tests {
                 "{discount}"
             );
         }
+
         for freight in [huge, tiny, "3.501"] {
             assert_eq!(
                 category(|_, record, _| set(&mut record.freight, freight)),
@@ -513,6 +516,7 @@ mod tests {
                 "{freight}"
             );
         }
+
         assert_eq!(
             category(|_, record, _| set(&mut record.total, &format!("-{huge}"))),
             "invalid total"
@@ -532,6 +536,7 @@ mod tests {
         ] {
             assert!(date("date", bad).is_err(), "{bad}");
         }
+
         for bad in [
             "",
             "2025-1-01",
@@ -543,6 +548,7 @@ mod tests {
         ] {
             assert!(date("date", bad).is_err(), "{bad}");
         }
+
         for good in ["2024-02-29", "2000-02-29", "1996-07-04", "2025-12-31"] {
             assert_eq!(date("date", good).unwrap().to_string(), good);
         }
@@ -634,6 +640,7 @@ mod tests {
             category(|_, _, line| set(&mut line.discount)),
             "field too long"
         );
+
         let invalid = Order::validate(&RawOrder {
             order_id: long,
             ..entry()

@@ -46,6 +46,7 @@ fn parse(arguments: TokenStream, item: &TokenStream) -> Result<ItemFn, Error> {
             "`#[corriere::main]` takes no arguments",
         ));
     }
+
     let function: ItemFn = syn::parse2(item.clone()).map_err(|_| {
         Error::new_spanned(
             item,
@@ -59,6 +60,7 @@ fn parse(arguments: TokenStream, item: &TokenStream) -> Result<ItemFn, Error> {
              `main`, or use `tokio::runtime::Runtime::block_on`",
         ));
     }
+
     if function.sig.asyncness.is_none() {
         return Err(Error::new_spanned(
             function.sig.fn_token,
@@ -68,6 +70,7 @@ fn parse(arguments: TokenStream, item: &TokenStream) -> Result<ItemFn, Error> {
     if let Some(argument) = function.sig.inputs.first() {
         return Err(Error::new_spanned(argument, "`main` takes no arguments"));
     }
+
     if !function.sig.generics.params.is_empty() {
         return Err(Error::new_spanned(
             &function.sig.generics,

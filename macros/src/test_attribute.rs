@@ -83,12 +83,14 @@ fn parse(item: &TokenStream) -> Result<ItemFn, Error> {
             "`#[corriere::test]` requires an async function; write `async fn name(app: TestApp)`",
         ));
     }
+
     if !function.sig.generics.params.is_empty() {
         return Err(Error::new_spanned(
             &function.sig.generics,
             "a test cannot be generic",
         ));
     }
+
     let mut inputs = function.sig.inputs.iter();
     match (inputs.next(), inputs.next()) {
         (Some(FnArg::Typed(_)), None) => Ok(function),

@@ -313,16 +313,19 @@ async fn batched_acks_are_flushed_when_the_consumer_is_closed_or_dropped() {
         fixture.consumer.close().await.unwrap();
         assert_eq!(fixture.take_acks(), ["STANDARD 1-3", "close"]);
     }
+
     for fixture in [Fixture::dups_ok(4).await, Fixture::optimized(4).await] {
         receive_summaries(&fixture.consumer, 3).await;
         fixture.session.close().await.unwrap();
         assert_eq!(fixture.take_acks(), ["STANDARD 1-3", "close"]);
     }
+
     for fixture in [Fixture::dups_ok(4).await, Fixture::optimized(4).await] {
         receive_summaries(&fixture.consumer, 3).await;
         fixture.connection.close().await.unwrap();
         assert_eq!(fixture.take_acks(), ["STANDARD 1-3", "close"]);
     }
+
     for fixture in [Fixture::dups_ok(4).await, Fixture::optimized(4).await] {
         receive_summaries(&fixture.consumer, 3).await;
         let Fixture {
@@ -331,6 +334,7 @@ async fn batched_acks_are_flushed_when_the_consumer_is_closed_or_dropped() {
         drop(consumer);
         assert_eq!(take_acks(&broker), ["STANDARD 1-3", "close"]);
     }
+
     let fixture = Fixture::optimized(4).await;
     receive_summaries(&fixture.consumer, 3).await;
     fixture.session.close().await.unwrap();
@@ -392,12 +396,14 @@ async fn batched_acks_are_flushed_before_a_message_is_released() {
     for _ in 0..4 {
         deliveries.push(receive().await);
     }
+
     fixture.take_acks();
     // Message m2 stays unacknowledged, so m1 and m3 cannot be acknowledged as one range.
     for number in [0, 2] {
         deliveries[number].acknowledge().await.unwrap();
         assert!(deliveries[number].is_settled());
     }
+
     assert!(fixture.take_acks().is_empty());
     deliveries[3]
         .release(Release::Redeliver {
@@ -411,6 +417,7 @@ async fn batched_acks_are_flushed_before_a_message_is_released() {
         ["STANDARD 1", "STANDARD 3", "REDELIVERED 4"]
     );
     assert!(!deliveries[1].is_settled());
+
     deliveries[1].acknowledge().await.unwrap();
     assert_eq!(
         receive_summaries(&fixture.consumer, 2).await,

@@ -398,6 +398,7 @@ async fn observe_acks(case: Case) -> (String, String) {
     };
     let acks = recorder::take_acks(&fixture.broker);
     assert!(is_explicit || acks.is_empty(), "{case:?}: {acks:?}");
+
     fixture.close().await;
     (
         automatic_acks,
@@ -480,6 +481,7 @@ async fn observe_redeliveries(case: Case, crash: bool) -> String {
     } else {
         fixture.close().await;
     }
+
     let connection = fixture.broker.factory(&format!("jms.clientID={CLIENT_ID}"));
     let connection = or_timeout(connection.create_connection()).await.unwrap();
     connection.start().unwrap();
@@ -492,6 +494,7 @@ async fn observe_redeliveries(case: Case, crash: bool) -> String {
     while let Some(text) = try_receive_text(&consumer).await {
         redelivered += usize::from(text != "m10");
     }
+
     fixture.handling.gate.close();
     match redelivered {
         0 => "none".to_owned(),

@@ -105,17 +105,20 @@ async fn closing_a_session_marks_messages_as_redelivered_only_if_they_were_recei
         seen
     };
     assert_eq!(receive(5).await, first_deliveries(1..=5));
+
     let mut expected: Vec<_> = (1..=5)
         .map(|number| nth(&format!("m{number}"), 2))
         .collect();
     expected.extend(first_deliveries(6..=10));
     assert_eq!(receive(10).await, expected);
+
     let expected: Vec<_> = (1..=10)
         .map(|number| nth(&format!("m{number}"), if number <= 5 { 3 } else { 2 }))
         .collect();
     let session = broker.session(Client).await;
     let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
     assert_eq!(receive_summaries(&consumer, 10).await, expected);
+
     session.acknowledge().await.unwrap();
     assert_eq!(
         (broker.stats(&q).acknowledged, broker.stats(&q).pending),
@@ -181,6 +184,7 @@ async fn releasing_a_message_can_discard_it_requeue_it_or_move_it_to_the_dlq() {
         .unwrap();
     let m3 = receive().await;
     m3.release(redeliver()).await.unwrap();
+
     // Settling a message a second time has no effect.
     m3.release(Release::DeadLetter {
         cause: Cause::failure("unreadable"),
@@ -192,6 +196,7 @@ async fn releasing_a_message_can_discard_it_requeue_it_or_move_it_to_the_dlq() {
         receive_summaries(&consumer, 2).await,
         [nth("m3", 2), first("m4")]
     );
+
     let stats = broker.stats(&q);
     assert_eq!(
         (stats.acknowledged, stats.dead_lettered, stats.pending),
@@ -222,6 +227,7 @@ async fn released_message_is_redelivered_after_the_requested_delay() {
         None,
         "the delayed message blocks this consumer"
     );
+
     broker
         .clock
         .advance(delay - std::time::Duration::from_millis(1));
@@ -272,6 +278,7 @@ async fn message_is_dead_lettered_if_its_listener_keeps_calling_recover() {
     for expected in 1..=7 {
         assert_eq!(or_timeout(counts_rx.recv()).await, Some(expected));
     }
+
     broker
         .wait_until(&queue("DLQ.q"), |stats| stats.moved_in == 1)
         .await;

@@ -17,6 +17,7 @@ async fn admin_operations_fail_for_an_unknown_queue_or_a_stopped_broker() {
         .to_string();
     let expected = "has no queue `orders.eurpoe`; did you mean `orders.europe`?";
     assert!(error.ends_with(expected), "{error}");
+
     let orders = broker.broker.queue("orders.europe").unwrap();
     let session = broker.session(Auto).await;
     broker.broker.stop();

@@ -52,6 +52,7 @@ async fn browser_sees_all_messages_without_consuming() {
         None,
         "an exhausted browser keeps returning None"
     );
+
     drop((browser, unacked, consumer));
     let stats = broker.stats(&q);
     assert_eq!((stats.pending, stats.acknowledged), (5, 0));
@@ -173,12 +174,14 @@ async fn reading_from_a_closed_browser_fails_but_its_session_stays_usable() {
     browser.close().await.unwrap();
     let error = or_timeout(browser.next()).await.unwrap_err();
     assert_eq!(error.to_string(), "browse failed: the browser is closed");
+
     let mut other = session.create_browser(&q).await.unwrap();
     let consumer = session.create_consumer(&q).await.unwrap();
     assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("m1"));
     session.close().await.unwrap();
     let error = or_timeout(other.next()).await.unwrap_err();
     assert_eq!(error.to_string(), "browse failed: the session is closed");
+
     other.close().await.unwrap();
     assert!(matches!(
         session.create_browser(&q).await,

@@ -163,6 +163,7 @@ async fn closing_the_connection_from_a_listener_waits_for_other_listeners() {
         fixture.connection().is_open(),
         "the other listener is still running"
     );
+
     fixture.finish_busy_listener().await;
     fixture.assert_only_first_consumed().await;
     eventually("the connection to close", || {
@@ -198,6 +199,7 @@ async fn listener_can_stop_its_own_connection() {
         ),
         (1, 2)
     );
+
     fixture.finish_busy_listener().await;
     fixture.connection().start().unwrap();
     fixture
@@ -289,6 +291,7 @@ async fn concurrent_closes_from_listeners_do_not_deadlock() {
             .unwrap();
         consumers.push(consumer);
     }
+
     broker.send_numbered(&queue("one"), 1).await;
     broker.send_numbered(&queue("other"), 1).await;
     for name in ["one", "other"] {
@@ -296,6 +299,7 @@ async fn concurrent_closes_from_listeners_do_not_deadlock() {
             .wait_until(&queue(name), |stats| stats.acknowledged == 1)
             .await;
     }
+
     eventually("the connection to close", || {
         if connection.is_open() {
             Err("open".to_owned())

@@ -63,6 +63,7 @@ async fn receiving_on_an_unstarted_connection_logs_one_warning() {
     );
     let started_at = Instant::now();
     let receives = tokio::spawn(async move { tokio::join!(one.receive(), other.receive()) });
+
     // Incoming messages must not postpone the warning.
     while log.lines_with(WARNING) == 0 {
         assert!(
@@ -72,11 +73,13 @@ async fn receiving_on_an_unstarted_connection_logs_one_warning() {
         broker.send_numbered(&q, 1).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     assert!(
         started_at.elapsed() >= Duration::from_millis(500),
         "warned too early, after {:?}",
         started_at.elapsed()
     );
+
     run_other_tasks().await;
     assert_eq!(log.lines_with(WARNING), 1);
     connection.start().unwrap();
@@ -96,6 +99,7 @@ async fn stopping_the_connection_does_not_discard_prefetched_messages() {
         receive_summaries(&consumer, 1).await,
         first_deliveries(1..=1)
     );
+
     connection.stop().unwrap();
     assert_eq!(try_receive_text(&consumer).await, None);
     assert_eq!(broker.stats(&q).in_flight, 4);
@@ -103,6 +107,7 @@ async fn stopping_the_connection_does_not_discard_prefetched_messages() {
         connection.start().unwrap();
         connection.stop().unwrap();
     }
+
     connection.start().unwrap();
     assert_eq!(
         receive_summaries(&consumer, 4).await,
@@ -375,6 +380,7 @@ async fn pending_receives_fail_when_the_broker_stops() {
             JmsError::Provider(ProviderError::ConnectionLost)
         );
     }
+
     assert!(!connection.is_open());
     let error = session
         .send(
@@ -391,6 +397,7 @@ async fn pending_receives_fail_when_the_broker_stops() {
         session.acknowledge().await.unwrap_err(),
         JmsError::Provider(ProviderError::ConnectionLost)
     );
+
     eventually("the log", || {
         let lines = log.lines_with("message listener stopped");
         if lines == 1 {

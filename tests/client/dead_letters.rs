@@ -119,12 +119,14 @@ async fn expired_message_can_expire_again_after_it_is_resent_from_the_dlq() {
         property(&dead, "dlqOriginalExpiration").as_deref(),
         Some("1700000001000")
     );
+
     session.send(&q, &dead, &short).await.unwrap();
     assert_eq!(
         broker.stats(&q).pending,
         1,
         "the resent message has a new expiration"
     );
+
     broker.clock.advance(Duration::from_secs(1));
     broker.wait_until(&dlq, |stats| stats.moved_in == 2).await;
     let dead = receive_from(&broker, "DLQ.q").await;

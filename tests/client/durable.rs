@@ -31,6 +31,7 @@ async fn durable_subscription_retains_messages_while_its_subscriber_is_offline()
         .await
         .unwrap();
     assert_eq!(consumer.prefetch(), 100);
+
     first.connection().close().await.unwrap();
     broker.send_numbered(&topic(), 3).await;
     let second = session(&broker, Auto).await;
@@ -42,6 +43,7 @@ async fn durable_subscription_retains_messages_while_its_subscriber_is_offline()
         receive_summaries(&consumer, 3).await,
         first_deliveries(1..=3)
     );
+
     second.connection().close().await.unwrap();
     let third = session(&broker, Auto).await;
     let consumer = third
@@ -69,6 +71,7 @@ async fn durable_consumer_requires_a_non_temporary_topic_and_a_valid_subscriptio
             "{error:?}"
         );
     }
+
     for name in ["", "a\nb", &"n".repeat(1_025)] {
         let error = session
             .create_durable_consumer(&topic(), name)

@@ -66,11 +66,13 @@ async fn check_expiry_in_buffer(mode: AcknowledgeMode, never_expires: impl Fn(us
         }
         number += 1;
     }
+
     assert_eq!(broker.stats(&q).in_flight, non_expiring + expiring);
     broker.clock.advance(5 * SECOND);
     for _ in 0..non_expiring {
         assert_eq!(text(&next(&consumer).await.into_message()), "long");
     }
+
     assert_eq!(try_receive_text(&consumer).await, None);
     settle(&session).await;
     let stats = broker.stats(&q);
@@ -80,11 +82,13 @@ async fn check_expiry_in_buffer(mode: AcknowledgeMode, never_expires: impl Fn(us
         "{mode:?}"
     );
     assert_eq!(stats.expired, 100);
+
     broker.send_numbered(&q, 200).await;
     assert_eq!(
         receive_summaries(&consumer, 200).await,
         first_deliveries(1..=200)
     );
+
     settle(&session).await;
     assert_eq!(broker.stats(&q).pending, 0);
     assert_eq!(
@@ -146,6 +150,7 @@ async fn listener_skips_expired_messages() {
         send_with_ttl(&sender, &q, "short", SECOND).await;
         send_text(&sender, &q, &format!("long {number}")).await;
     }
+
     broker.clock.advance(SECOND);
     connection.start().unwrap();
     for number in 0..5 {
@@ -154,6 +159,7 @@ async fn listener_skips_expired_messages() {
             format!("long {number}")
         );
     }
+
     broker
         .wait_until(&q, |stats| stats.acknowledged == 5 && stats.pending == 0)
         .await;
@@ -178,6 +184,7 @@ async fn broker_accepts_that_a_message_has_expired_even_if_the_client_clock_is_a
     for _ in 0..3 {
         send_with_ttl(&sender, &q, "short", 10 * SECOND).await;
     }
+
     send_text(&sender, &q, "long").await;
     assert_eq!(receive_summaries(&consumer, 1).await, [first("long")]);
     session.acknowledge().await.unwrap();
@@ -260,6 +267,7 @@ async fn send_options_take_precedence_over_producer_defaults_and_message_headers
         DeliveryMode::NonPersistent
     );
     assert_eq!(received.delivery_count(), 1);
+
     let overrides = SendOptions::default()
         .with_time_to_live(Duration::ZERO)
         .with_delivery_mode(DeliveryMode::Persistent);

@@ -72,6 +72,7 @@ async fn settled_by(mode: AcknowledgeMode, scope: &str) -> Vec<String> {
         "session" => session.acknowledge().await.unwrap(),
         other => panic!("{other}"),
     }
+
     let settled = received
         .iter()
         .filter(|delivery| delivery.is_settled())
@@ -175,6 +176,7 @@ async fn listener_failure_redelivers_only_failed_message() {
         assert_eq!(crate::support::DeliverySummary::of(&delivery), expected);
         deliveries.push(delivery);
     }
+
     assert!(
         !deliveries[0].is_settled(),
         "the earlier delivery must stay unsettled"

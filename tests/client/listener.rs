@@ -138,6 +138,7 @@ async fn listeners_of_one_session_run_one_at_a_time() {
             })
             .unwrap();
     }
+
     broker.send_numbered(&q, 50).await;
     broker.send_numbered(&other, 50).await;
     broker
@@ -179,6 +180,7 @@ async fn sessions_sharing_a_queue_can_ack_out_of_dispatch_order() {
             .unwrap();
         consumers.push(consumer);
     }
+
     broker.send_numbered(&q, 2).await;
     broker
         .wait_until(&q, |stats| stats.acknowledged == 2 && stats.pending == 0)
@@ -282,6 +284,7 @@ async fn dropping_a_consumer_stops_its_listener_and_requeues_prefetched_messages
     gate.add_permits(1);
     broker.wait_until(&q, |stats| stats.acknowledged == 1).await;
     assert_eq!(broker.drain(&q).await, first_deliveries(2..=3));
+
     or_timeout(async {
         while Arc::strong_count(&alive) > 1 {
             tokio::task::yield_now().await;
@@ -386,6 +389,7 @@ async fn consumer_can_be_closed_while_another_listener_of_its_session_is_busy() 
         session.create_consumer(&idle).await.unwrap(),
     );
     closing.set_message_listener(|_| async { Ok(()) }).unwrap();
+
     // The listener sends a new message for each one it receives, so it never goes idle.
     let sender = broker.session(Auto).await;
     let to = busy.clone();
@@ -471,6 +475,7 @@ async fn listener_with_a_backlog_does_not_starve_other_listeners_of_its_session(
             async { Ok(()) }
         })
         .unwrap();
+
     // The busy listener blocks on its first message while the other waits for the listener lock.
     run_other_tasks().await;
     broker.send(&idle, ["x"]).await;
@@ -481,6 +486,7 @@ async fn listener_with_a_backlog_does_not_starve_other_listeners_of_its_session(
         1,
         "the other listener must run after one message"
     );
+
     or_timeout(async {
         while handled.load(Ordering::Relaxed) < 12 {
             tokio::task::yield_now().await;

@@ -195,6 +195,7 @@ async fn releasing_a_message_does_not_requeue_messages_received_after_it() {
         .await
         .unwrap();
     assert_eq!(trace(&broker), ["+2", "-1"]);
+
     second.acknowledge().await.unwrap();
     let delivery_counts: Vec<u32> = [next(&consumer).await, next(&consumer).await]
         .iter()

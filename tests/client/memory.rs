@@ -46,6 +46,7 @@ async fn send_blocks_until_memory_is_free() {
     run_other_tasks().await;
     assert!(sends.iter().all(|send| !send.is_finished()));
     assert!(broker.broker.memory_used() <= MEMORY_LIMIT_BYTES);
+
     let consumer = session.create_consumer(&q).await.unwrap();
     for number in 1..=4 {
         let delivery = next(&consumer).await;
@@ -81,11 +82,13 @@ async fn blocked_send_times_out_without_blocking_acks() {
     broker.clock.advance(Duration::from_millis(4_999));
     run_other_tasks().await;
     assert!(!send.is_finished());
+
     // The ack goes through, but frees too little memory to unblock the send.
     assert_eq!(
         receive_summaries(&consumer, 1).await.remove(0).text,
         "small"
     );
+
     or_timeout(session.acknowledge()).await.unwrap();
     assert_eq!(broker.stats(&q).acknowledged, 1);
     broker.clock.advance(Duration::from_millis(1));
@@ -99,6 +102,7 @@ async fn blocked_send_times_out_without_blocking_acks() {
     else {
         panic!("{error:?}");
     };
+
     assert_eq!(
         (destination.as_str(), *waited, *limit),
         ("queue://q", Duration::from_secs(5), MEMORY_LIMIT_BYTES)
@@ -185,6 +189,7 @@ async fn blocked_oversized_send_does_not_block_other_producers() {
     });
     run_other_tasks().await;
     assert!(!oversized.is_finished());
+
     send_text(&session, &q, "m2").await;
     let consumer = session.create_consumer(&q).await.unwrap();
     assert_eq!(
@@ -282,6 +287,7 @@ async fn transacted_consumer_can_forward_messages_while_broker_memory_is_full() 
         // Consume the forwarded messages, which would otherwise fill the memory.
         assert_eq!(broker.drain(&mails).await.len(), 1);
     }
+
     or_timeout(producer_task).await.unwrap();
     assert_eq!(
         (

@@ -74,6 +74,7 @@ async fn send_with_missing_or_conflicting_destination_fails() {
         ),
         "{error:?}"
     );
+
     producer
         .send_with(Some(&q), &Message::from_text("m"), &SendOptions::default())
         .await
@@ -90,6 +91,7 @@ async fn send_with_missing_or_conflicting_destination_fails() {
         &conflicting.unwrap_err(),
         "the producer is bound to queue://q",
     );
+
     bound
         .send_with(Some(&q), &Message::from_text("m"), &SendOptions::default())
         .await
@@ -195,6 +197,7 @@ async fn client_rejects_features_that_the_provider_does_not_support() {
             "{error}"
         );
     }
+
     let session = connection.create_session(Auto).await.unwrap();
     let browser = session.create_browser(&queue("q")).await.unwrap_err();
     assert_eq!(browser, JmsError::Unsupported(Capability::Browse));

@@ -37,6 +37,7 @@ async fn queues_with_unusual_names_support_send_receive_and_dead_lettering() {
     for name in &names {
         send_text(&session, &queue(name), name).await;
     }
+
     for name in &names {
         let q = queue(name);
         assert_eq!(q.name(), *name);
@@ -66,6 +67,7 @@ async fn queues_with_unusual_names_support_send_receive_and_dead_lettering() {
         );
         consumer.close().await.unwrap();
     }
+
     for name in &names {
         let dead: Destination = format!("queue://DLQ.{name}").parse().unwrap_or_else(|_| {
             // The prefix does not count towards the length limit, so the longest name also has a

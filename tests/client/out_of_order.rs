@@ -66,6 +66,7 @@ async fn listeners_can_ack_out_of_order() {
             .unwrap();
         consumers.push(consumer);
     }
+
     broker.send_numbered(&q, 2).await;
     broker
         .wait_until(&q, |stats| stats.acknowledged == 2 && stats.pending == 0)

@@ -76,11 +76,13 @@ async fn prefetch_precedence_is_consumer_then_destination_then_url() {
             "{options} {name} {explicit:?}"
         );
     }
+
     let factory = broker.factory("");
     assert_eq!(
         (factory.durable_prefetch(), factory.browser_prefetch()),
         (100, 500)
     );
+
     let factory = broker.factory(
         "jms.prefetchPolicy.durableTopicPrefetch=5&jms.prefetchPolicy.queueBrowserPrefetch=6",
     );
@@ -88,6 +90,7 @@ async fn prefetch_precedence_is_consumer_then_destination_then_url() {
         (factory.durable_prefetch(), factory.browser_prefetch()),
         (5, 6)
     );
+
     let factory = broker.factory("jms.prefetchPolicy.all=0");
     assert_eq!(
         (factory.durable_prefetch(), factory.browser_prefetch()),
@@ -187,6 +190,7 @@ async fn prefetch_set_through_admin_api_applies_to_existing_and_new_consumers() 
         receive_summaries(&consumer, 10).await,
         first_deliveries(1..=10)
     );
+
     broker
         .wait_until(&orders, |stats| stats.in_flight == 3)
         .await;
@@ -198,6 +202,7 @@ async fn prefetch_set_through_admin_api_applies_to_existing_and_new_consumers() 
     admin.set_prefetch(9);
     let later = session.create_consumer(&orders).await.unwrap();
     wait_for_prefetch(&later, 9).await;
+
     // The consumer `later` is notified last, so any prefetch updates for the other consumers have
     // arrived.
     assert_eq!(
@@ -234,6 +239,7 @@ async fn set_prefetch_can_grow_or_shrink_the_prefetch_window() {
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer_with_prefetch(&q, 2).await.unwrap();
     assert_eq!(broker.stats(&q).in_flight, 2);
+
     consumer.set_prefetch(10).await.unwrap();
     assert_eq!((consumer.prefetch(), broker.stats(&q).in_flight), (10, 10));
     consumer.set_prefetch(3).await.unwrap();
@@ -320,6 +326,7 @@ async fn prefetch_cannot_be_changed_to_or_from_zero() {
         );
         assert!(error.to_string().contains(fragment), "{error}");
     }
+
     assert_eq!((window.prefetch(), pull.prefetch()), (5, 0));
     window.close().await.unwrap();
     let error = window.set_prefetch(1).await.unwrap_err();

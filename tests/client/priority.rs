@@ -53,6 +53,7 @@ async fn messages_arrive_in_priority_order_unless_already_prefetched() {
         seen[50..].windows(2).all(|pair| pair[0].1 >= pair[1].1),
         "{seen:?}"
     );
+
     let mut last: HashMap<u8, usize> = HashMap::new();
     for (number, level) in &seen[50..] {
         assert!(

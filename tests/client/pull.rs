@@ -126,6 +126,7 @@ async fn pull_consumer_skips_expired_messages() {
     let (received, ()) = or_timeout(async { tokio::join!(receive, send) }).await;
     assert_eq!(received, "long");
     assert_eq!((broker.stats(&q).expired, broker.stats(&q).pending), (3, 0));
+
     // `receive_no_wait` also skips expired messages.
     sender
         .send(&q, &Message::from_text("short"), &short)
@@ -190,6 +191,7 @@ async fn releasing_a_message_does_not_duplicate_the_next_buffered_message() {
         .unwrap();
     let mut receive = Box::pin(consumer.receive());
     assert_pending!(receive);
+
     send_text(&session, &q, "m2").await;
     drop(receive);
     assert!(consumer.has_buffered());

@@ -250,11 +250,13 @@ async fn stream_keeps_returning_none_after_it_is_closed_or_fails() {
                 .is_none()
         );
     }
+
     broker.broker.stop();
     assert!(matches!(
         or_timeout(poll_fn(|cx| Pin::new(&mut lost_stream).poll_next(cx))).await,
         Some(Err(_))
     ));
+
     for _ in 0..2 {
         assert!(
             or_timeout(poll_fn(|cx| Pin::new(&mut lost_stream).poll_next(cx)))

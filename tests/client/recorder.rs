@@ -216,6 +216,7 @@ impl ProviderConnection for RecordingConnection {
         let Some(inner) = self.inner.lock().unwrap().clone() else {
             return Receipt::ready(Err(ProviderError::ConnectionLost));
         };
+
         if let Some(entry) = entry {
             record(&self.broker, entry);
         }

@@ -154,6 +154,7 @@ async fn internal_scheduler_queues_cannot_be_accessed_by_name() {
     );
     assert!(broker.broker.delete_destination(&jobs).await.is_err());
     assert!(broker.broker.queue(jobs.name()).is_err());
+
     broker.send_numbered(&queue("own"), 1).await;
     assert_eq!(
         broker
@@ -183,6 +184,7 @@ async fn scheduled_message_is_not_routed_or_visible_to_wildcard_consumers_until_
     let late = broker.consumer(Auto, &queue(">")).await;
     assert_eq!(broker.stats(&queue(">")).pending, 0);
     assert!(or_timeout(late.receive_no_wait()).await.unwrap().is_none());
+
     late.close().await.unwrap();
     broker
         .broker

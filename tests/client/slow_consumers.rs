@@ -44,6 +44,7 @@ async fn slow_consumer_is_reported_once_per_stall() {
     for _ in 0..6 {
         next(&consumer).await;
     }
+
     assert!(
         events.lock().unwrap().is_empty(),
         "a full window without a backlog is not a stall"
@@ -55,17 +56,20 @@ async fn slow_consumer_is_reported_once_per_stall() {
     for _ in 0..2 {
         next(&consumer).await;
     }
+
     broker.send_numbered(&q, 4).await;
     for _ in 0..4 {
         next(&consumer).await;
     }
     assert_eq!(events.lock().unwrap().len(), 1, "one event per stall");
+
     broker.send_numbered(&q, 2).await;
     wait_for_events(&events, 2).await;
     or_timeout(session.acknowledge()).await.unwrap();
     for _ in 0..2 {
         next(&consumer).await;
     }
+
     or_timeout(session.acknowledge()).await.unwrap();
     broker.wait_until(&q, |stats| stats.pending == 0).await;
     let events: Vec<_> = events

@@ -69,6 +69,7 @@ async fn concurrent_requesters_get_their_own_replies_without_leaking_temporary_q
             }
         }
     });
+
     // Run all requesters concurrently.
     let mut running: Vec<_> = requesters.map(Box::pin).collect();
     let all = poll_fn(|cx| {
@@ -107,6 +108,7 @@ async fn transaction_can_commit_after_a_send_to_a_deleted_temporary_queue_fails(
         .await
         .unwrap_err();
     assert_invalid(&error, &replies, "does not exist");
+
     responder.commit().await.unwrap();
     assert_eq!(broker.stats(&requests).acknowledged, 1);
     assert_eq!(broker.stats(&audit).pending, 1);
@@ -180,6 +182,7 @@ async fn deleting_a_temporary_queue_fails_if_it_has_a_consumer_or_is_already_del
         &replies,
         "still has consumers (1)",
     );
+
     send_text(&session, &replies, "m1").await;
     assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("m1"));
     drop(consumer);
@@ -206,6 +209,7 @@ async fn temporary_destination_outlives_its_handle_but_not_its_connection() {
     send_text(&session, &name, "m1").await;
     let consumer = session.create_consumer(&name).await.unwrap();
     assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("m1"));
+
     let connection = session.connection();
     let temporary_topic = session.create_temporary_topic().await.unwrap();
     connection.close().await.unwrap();
@@ -252,6 +256,7 @@ async fn closing_a_requester_connection_does_not_affect_replies_to_other_request
         request(&session, &requests, &replies, &format!("m{number}")).await;
         waiting.push((session, consumer));
     }
+
     let (closed_session, consumer) = waiting.swap_remove(7);
     drop(consumer);
     closed_session.connection().close().await.unwrap();
@@ -270,6 +275,7 @@ async fn closing_a_requester_connection_does_not_affect_replies_to_other_request
             .await;
         rejected += usize::from(sent.is_err());
     }
+
     assert_eq!(rejected, 1);
     for (_, consumer) in &waiting {
         assert!(try_receive_text(consumer).await.is_some());

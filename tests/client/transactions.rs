@@ -157,6 +157,7 @@ async fn commit_waits_for_a_blocked_send_to_complete() {
     });
     run_other_tasks().await;
     assert!(!send.is_finished() && !commit.is_finished());
+
     // Flow control does not block acks. Consuming the filler message frees memory for the send.
     let consumer = other.create_consumer(&filler).await.unwrap();
     next(&consumer).await;
@@ -454,6 +455,7 @@ async fn failed_commit_causes_redelivery_even_if_the_consumer_is_already_closed(
         receive_summaries(&consumer, 1).await,
         first_deliveries(1..=1)
     );
+
     consumer.close().await.unwrap();
     session
         .send(&out, &Message::from_bytes(vec![0; 20_000]), &no_wait())
@@ -464,11 +466,13 @@ async fn failed_commit_causes_redelivery_even_if_the_consumer_is_already_closed(
         matches!(error, JmsError::TransactionRolledBack { .. }),
         "{error:?}"
     );
+
     let new_consumer = session.create_consumer(&q).await.unwrap();
     assert_eq!(
         receive_summaries(&new_consumer, 2).await,
         [nth("m1", 2), first("m2")]
     );
+
     session.commit().await.unwrap();
     assert_eq!(
         (broker.stats(&q).pending, broker.stats(&out).enqueued),

@@ -95,6 +95,7 @@ async fn durable_subscribe_and_unsubscribe_fail_without_a_client_id_but_leave_th
         assert!(matches!(error, JmsError::IllegalState { .. }), "{error:?}");
         assert!(error.to_string().contains("jms.clientID"), "{error}");
     }
+
     assert!(broker.broker.durable_subscriptions().is_empty());
     broker.send(&topic(), ["m1"]).await;
     let consumer = session.create_consumer(&topic()).await.unwrap();

@@ -15,6 +15,7 @@ async fn prefetch_window_grows_by_at_most_half_the_prefetch_size_in_client_ack_m
     let session = broker.session(Client).await;
     let consumer = session.create_consumer_with_prefetch(&q, 5).await.unwrap();
     assert_eq!(broker.stats(&q).in_flight, 5);
+
     for received in 1..=8 {
         next(&consumer).await;
         let in_flight = broker.stats(&q).in_flight;
@@ -23,11 +24,13 @@ async fn prefetch_window_grows_by_at_most_half_the_prefetch_size_in_client_ack_m
             "{in_flight} in flight with {received} received"
         );
     }
+
     assert_eq!(
         try_receive_text(&consumer).await,
         None,
         "the extension is limited to half the prefetch"
     );
+
     session.acknowledge().await.unwrap();
     assert_eq!(broker.stats(&q).in_flight, 5);
     receive_summaries(&consumer, 8).await;
@@ -59,6 +62,7 @@ async fn prefetch_window_grows_with_every_receive_if_prefetch_extension_is_unbou
             "each received message extends the window by one"
         );
     }
+
     receive_summaries(&consumer, 2).await;
     session.acknowledge().await.unwrap();
     assert_eq!(
@@ -104,11 +108,13 @@ async fn rollbacks_do_not_change_the_size_of_the_prefetch_window() {
         session.rollback().await.unwrap();
         assert!(broker.stats(&q).in_flight <= 5);
     }
+
     let mut expected: Vec<_> = (1..=3)
         .map(|number| nth(&format!("m{number}"), 11))
         .collect();
     expected.extend(first_deliveries(4..=20));
     assert_eq!(receive_summaries(&consumer, 20).await, expected);
+
     session.commit().await.unwrap();
     assert_eq!(broker.stats(&q).pending, 0);
     broker.send_numbered(&q, 20).await;
@@ -133,6 +139,7 @@ async fn consumer_that_joins_late_gets_a_fair_share_of_the_messages() {
         9,
         "5 + 3 for the first consumer, 1 for the second"
     );
+
     let mut second_received = 0;
     while broker.stats(&q).pending > 0 {
         for (session, consumer) in [(&one, &first), (&other, &second)] {

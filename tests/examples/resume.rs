@@ -220,6 +220,7 @@ fn assert_dead_letters(data: &Path, rounds: u32) {
         let (category, _) = cause.split_once(": ").unwrap();
         *reasons.entry(category.to_owned()).or_default() += 1;
     }
+
     found.values_mut().for_each(|ids| ids.sort());
     assert_eq!(
         found,
@@ -227,6 +228,7 @@ fn assert_dead_letters(data: &Path, rounds: u32) {
             .map(|round| (round, expected_ids.clone()))
             .collect()
     );
+
     let expected = invalid_counts_by_category()
         .into_iter()
         .map(|(category, count)| (category, count * u64::from(rounds)));

@@ -125,6 +125,7 @@ fn permanently_rejected_email_is_dead_lettered_without_retry() {
     server.set_mode(&format!("reject {rejected}"));
     let output = Program::start("order_pipeline", ["--smtp", &server.url()]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");
+
     let line = |name: &str| {
         let line = output
             .stdout

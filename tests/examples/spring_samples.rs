@@ -93,6 +93,7 @@ fn priority_lanes_example_processes_the_orders_of_each_lane_in_sequence() {
             "{lane}"
         );
     }
+
     assert!(
         output
             .stdout

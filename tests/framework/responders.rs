@@ -73,6 +73,7 @@ async fn call_fails_when_the_brokers_redelivery_limit_is_reached_and_not_before(
     )
     .await;
     assert_eq!(retried.unwrap(), 2);
+
     let exhausted = or_timeout(
         app.template()
             .to("calls")

@@ -113,11 +113,13 @@ async fn sends_survive_broker_restarts() {
         ),
         (vec![], vec![])
     );
+
     let texts = drain_queue(&broker).await;
     let missing: Vec<u64> = (0..COUNT)
         .filter(|number| !texts.contains_key(&number.to_string()))
         .collect();
     assert!(missing.is_empty(), "{missing:?} never arrived");
+
     // Each restart may leave one send in doubt, which is resent with the same id.
     let duplicates: Vec<_> = texts.iter().filter(|(_, ids)| ids.len() > 1).collect();
     let is_resend =
@@ -142,6 +144,7 @@ async fn transacted_consumer_commits_each_message_once_across_broker_restarts() 
             .await
             .unwrap();
     }
+
     let url = restartable.url();
     let count = COUNT.to_string();
     let arguments = [url.as_str(), QUEUE, &count];
@@ -158,11 +161,13 @@ async fn transacted_consumer_commits_each_message_once_across_broker_restarts() 
         (vec![], vec![]),
         "{output}"
     );
+
     let mut committed = lines_with(&output, "committed");
     let all = committed.len();
     committed.sort_unstable();
     committed.dedup();
     assert_eq!(committed.len(), all, "some were committed twice:\n{output}");
+
     // An in-doubt commit is reported as a rollback but may have succeeded.
     let in_doubt = lines_with(&output, "rolled back");
     for number in (0..COUNT).map(|number| number.to_string()) {

@@ -83,6 +83,7 @@ impl Directory {
         fs::write(&config, includes + &settings).unwrap();
         fs::write(&entries, ENTRIES).unwrap();
         output_of(Command::new("/usr/sbin/slapadd").args(["-f", &config, "-l", &entries]));
+
         // The server exits if another process takes the port first.
         for _ in 0..5 {
             let address = SocketAddr::from(([127, 0, 0, 1], free_port()));

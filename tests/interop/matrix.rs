@@ -47,6 +47,7 @@ async fn every_body_type_can_be_sent_from_any_protocol_to_any_other() {
     for sender in PROTOCOLS {
         run(sender, &address, "send");
     }
+
     let expected = PROTOCOLS
         .map(|sender| BODIES.map(|body| format!("{sender} order 7 eu {body}")))
         .concat();

@@ -242,6 +242,7 @@ async fn rust_client_forwards_messages_between_java_clients_without_changing_the
             .await
             .unwrap();
     }
+
     assert_eq!(
         run("JmsReceiver", &[broker.url(), "out", "6"])
             .await

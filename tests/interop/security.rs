@@ -30,6 +30,7 @@ async fn java_client_connects_only_with_valid_passwords_and_certificates() {
             .set("broker.tls.client_ca", files.path("ca"));
         brokers.push(builder.listeners([]).start().await.unwrap());
     }
+
     let [plain, tls, mutual] = brokers[0].listen_urls().try_into().unwrap();
     let [expired, untrusted, other_host] =
         [1, 2, 3].map(|index| brokers[index].listen_urls().remove(1));

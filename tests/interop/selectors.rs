@@ -67,6 +67,7 @@ fn selector_results_differ_from_activemq_in_the_known_cases() {
     {
         message.set_property(name, value).unwrap();
     }
+
     let messages = [message];
     let sources: Vec<String> = DIFFERENCES.iter().map(|row| row.1.into()).collect();
     let changed: Vec<_> = DIFFERENCES
@@ -99,6 +100,7 @@ fn random_selectors_evaluate_to_the_same_result_as_in_activemq() {
             );
         }
     }
+
     let results = results.concat();
     let counts = ['T', 'F', 'U'].map(|letter| results.matches(letter).count());
     println!("true, false, unknown: {counts:?}");
@@ -145,6 +147,7 @@ fn activemq(sources: &[String], messages: &[Message]) -> Vec<String> {
         "EvaluateSelectors failed: {}",
         output.status
     );
+
     let results: Vec<_> = String::from_utf8(output.stdout)
         .unwrap()
         .lines()
@@ -173,6 +176,7 @@ fn encode(message: &Message) -> String {
     for (name, value) in headers {
         fields.set_unchecked(name, value);
     }
+
     let field = |(name, value): (&str, &Value)| {
         let text = match value {
             // Percent-encoded, because the encoding of Java's arguments depends on the locale.
@@ -217,6 +221,7 @@ fn message(random: &mut Random) -> Message {
                 .unwrap();
         }
     }
+
     message
         .set_property("i", *random.pick(&[-1, 0, 1, 2, 3, i32::MIN, i32::MAX]))
         .unwrap();

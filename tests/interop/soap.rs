@@ -49,6 +49,7 @@ async fn axis_gets_replies_and_faults_from_a_listener() {
         .start()
         .await
         .unwrap();
+
     // `cargo xtask interop` builds this jar in the target directory.
     let transport = std::env::current_exe()
         .unwrap()

@@ -43,6 +43,7 @@ async fn compare(default_seed: u64, rounds: u32) {
         seed.cast_signed().to_string(),
         rounds.to_string(),
     ];
+
     // The run is too short for the optimising compiler to earn its CPU time.
     let mut command = Command::new("java");
     command
@@ -50,6 +51,7 @@ async fn compare(default_seed: u64, rounds: u32) {
         .args(java::command("Tolerance", &arguments).get_args());
     let output = output_of(&command);
     assert!(!output.contains("unexpected "), "{output}");
+
     let found: BTreeSet<_> = output
         .lines()
         .filter_map(|line| line.strip_prefix("listed "))

@@ -27,6 +27,7 @@ async fn run(script: &str, scheme: &str, query: &str, expected: &str, jobs: u64)
     .unwrap();
     let output = output_of(Command::new("node").args([script, &address(&app, scheme)]));
     assert_eq!(output.trim(), expected);
+
     let counts = || app.broker().unwrap().counts(&queue("jobs")).unwrap();
     wait_until("the messages are acknowledged", || {
         counts().acknowledged == jobs

@@ -41,6 +41,7 @@ fn assert_recovers(mut broker: Command) {
             results.push(line);
         }
     }
+
     let expected = [
         "before prepare: 0 in doubt, 0 after recovery, in=1, out=0",
         "between the phases: 2 in doubt, 0 after recovery, in=0, out=1",

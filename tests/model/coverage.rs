@@ -70,6 +70,7 @@ impl Coverage {
             self.discarded += stats.discarded;
             self.recovered += stats.recovered;
         }
+
         for (sum, count) in self.paging.iter_mut().zip(harness.model.paging_coverage()) {
             *sum += count;
         }
@@ -80,6 +81,7 @@ impl Coverage {
         {
             *sum += count;
         }
+
         for (sum, count) in self
             .browsing
             .iter_mut()
@@ -87,6 +89,7 @@ impl Coverage {
         {
             *sum += count;
         }
+
         for (sum, count) in self
             .durable_subs
             .iter_mut()
@@ -94,12 +97,14 @@ impl Coverage {
         {
             *sum += count;
         }
+
         for (sum, count) in self.windows.iter_mut().zip(harness.model.window_coverage()) {
             *sum += count;
         }
         for (sum, count) in self.admin.iter_mut().zip(harness.model.admin_coverage()) {
             *sum += count;
         }
+
         for (sum, count) in self
             .policies
             .iter_mut()
@@ -107,6 +112,7 @@ impl Coverage {
         {
             *sum += count;
         }
+
         let lost = self
             .temporaries
             .iter_mut()
@@ -115,6 +121,7 @@ impl Coverage {
         for (sum, count) in self.acks_by_kind.iter_mut().zip(harness.acks_by_kind) {
             *sum += count;
         }
+
         self.reblocked_sends += harness.model.reblocked_sends();
         self.sends_in_doubt += harness.model.in_doubt();
         self.deferred_dead_letters += harness.model.deferred_dead_letters();

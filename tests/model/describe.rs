@@ -14,6 +14,7 @@ pub(crate) fn effects(effects: &Effects, log: &mut Vec<String>) {
     for (connection, event) in &effects.notifications {
         log.push(format!("    c{} receives {event:?}", connection.0));
     }
+
     for (connection, batch) in &effects.deliveries {
         for dispatch in batch {
             log.push(format!(
@@ -27,12 +28,14 @@ pub(crate) fn effects(effects: &Effects, log: &mut Vec<String>) {
             ));
         }
     }
+
     for (connection, subscription) in &effects.browse_ends {
         log.push(format!(
             "    c{} s{subscription} receives end of browse",
             connection.0
         ));
     }
+
     for (request_id, outcome) in &effects.admin_results {
         log.push(format!("    t{}: {outcome:?}", request_id.0));
     }

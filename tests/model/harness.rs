@@ -219,6 +219,7 @@ impl Harness {
         let Ok(effects) = step else {
             return Err(Violation("the machine panicked".to_owned()));
         };
+
         describe::effects(&effects, &mut self.log);
         self.wake_at = effects.wake_at;
         self.model.check(&effects, &self.machine)?;
@@ -231,6 +232,7 @@ impl Harness {
                 None => self.slots.remove(slot),
             };
         }
+
         for (connection, batch) in effects.deliveries {
             for dispatch in batch {
                 self.oracle
@@ -411,6 +413,7 @@ impl Harness {
         if spec.persistent && !destination.is_temporary() {
             self.session(session).last = Some((Arc::clone(&message), transaction.clone()));
         }
+
         let send = SendMessage {
             producer,
             message,
@@ -433,6 +436,7 @@ impl Harness {
         let Some((message, original_transaction)) = client.last.clone() else {
             return Ok(());
         };
+
         let is_open = original_transaction.is_some_and(|original_transaction| {
             self.model.transactions().iter().any(|transaction| {
                 transaction.key.1 == original_transaction
@@ -455,6 +459,7 @@ impl Harness {
         if is_open || is_blocked || is_undetectable {
             return Ok(());
         }
+
         let transaction = if transacted {
             Some(self.transaction(session)?)
         } else {
@@ -505,6 +510,7 @@ impl Harness {
                 },
             )?;
         }
+
         self.command(
             session.connection,
             Command::Prepare {

@@ -666,6 +666,7 @@ fn drain(harness: &mut Harness) -> CheckResult {
     {
         harness.commit(session)?;
     }
+
     for connection in harness.connections.clone() {
         harness.close(connection)?;
     }
@@ -681,6 +682,7 @@ fn drain(harness: &mut Harness) -> CheckResult {
             harness.close(connection)?;
         }
     }
+
     let connection = harness.connect()?;
     let session = harness.open_session(connection)?;
     let other = harness.connect()?;
@@ -688,6 +690,7 @@ fn drain(harness: &mut Harness) -> CheckResult {
     for (index, xid) in harness.model.prepared().into_iter().enumerate() {
         harness.resolve_prepared(connection, xid, index % 2 == 0)?;
     }
+
     for durable_sub in harness.model.durable_subs().to_vec() {
         let owner = [session, other].into_iter().find(|owner| {
             harness
@@ -711,6 +714,7 @@ fn drain(harness: &mut Harness) -> CheckResult {
             options,
         )?;
     }
+
     let mut consumed: Vec<Destination> = Vec::new();
     for _ in 0..1_000 {
         let missing: Vec<_> = harness
@@ -764,6 +768,7 @@ fn drain(harness: &mut Harness) -> CheckResult {
             harness.advance(until)?;
         }
     }
+
     for destination in harness.model.destinations() {
         let stats = harness.stats(destination);
         if stats.pending > 0 || !stats.are_conserved() {

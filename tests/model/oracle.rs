@@ -182,6 +182,7 @@ impl Oracle {
             // Browsing does not count as delivery.
             return Ok(());
         }
+
         let source = self.source(subscription)?;
         let id = id_of(&dispatch.message);
         // A topic message may be dead-lettered once per subscription.
@@ -204,6 +205,7 @@ impl Oracle {
                 "{id} was redelivered from {source:?} after being settled"
             )));
         }
+
         if !is_managed {
             self.check_order(&source, subscription, &id, outcomes)?;
         }
@@ -298,6 +300,7 @@ impl Oracle {
         if !is_new(id, self.deliveries.len()) {
             return Ok(());
         }
+
         let overtaken_by = self
             .deliveries
             .iter()

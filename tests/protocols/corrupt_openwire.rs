@@ -82,6 +82,7 @@ async fn run_all() {
             )
         })
         .collect();
+
     // Warm up, to exclude one-time allocations.
     run_cases(&conversations, &[]).await;
     let before = MEMORY.current_usage();
@@ -107,6 +108,7 @@ async fn run_cases(conversations: &[Vec<Vec<u8>>], cases: &[(Position, Corruptio
     for conversation in conversations {
         replay(&server, conversation).await;
     }
+
     for (number, (position, corruption)) in cases.iter().enumerate() {
         let corrupted = corrupted(conversations, *position, *corruption);
         MEMORY.reset_peak_usage();
@@ -204,6 +206,7 @@ fn conversations() -> Vec<Vec<Vec<u8>>> {
             .unwrap();
         conversations.last_mut().unwrap().push(frame);
     }
+
     assert!(
         conversations.iter().map(Vec::len).sum::<usize>() > 100,
         "{conversations:?}"

@@ -66,11 +66,13 @@ async fn recover_redelivers_in_order(peer: &Peer) {
         receive_summaries(&consumer, 3).await,
         first_deliveries(1..=3)
     );
+
     or_timeout(session.recover()).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 4).await,
         [nth("m1", 2), nth("m2", 2), nth("m3", 2), first("m4")]
     );
+
     or_timeout(session.acknowledge()).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 2).await,
@@ -94,6 +96,7 @@ async fn individual_mode_acknowledges_only_the_specified_message(peer: &Peer) {
         );
         return;
     }
+
     let session = session.unwrap();
     let q = peer.queue("q");
     peer.send_numbered(&q, 4).await;
@@ -102,6 +105,7 @@ async fn individual_mode_acknowledges_only_the_specified_message(peer: &Peer) {
     for _ in 0..3 {
         unacked.push(next(&consumer).await);
     }
+
     or_timeout(unacked[1].acknowledge()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
     peer.assert_requeued(
@@ -198,6 +202,7 @@ async fn transaction_is_atomic_with_non_blocking_redelivery(peer: &Peer) {
         receive_summaries(&consumer, 4).await,
         first_deliveries(1..=4)
     );
+
     or_timeout(session.rollback()).await.unwrap();
     let mut seen = receive_summaries(&consumer, 6).await;
     seen.sort_by(|one, other| one.text.cmp(&other.text));

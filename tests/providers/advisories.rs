@@ -59,6 +59,7 @@ async fn consumer_advisories_report_existing_new_and_closed_consumers(peer: &Pee
     let Advisory::ConsumerOpened(details) = next_advisory(&watcher).await else {
         panic!("expected a consumer")
     };
+
     assert_eq!(
         (
             &details.destination,
@@ -68,11 +69,13 @@ async fn consumer_advisories_report_existing_new_and_closed_consumers(peer: &Pee
         (&orders, Some("a = 1"), 3)
     );
     assert_eq!(&*details.connection_id, session.connection().id().as_str());
+
     let _new = session.create_consumer(&orders).await.unwrap();
     assert_eq!(
         next(&watcher).await.message().property("consumerCount"),
         Ok(Some(2))
     );
+
     existing.close().await.unwrap();
     assert_eq!(
         next_advisory(&watcher).await,
@@ -111,11 +114,13 @@ async fn advisories_follow_the_life_of_a_connection(peer: &Peer) {
     let Advisory::ProducerOpened { id: producer, .. } = next_advisory(&producers).await else {
         panic!("expected a producer")
     };
+
     connection.close().await.unwrap();
     assert_eq!(
         next_advisory(&producers).await,
         Advisory::ProducerClosed { id: producer }
     );
+
     wait_for(&queues, |it| {
         it == Advisory::DestinationDeleted(replies.clone())
     })
@@ -145,6 +150,7 @@ async fn expired_and_dead_lettered_messages_are_reported(peer: &Peer) {
         next(&consumer).await;
         session.rollback().await.unwrap();
     }
+
     assert_eq!(
         next_advisory(&dead_letters).await,
         Advisory::DeadLettered {
@@ -152,6 +158,7 @@ async fn expired_and_dead_lettered_messages_are_reported(peer: &Peer) {
             message_id
         }
     );
+
     consumer.close().await.unwrap();
     let options = SendOptions::default().with_time_to_live(Duration::from_millis(1));
     let message_id = sender
@@ -159,6 +166,7 @@ async fn expired_and_dead_lettered_messages_are_reported(peer: &Peer) {
         .await
         .ok()
         .map(|id| id.to_string());
+
     // ActiveMQ notices the expiry when it tries to dispatch the message.
     tokio::time::sleep(Duration::from_millis(5)).await;
     let _consumer = session.create_consumer(&destination).await.unwrap();

@@ -89,6 +89,7 @@ async fn send_is_synchronous_inside_a_handler_or_if_async_sends_are_disabled() {
             .await
             .expect_err(options);
     }
+
     let (session, handler_session) = (peer.session(Auto).await, peer.session(Auto).await);
     send_numbered(&session, &q, 1).await;
     with_session(

@@ -38,6 +38,7 @@ async fn all_body_and_property_types_round_trip(peer: &Peer) {
         map.set(name, value.clone()).unwrap();
         stream.push(value);
     }
+
     map.set("null", Value::Null).unwrap();
     map.set("bytes", Value::Bytes(vec![0, 255].into())).unwrap();
     for mut message in [
@@ -94,6 +95,7 @@ async fn headers_round_trip(peer: &Peer) {
         (headers.priority.level(), headers.is_persistent()),
         (7, false)
     );
+
     let time_to_live = headers
         .expiration
         .map(|expiration| expiration.since(headers.timestamp));

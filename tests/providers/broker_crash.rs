@@ -49,6 +49,7 @@ async fn broker_crash_causes_pending_and_subsequent_client_calls_to_fail() {
     assert_lost(or_timeout(received.acknowledge()).await);
     assert_lost(or_timeout(transacted.commit()).await);
     assert_lost(or_timeout(connection.create_session(Client)).await);
+
     or_timeout(connection.close()).await.unwrap();
     let rejected = or_timeout(peer.factory("").create_connection())
         .await

@@ -43,17 +43,20 @@ async fn browsing_is_limited_by_credit_and_finishes_with_an_end_of_browse_event(
         assert_unsupported(opened);
         return;
     }
+
     opened.unwrap();
     assert!(
         client.sink.deliveries.lock().unwrap().is_empty(),
         "no credit has been granted yet"
     );
+
     client.submit_oneway(Command::GrantCredit {
         subscription: BROWSER,
         credit: 5,
     });
     assert_eq!(client.texts(5).await, texts(5));
     assert!(!client.sink.events.lock().unwrap().iter().any(is_browse_end));
+
     client.submit_oneway(Command::GrantCredit {
         subscription: BROWSER,
         credit: 10,
@@ -62,6 +65,7 @@ async fn browsing_is_limited_by_credit_and_finishes_with_an_end_of_browse_event(
         .wait_for_event("the end of the browser", is_browse_end)
         .await;
     assert_eq!(client.texts(12).await, texts(12));
+
     client
         .request(Command::CloseSubscription {
             subscription: BROWSER,
@@ -94,11 +98,13 @@ async fn closing_browser_early_leaves_queue_unchanged(peer: &Peer) {
         assert_unsupported(opened);
         return;
     }
+
     client.submit_oneway(Command::GrantCredit {
         subscription: BROWSER,
         credit: 1,
     });
     assert_eq!(client.texts(1).await, texts(1));
+
     client
         .request(Command::CloseSubscription {
             subscription: BROWSER,

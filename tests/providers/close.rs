@@ -121,6 +121,7 @@ async fn disconnecting_increments_the_delivery_count_of_a_received_message(peer:
         })
         .await
         .unwrap();
+
     // A confirmed round trip proves that the broker has processed the earlier commands.
     client
         .request(Command::Drain { subscription })
@@ -129,6 +130,7 @@ async fn disconnecting_increments_the_delivery_count_of_a_received_message(peer:
     drop(client);
     let mut received = peer.drain(&q, 3).await;
     received.sort_by(|one, other| one.text.cmp(&other.text));
+
     // Only an embedded broker knows for certain that the application never saw the prefetched
     // messages. PostgreSQL learns of it if the aborted connection's last statement arrives before
     // the clean-up.

@@ -45,6 +45,7 @@ async fn run_concurrent_sessions(peer: &Peer) {
             }
         });
     }
+
     for worker in 0..WORKERS {
         let (connection, q, seen) = (connection.clone(), q.clone(), Arc::clone(&seen));
         tasks.spawn(async move {
@@ -73,6 +74,7 @@ async fn run_concurrent_sessions(peer: &Peer) {
             or_timeout(session.close()).await.unwrap();
         });
     }
+
     while let Some(done) = or_timeout(tasks.join_next()).await {
         done.unwrap();
     }

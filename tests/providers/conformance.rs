@@ -124,6 +124,7 @@ async fn artemis_conforms() {
         lines.any(|line| line.unwrap().starts_with("url ")),
         "Artemis failed to start"
     );
+
     let url = format!("{url}?jms.schedulerSupport=true");
     Suite::new(&url, &features("Artemis"))
         .dead_letter_prefix("DLQ::DLQ.")

@@ -21,12 +21,14 @@ async fn client_id_is_exclusive_to_one_connection(peer: &Peer) {
     let first = or_timeout(factory.create_connection()).await.unwrap();
     let error = or_timeout(factory.create_connection()).await.unwrap_err();
     assert!(error.to_string().contains(&client_id), "{error}");
+
     if peer.is_embedded() {
         assert!(
             !error.to_string().contains(first.id().as_str()),
             "connection id disclosed: {error}"
         );
     }
+
     match error {
         JmsError::Provider(ProviderError::ClientIdInUse {
             client_id: rejected,

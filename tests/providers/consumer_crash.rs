@@ -47,6 +47,7 @@ async fn broker_is_notified_of_a_redelivery_even_if_the_handler_blocks_its_threa
         consumer
     });
     let _consumer = or_timeout(listening).await;
+
     // The broker dispatches the second message only after the first is marked as delivered.
     eventually("the broker to record the delivery", || {
         let stats = peer.stats(&queue);
@@ -144,6 +145,7 @@ impl CrashScenario {
             or_timeout(connection.close()).await.unwrap();
             return handled;
         }
+
         // A confirmed round trip proves that the broker has processed the earlier commands.
         let other_session = or_timeout(connection.create_session(Auto)).await.unwrap();
         or_timeout(other_session.create_consumer(&peer.queue("beside")))

@@ -43,6 +43,7 @@ async fn message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit
         assert_eq!(delivery.is_last_attempt(), count == 3);
         or_timeout(delivery.release(redeliver(None))).await.unwrap();
     }
+
     assert_eq!(
         receive_summaries(&consumer, 1).await,
         first_deliveries(2..=2)
@@ -55,6 +56,7 @@ async fn message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit
         "{}",
         cause(&letters[0])
     );
+
     // The property is the number of failed deliveries, but ActiveMQ counts only the deliveries from
     // the DLQ.
     let count = letters[0].property::<i32>("JMSXDeliveryCount").unwrap();
@@ -84,6 +86,7 @@ async fn message_that_the_client_explicitly_dead_letters_is_not_redelivered(peer
         receive_summaries(&consumer, 1).await,
         first_deliveries(3..=3)
     );
+
     let letters = peer.dead_letters(&q, 1).await;
     assert_eq!(texts(&letters), ["m2"]);
     assert!(
@@ -112,6 +115,7 @@ async fn dead_letter_preserves_headers_and_properties(peer: &Peer) {
             .await
             .unwrap();
     }
+
     let letters = peer.dead_letters(&q, 1).await;
     let headers = letters[0].headers();
     assert_eq!(headers.message_id.as_ref(), Some(&sent));
@@ -123,6 +127,7 @@ async fn dead_letter_preserves_headers_and_properties(peer: &Peer) {
         (7, DeliveryMode::Persistent)
     );
     assert_eq!(letters[0].property::<i64>("customer").unwrap(), Some(17));
+
     if peer.is_corriere() || peer.uses_kit() {
         let origin = letters[0]
             .property::<String>("dlqOriginalDestination")
@@ -172,17 +177,20 @@ async fn message_is_dead_lettered_after_repeated_calls_to_recover(peer: &Peer) {
         receive_summaries(&consumer, 1).await,
         first_deliveries(1..=1)
     );
+
     or_timeout(session.recover()).await.unwrap();
     // This is the last attempt for m1, while m2 has one more.
     assert_eq!(
         receive_summaries(&consumer, 2).await,
         [nth("m1", 2), first("m2")]
     );
+
     or_timeout(session.recover()).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 2).await,
         [nth("m2", 2), first("m3")]
     );
+
     or_timeout(session.acknowledge()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
     let letters = peer.dead_letters(&q, 1).await;
@@ -207,6 +215,7 @@ async fn only_a_jms_broker_drops_a_failed_non_persistent_message(peer: &Peer) {
         failed.push(text(&delivery).to_owned());
         or_timeout(delivery.release(redeliver(None))).await.unwrap();
     }
+
     // ActiveMQ does not preserve order between persistent and non-persistent messages.
     failed.sort();
     assert_eq!(failed, ["light", "m1"]);
@@ -243,6 +252,7 @@ async fn non_blocking_redelivery_dead_letters_a_message_at_the_redelivery_limit(
             or_timeout(delivery.acknowledge()).await.unwrap();
         }
     }
+
     poison.sort();
     let expected: Vec<(String, u32)> = ["m1", "m3", "m5"]
         .iter()

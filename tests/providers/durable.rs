@@ -37,6 +37,7 @@ async fn durable_subscription_retains_messages_while_its_subscriber_is_offline(p
         receive_summaries(&consumer, 3).await,
         first_deliveries(1..=3)
     );
+
     peer.send_numbered(&prices, 2).await;
     assert_eq!(
         receive_summaries(&consumer, 2).await,
@@ -155,6 +156,7 @@ async fn unsubscribe_fails_if_the_subscription_is_unknown_or_in_use(peer: &Peer)
         ),
         "{error:?}"
     );
+
     let consumer = or_timeout(session.create_durable_consumer(&prices, "audit"))
         .await
         .unwrap();
@@ -166,6 +168,7 @@ async fn unsubscribe_fails_if_the_subscription_is_unknown_or_in_use(peer: &Peer)
         ),
         "{error:?}"
     );
+
     peer.send_numbered(&prices, 1).await;
     assert_eq!(
         receive_summaries(&consumer, 1).await,
@@ -191,11 +194,13 @@ async fn durable_subscription_allows_only_one_consumer_at_a_time(peer: &Peer) {
         ),
         "{error:?}"
     );
+
     peer.send_numbered(&prices, 1).await;
     assert_eq!(
         receive_summaries(&consumer, 1).await,
         first_deliveries(1..=1)
     );
+
     or_timeout(consumer.close()).await.unwrap();
     let consumer = or_timeout(session.create_durable_consumer(&prices, "audit"))
         .await

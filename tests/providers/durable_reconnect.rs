@@ -21,6 +21,7 @@ async fn reconnecting_subscriber_gets_each_message_once_in_order(peer: &Peer) {
     let sender = peer.session(Auto).await;
     // Create the subscription before sending anything.
     connect_and_receive(peer, &options, 0).await;
+
     // The other brokers only serve as a reference, so a few runs suffice.
     let runs = if peer.is_corriere() { 75 } else { 5 };
     for _ in 0..runs {
@@ -40,6 +41,7 @@ async fn reconnecting_subscriber_gets_each_message_once_in_order(peer: &Peer) {
         let ((), seen) = or_timeout(async { tokio::join!(send_all, receive_all) }).await;
         peer.assert_requeued(seen, &first_deliveries(1..=MESSAGES));
     }
+
     let connection = connect(peer, &options).await;
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();
     or_timeout(session.unsubscribe("daily")).await.unwrap();

@@ -187,6 +187,7 @@ async fn interrupted_transaction_rolls_back(peer: &Peer) {
             "{error}"
         );
     }
+
     next(&consumer).await;
     send_text(session, &output, "retried").await;
     or_timeout(session.commit()).await.unwrap();
@@ -300,6 +301,7 @@ async fn failover_gives_up_at_the_attempt_limit_or_the_timeout() {
         or_timeout(consumer.receive()).await.unwrap_err(),
         ProviderError::ConnectionLost.into()
     );
+
     for (option, reason) in [
         ("startupMaxReconnectAttempts=2", "gave up after attempt 2"),
         ("timeout=1", "`timeout`"),

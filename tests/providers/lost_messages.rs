@@ -270,6 +270,7 @@ async fn repeated_losses_degrade_health_and_do_not_pile_up_handlers() {
     service.cut_during_call(1).await;
     service.wait_for("began", 2).await;
     assert_eq!(service.container.status().problem(), None);
+
     service.cut_during_call(2).await;
     service.wait_for("began", 3).await;
     assert!(
@@ -280,6 +281,7 @@ async fn repeated_losses_degrade_health_and_do_not_pile_up_handlers() {
             .unwrap()
             .contains("back 2 times")
     );
+
     service
         .assert_ends_with(&[
             "began",

@@ -44,6 +44,7 @@ async fn disconnect_does_not_increment_the_delivery_count_of_prefetched_messages
         proxy.cut();
         peer.wait_until_none_in_flight(&q).await;
     }
+
     assert_eq!(
         seen,
         [
@@ -54,6 +55,7 @@ async fn disconnect_does_not_increment_the_delivery_count_of_prefetched_messages
             nth("m2", 2)
         ]
     );
+
     let connection = connect(&proxy).await;
     let session = or_timeout(connection.create_session(Transacted))
         .await
@@ -64,6 +66,7 @@ async fn disconnect_does_not_increment_the_delivery_count_of_prefetched_messages
     let mut expected = vec![nth("m2", 3)];
     expected.extend((3..=20).map(|number| nth(&format!("m{number}"), 2)));
     assert_eq!(receive_summaries(&consumer, 19).await, expected);
+
     or_timeout(session.commit()).await.unwrap();
     or_timeout(connection.close()).await.unwrap();
     assert_eq!(
@@ -93,11 +96,13 @@ async fn ack_fails_after_a_disconnect_and_the_message_is_redelivered() {
                 .unwrap(),
         );
     }
+
     let m5 = unacked.pop().unwrap();
     for delivery in unacked {
         or_timeout(delivery.acknowledge()).await.unwrap();
     }
     proxy.cut();
+
     // Wait until the client notices the disconnect.
     assert!(or_timeout(consumer.receive()).await.is_err());
     let acknowledged = std::thread::spawn(move || {
@@ -290,6 +295,7 @@ async fn partially_received_message_is_requeued_intact() {
         let received = or_timeout(consumer.receive()).await;
         assert!(received.is_err(), "a partial message must not be delivered");
     }
+
     let consumer = or_timeout(sender.create_consumer(&q)).await.unwrap();
     let received = next(&consumer).await;
     assert!(
@@ -315,6 +321,7 @@ async fn send_that_exceeds_the_frame_limit_fails_but_the_connection_stays_open()
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();
     let other_session = or_timeout(connection.create_session(Auto)).await.unwrap();
     let consumer = or_timeout(other_session.create_consumer(&q)).await.unwrap();
+
     // Binary search for the largest body that fits in a 64 KiB frame.
     let (mut fits, mut too_large) = (0, 65_536 + 1);
     let mut dead_lettered = Vec::new();
@@ -353,6 +360,7 @@ async fn send_that_exceeds_the_frame_limit_fails_but_the_connection_stays_open()
             "the other session of the connection is alive"
         );
     }
+
     assert!(fits > 64_000, "only {fits} bytes fit in a 65536-byte frame");
     assert!(connection.is_open());
     let dead = embedded.session(Auto).await;

@@ -68,6 +68,7 @@ async fn lowering_prefetch_loses_no_messages(peer: &Peer) {
         receive_summaries(&consumer, 20).await,
         first_deliveries(1..=20)
     );
+
     or_timeout(consumer.set_prefetch(7)).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 10).await,

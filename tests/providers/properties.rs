@@ -60,11 +60,13 @@ async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &P
             "{error}"
         );
     }
+
     let error = message.set_property("JMSXGroupID", 7).unwrap_err();
     assert!(
         matches!(error, MessageError::PropertyType { .. }),
         "{error}"
     );
+
     let received = round_trip(peer, &message).await;
     for (name, value) in message.properties().iter() {
         assert_eq!(received.properties().get(name), Some(value), "{name}");
@@ -141,17 +143,20 @@ async fn property_types_round_trip_and_follow_the_jms_conversion_table(peer: &Pe
     for (name, value, _) in &table {
         message.set_property(name, value.clone()).unwrap();
     }
+
     let bytes = message.set_property("bytes", vec![1_u8]).unwrap_err();
     assert!(
         matches!(bytes, MessageError::PropertyType { .. }),
         "{bytes}"
     );
+
     let received = round_trip(peer, &message).await;
     assert_eq!(received.properties(), message.properties());
     for (name, _, expected) in &table {
         assert_eq!(conversion_row(&received, name), *expected, "{name}");
         assert!(received.property::<Bytes>(name).is_err(), "{name}");
     }
+
     assert_eq!(
         received.property::<i64>("int"),
         Ok(Some(i64::from(i32::MIN))),
@@ -228,6 +233,7 @@ async fn received_message_can_be_cleared_and_resent(peer: &Peer) {
         ),
         "{rejected}"
     );
+
     received.clear_properties();
     received.set_property("a", 3).unwrap();
     let resent = round_trip(peer, &received).await;

@@ -57,6 +57,7 @@ async fn receive_no_wait_pulls_one_message(peer: &Peer) {
         assert_eq!(text(&delivery), format!("m{number}"));
         assert!(!consumer.has_buffered());
     }
+
     for consumer in [&one, &other] {
         assert!(
             or_timeout(consumer.receive_no_wait())
@@ -130,6 +131,7 @@ async fn cancelled_pull_loses_no_message(peer: &Peer) {
             &first_deliveries(1..=1),
         );
     }
+
     assert!(
         or_timeout(consumer.receive_no_wait())
             .await

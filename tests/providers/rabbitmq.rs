@@ -123,6 +123,7 @@ fn native_url_is_accepted_unless_an_option_would_be_a_false_promise() {
         assert_eq!(factory.url(), address);
         assert!(factory.profile().limits_returns, "{url}");
     }
+
     let factory =
         ConnectionFactory::from_url("amqps://shop:secret@mq?auth_mechanism=gssapi").unwrap();
     let error = factory.provider().unwrap_err().to_string();
@@ -275,6 +276,7 @@ async fn exclusive_consumer_warns_when_a_transaction_fills_its_window() {
         receive_summaries(&consumer, 2).await,
         first_deliveries(1..=2)
     );
+
     let warnings = || log.lines_containing(&[exclusive.name(), "raise `prefetch`"]);
     tokio::select! {
         _ = consumer.receive() => panic!("the window holds only two messages"),
@@ -348,6 +350,7 @@ async fn message_that_keeps_crashing_its_consumers_is_dead_lettered() {
         client.consume(1, &q).await.unwrap();
         client.texts(1).await;
     }
+
     let _consumer = or_timeout(peer.session(Auto).await.create_consumer(&q))
         .await
         .unwrap();
@@ -396,6 +399,7 @@ async fn commit_does_not_acknowledge_the_received_message_if_rabbitmq_rejects_a_
         matches!(&error, JmsError::TransactionRolledBack { reason, is_full: true, .. } if reason.contains("queue is full")),
         "{error}"
     );
+
     or_timeout(session.connection().close()).await.unwrap();
     assert_eq!(peer.drain(&q, 1).await, [nth("m1", 2)]);
     assert_eq!(
@@ -424,6 +428,7 @@ async fn concurrent_sends_keep_their_order_and_only_the_unroutable_sends_fail() 
         (routed.is_ok(), unroutable.is_ok())
     });
     assert_eq!(or_timeout(join_all(sends)).await, [(true, false); 100]);
+
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 100).await,
@@ -450,6 +455,7 @@ async fn deleting_a_queue_fails_its_consumer_and_all_sends_until_it_returns() {
         or_timeout(consumer.receive()).await.unwrap_err(),
         ProviderError::ConnectionLost.into()
     );
+
     let error = or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default()))
         .await
         .unwrap_err();
@@ -457,6 +463,7 @@ async fn deleting_a_queue_fails_its_consumer_and_all_sends_until_it_returns() {
         error.to_string().contains("the queue has been deleted"),
         "{error}"
     );
+
     let error = or_timeout(sender.send(&q, &Message::from_text("m"), &SendOptions::default()))
         .await
         .unwrap_err();
@@ -505,6 +512,7 @@ async fn acks_are_sent_at_once_while_other_messages_are_held_beyond_the_window()
     for _ in 0..3 {
         deliveries.push(next_unacked(&consumer).await);
     }
+
     or_timeout(consumer.set_prefetch(10)).await.unwrap();
     deliveries.push(next_unacked(&consumer).await);
     or_timeout(deliveries.remove(0).acknowledge())
@@ -515,6 +523,7 @@ async fn acks_are_sent_at_once_while_other_messages_are_held_beyond_the_window()
             .await
             .unwrap();
     }
+
     or_timeout(session.connection().close()).await.unwrap();
     assert_eq!(
         peer.drain(&q, 3).await,
@@ -645,6 +654,7 @@ async fn workers_that_are_added_later_get_their_own_window_and_acknowledge_only_
         held.push(next_unacked(&consumer).await);
         workers.push(consumer);
     }
+
     let mut texts = HashSet::new();
     for consumer in workers.iter().cycle().take(60) {
         texts.insert(text(next(consumer).await.message()).to_owned());

@@ -246,6 +246,7 @@ async fn answer_port_mapper_request(
         let port = client.local_addr()?.port();
         client.write_u32(port.into()).await?;
     }
+
     let crosses_partition = match request.as_slice() {
         [PORT_REQUEST, name @ ..] => (node == 0) != (name == b"node0"),
         _ => false,
@@ -253,6 +254,7 @@ async fn answer_port_mapper_request(
     if !crosses_partition {
         return copy_bidirectional(&mut client, &mut epmd).await.map(drop);
     }
+
     let mut response = Vec::new();
     epmd.read_to_end(&mut response).await?;
     // A successful response has a status of 0, followed by the node's port.

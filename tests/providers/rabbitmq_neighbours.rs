@@ -394,6 +394,7 @@ async fn configured_queue_is_declared_again_and_a_missing_dead_letter_queue_is_r
             .len(),
         1
     );
+
     let channel = raw_channel(&peer).await;
     channel
         .exchange_delete("returning".into(), ExchangeDeleteOptions::default())
@@ -425,6 +426,7 @@ async fn full_queue_delays_no_send_to_another() {
     let app = start(peer.url(), config, []).await;
     let template = app.template().unwrap();
     let healthy = peer.queue("healthy");
+
     // The provider retries a rejected send for several seconds, in case its queue is electing a
     // leader.
     let blocked = template.to("full").convert_and_send(&1);
@@ -468,6 +470,7 @@ async fn chosen_priorities_keep_their_order_and_the_default_is_the_lowest() {
         .await
         .unwrap();
     }
+
     let order = peer
         .drain(&queue("ranked"), 5)
         .await
@@ -518,6 +521,7 @@ async fn wildcard_subscription_has_one_dead_letter_queue() {
     for key in ["order.created", "order.paid"] {
         publish(&peer, "wild", key, b"1", BasicProperties::default()).await;
     }
+
     or_timeout(async {
         while app
             .service()
@@ -562,6 +566,7 @@ async fn retry_from_a_queue_with_a_single_active_consumer_is_not_stored() {
     for body in [b"0", b"1"] {
         publish(&peer, "", "turns", body, BasicProperties::default()).await;
     }
+
     wait_until("the second message is handled", || {
         app.listener_registry().all()[0].status().handled == 1
     })

@@ -81,6 +81,7 @@ async fn typed_queue(peer: &Peer, name: &str, kind: &str, is_single_active: bool
             AMQPValue::LongString(queue.name().into()),
         );
     }
+
     let channel = raw_channel(peer).await;
     channel
         .queue_declare(
@@ -343,6 +344,7 @@ async fn backlog_that_has_returned_twice_causes_a_warning_and_soon_occupies_ever
         or_timeout(session.connection().close()).await.unwrap();
         wait_for_ready(&peer, queue.name(), 200).await;
     }
+
     let listener = ListenerDef::new("jobs", async || {
         tokio::time::sleep(Duration::from_millis(200)).await
     });
@@ -535,6 +537,7 @@ async fn single_worker_keeps_its_order_through_restarts_and_a_lost_connection_du
         or_timeout(app.stop()).await;
         wait_for_ready(&peer, queue.name(), 100).await;
     }
+
     let order = peer
         .drain(&queue, 100)
         .await
@@ -729,6 +732,7 @@ async fn assert_only_the_crasher_is_dead_lettered(
         })
         .await;
     }
+
     assert!(is_done(), "{queue}: {:?}", handled());
     assert_eq!(
         next(&letters).await.text(),
@@ -754,6 +758,7 @@ async fn crashing_service() {
     let [url, queue, fatal, key, value] = Vec::from_iter(arguments.leak().split(' '))[..] else {
         panic!("five arguments")
     };
+
     let listener = ListenerDef::new("orders", async move |number: u32| {
         if number.to_string() == fatal {
             // Lets the prefetch fill up.

@@ -108,6 +108,7 @@ async fn out_of_order_acks_free_space_in_the_prefetch_window(peer: &Peer) {
         }
         received.extend(unacked.iter().map(|delivery| text(delivery).to_owned()));
     }
+
     let expected: Vec<String> = (1..=40).map(|number| format!("m{number}")).collect();
     assert_eq!(received, expected);
     or_timeout(session.close()).await.unwrap();
@@ -150,6 +151,7 @@ async fn two_consumers_share_queue(peer: &Peer) {
             delivery = next(&other) => seen.push(text(&delivery).to_owned()),
         }
     }
+
     seen.sort_by_key(|text| text[1..].parse::<u32>().unwrap());
     assert_eq!(
         seen,
@@ -185,6 +187,7 @@ async fn listener_failure_causes_redelivery(peer: &Peer) {
     for _ in 0..4 {
         seen.push(or_timeout(calls.recv()).await.unwrap());
     }
+
     let call = |text: &str, count| (text.to_owned(), count);
     assert_eq!(
         seen,
@@ -206,6 +209,7 @@ async fn expired_prefetched_messages_are_skipped(peer: &Peer) {
             .await
             .unwrap();
     }
+
     let last = session
         .connection()
         .clock()

@@ -321,6 +321,7 @@ async fn container_with_durable_subscription_gets_each_message_once_across_outag
         })
         .await;
     }
+
     assert!(or_timeout(container.stop()).await.is_clean());
     let mut results = results(&server).await;
     results.sort_unstable();

@@ -53,6 +53,7 @@ async fn failed_message_is_redelivered_before_later_ones(peer: &Peer) {
             or_timeout(delivery.acknowledge()).await.unwrap();
         }
     }
+
     let expected: Vec<DeliverySummary> = (1..=30)
         .flat_map(|number| [1, 2].map(|count| nth(&format!("m{number}"), count)))
         .collect();
@@ -85,6 +86,7 @@ async fn redelivery_delay_blocks_only_the_consumer_that_failed(peer: &Peer) {
             .unwrap()
             .is_none()
     );
+
     or_timeout(session.close()).await.unwrap();
     if peer.is_corriere() || peer.uses_kit() {
         assert!(
@@ -171,6 +173,7 @@ async fn first_conversion_failure_does_not_increment_the_delivery_count(peer: &P
             .await
             .unwrap();
     }
+
     assert_eq!(
         receive_summaries(&consumer, 1).await,
         first_deliveries(2..=2)
@@ -212,6 +215,7 @@ async fn prefetched_messages_are_not_marked_as_delivered_when_a_later_one_is_und
     for body in ["m1", "m2", &large, "m4"] {
         send_text(&sender, &q, body).await;
     }
+
     let session = limited.session(Client).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     assert_eq!(
@@ -222,6 +226,7 @@ async fn prefetched_messages_are_not_marked_as_delivered_when_a_later_one_is_und
         embedded.drain(&embedded.dlq_for(&q), 1).await,
         [first(&large)]
     );
+
     // On `recover`, the client discards the prefetched m2 and m4, and the broker dispatches them
     // again.
     or_timeout(session.recover()).await.unwrap();

@@ -145,17 +145,20 @@ async fn each_message_has_its_own_delay_with_non_blocking_redelivery(peer: &Peer
         .unwrap();
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     let mut seen = Vec::new();
+
     // Each message is delivered twice and is then delayed for an hour.
     for _ in 0..8 {
         let delivery = next_unacked(&consumer).await;
         seen.push(DeliverySummary::of(&delivery));
         or_timeout(delivery.release(redeliver(None))).await.unwrap();
     }
+
     seen.sort_by(|one, other| (one.count, &one.text).cmp(&(other.count, &other.text)));
     let mut expected = first_deliveries(1..=4);
     expected.extend((1..=4).map(|number| nth(&format!("m{number}"), 2)));
     assert_eq!(seen, expected);
     assert!(has_no_message(&consumer).await);
+
     peer.send_numbered(&q, 1).await;
     assert_eq!(
         receive_summaries(&consumer, 1).await,

@@ -182,6 +182,7 @@ async fn single_worker_waits_for_an_ungrouped_message_and_reports_it(peer: &Peer
         problem.contains("`concurrency`") && problem.contains("non_blocking"),
         "{problem}"
     );
+
     wait_until("the wait has ended", || {
         container.status().handled == 2 && container.status().problem().is_none()
     })
@@ -216,6 +217,7 @@ async fn only_the_size_of_the_waiting_retries_holds_up_other_messages(peer: &Pee
     })
     .await;
     assert_eq!(container.status().problem(), None);
+
     // The kit's limit has a unit test, and the other brokers keep the waiting messages themselves.
     if peer.kind == Kind::ActiveMq {
         let mebibyte = "down".repeat(256 * 1024);
@@ -465,6 +467,7 @@ async fn paused_worker_keeps_its_groups_on_activemq() {
     })
     .await;
     assert_eq!(container.status().subscribed, 1);
+
     container.resume().unwrap();
     wait_until("the same worker handles the rest", || {
         container.status().handled == 3

@@ -71,16 +71,19 @@ async fn wildcard_consumer_rolls_back_and_commits_messages_of_several_queues(pee
         next(&consumer).await.headers().destination.as_ref(),
         Some(&queues[0])
     );
+
     peer.send_numbered(&queues[1], 1).await;
     assert_eq!(
         next(&consumer).await.headers().destination.as_ref(),
         Some(&queues[1])
     );
+
     session.rollback().await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 2).await,
         [nth("m1", 2), nth("m1", 2)]
     );
+
     session.commit().await.unwrap();
     session.close().await.unwrap();
     for queue in &queues {
@@ -252,6 +255,7 @@ async fn unsupported_uses_of_wildcards_and_composites_are_rejected() {
             "{expected}: {error:?}"
         );
     }
+
     assert!(
         session
             .create_consumer(&wildcard)

@@ -47,6 +47,7 @@ async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
                 .to_string(),
         );
     }
+
     ids.sort();
     template
         .to(&other)
@@ -56,11 +57,13 @@ async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
         .unwrap();
     let sent = std::mem::replace(&mut ids, listed(&q).await);
     assert_eq!(ids.len(), 2);
+
     // ActiveMQ generates its own job ids.
     assert!(
         ids == sent || !peer.is_corriere(),
         "{ids:?} differ from {sent:?}"
     );
+
     for is_scheduled in [true, false] {
         let is_found = or_timeout(template.cancel_scheduled(&q, &ids[1]))
             .await
@@ -69,6 +72,7 @@ async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
         assert_eq!(is_found, is_scheduled || !peer.is_corriere());
         assert_eq!(listed(&q).await, ids[..1]);
     }
+
     template
         .to(&q)
         .delay(Duration::ZERO)

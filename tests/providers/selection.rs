@@ -75,6 +75,7 @@ async fn selectors_filter_messages_for_queue_consumers_topic_subscribers_and_bro
             );
         }
     }
+
     let invalid = session
         .create_consumer_with_selector(&peer.queue("q"), "a OR JMSReplyTo IS NULL")
         .await;
@@ -129,6 +130,7 @@ async fn changing_the_selector_recreates_a_durable_subscription(peer: &Peer) {
     send_pair(&session, &topic).await;
     let consumer = subscribe("JMSPriority < 4").await;
     assert_eq!(text(next(&consumer).await.message()), "marked");
+
     consumer.close().await.unwrap();
     send_pair(&session, &topic).await;
     subscribe("").await.close().await.unwrap();

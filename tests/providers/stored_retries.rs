@@ -479,6 +479,7 @@ async fn retries_that_are_always_due_take_turns_with_new_messages(service: Servi
             Err(ListenerError::retry_after(Duration::ZERO, "down"))
         }
     });
+
     // Another retry is on offer whenever the limit allows a call.
     let listener = listener.set("redelivery.maximum_redeliveries", "1000000");
     let config = format!(
@@ -511,6 +512,7 @@ async fn handler_is_told_when_its_stored_retry_has_lost_its_lease(service: Servi
     let running = service.start(listener).await;
     running.add_due(&service, Message::from_text("1")).await;
     assert_eq!(or_timeout(events.recv()).await, Some("started"));
+
     // Another instance does this when it has missed the renewals for long enough.
     let is_postgres = service.config.contains("url = 'postgres");
     let schema = if is_postgres { "corriere_queues." } else { "" };
@@ -557,6 +559,7 @@ async fn results_of_a_retry(service: Service, has_data_source: bool) -> Vec<Stri
     for text in ["heals", "fails"] {
         send_unusual_message(&template, &service.queue, text).await;
     }
+
     if let Some((table, owner)) = container.stored_retries() {
         or_timeout(async {
             while table.count(&owner).await.unwrap() < 2 {
@@ -565,6 +568,7 @@ async fn results_of_a_retry(service: Service, has_data_source: bool) -> Vec<Stri
         })
         .await;
     }
+
     let mut results = Vec::new();
     for name in [outputs, format!("DLQ.{}", service.queue)] {
         let message = template.from(&*name).receive().await.unwrap().unwrap();
@@ -671,6 +675,7 @@ fn describe(message: &Message) -> String {
                 .1
         ));
     }
+
     // RabbitMQ adds this header if the test polls a message that is already waiting, but not if it
     // pushes one.
     let text = lines

@@ -111,6 +111,7 @@ async fn temporary_queue_cannot_be_deleted_while_in_use_and_rejects_sends_once_d
         matches!(error, ProviderError::InvalidDestination { .. }),
         "{error}"
     );
+
     let subscription = corriere_core::id::SubscriptionId(1);
     client
         .request(Command::CloseSubscription {
@@ -142,6 +143,7 @@ async fn client_is_notified_of_existing_new_and_deleted_temporary_destinations(p
         events.iter().any(is_change(&queue, true)),
         "the existing queue was not reported: {events:?}"
     );
+
     let topic = Destination::temporary(DestinationKind::TemporaryTopic, &format!("{}:2", owner.id))
         .unwrap();
     owner
@@ -162,6 +164,7 @@ async fn client_is_notified_of_existing_new_and_deleted_temporary_destinations(p
     watcher
         .wait_for_event("the queue deletion event", is_change(&queue, false))
         .await;
+
     // Closing the connection deletes the topic.
     owner.request(Command::Close).await.unwrap();
     watcher

@@ -35,6 +35,7 @@ async fn commit_applies_acks_and_sends(peer: &Peer) {
         receive_summaries(&consumer, 2).await,
         first_deliveries(1..=2)
     );
+
     send_text(&session, &out, "m1").await;
     let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
     or_timeout(session.send(&out, &Message::from_text("m2"), &options))
@@ -45,6 +46,7 @@ async fn commit_applies_acks_and_sends(peer: &Peer) {
         [],
         "sends must be invisible before the commit"
     );
+
     or_timeout(session.commit()).await.unwrap();
     assert_eq!(peer.drain(&out, 2).await, first_deliveries(1..=2));
     or_timeout(session.close()).await.unwrap();
@@ -172,11 +174,13 @@ async fn send_to_a_deleted_temporary_queue_does_not_fail_the_commit(peer: &Peer)
     let sent =
         or_timeout(session.send(&deleted, &Message::from_text("m2"), &SendOptions::default()))
             .await;
+
     // On the other brokers, a transacted send is asynchronous, so it appears to succeed.
     assert_eq!(
         sent.is_err(),
         peer.is_embedded() || peer.kind == Kind::ActiveMq
     );
+
     or_timeout(session.commit()).await.unwrap();
     assert_eq!(
         peer.drain(&out, 1).await,
@@ -223,6 +227,7 @@ async fn messages_are_dead_lettered_after_repeated_rollbacks(peer: &Peer) {
         send_text(&session, &out, "m1").await;
         or_timeout(session.rollback()).await.unwrap();
     }
+
     assert_eq!(
         receive_summaries(&consumer, 1).await,
         first_deliveries(4..=4)
@@ -243,21 +248,25 @@ async fn redelivery_limit_is_per_message(peer: &Peer) {
         receive_summaries(&consumer, 1).await,
         first_deliveries(1..=1)
     );
+
     or_timeout(session.rollback()).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 2).await,
         [nth("m1", 2), first("m2")]
     );
+
     or_timeout(session.rollback()).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 3).await,
         [nth("m1", 3), nth("m2", 2), first("m3")]
     );
+
     or_timeout(session.rollback()).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 2).await,
         [nth("m2", 3), nth("m3", 2)]
     );
+
     or_timeout(session.commit()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
     assert_eq!(dead_letters(peer, &q, 1).await, ["m1"]);
@@ -310,6 +319,7 @@ async fn transaction_spans_multiple_destinations(peer: &Peer) {
             assert_eq!(actual, if count == 1 { (3, 3, 0) } else { (1, 2, 1) });
         }
     }
+
     assert_eq!(
         receive_summaries(&subscriber, 1).await,
         [first("published 2")]
@@ -320,6 +330,7 @@ async fn transaction_spans_multiple_destinations(peer: &Peer) {
             .unwrap()
             .is_none()
     );
+
     or_timeout(session.close()).await.unwrap();
     assert_eq!(peer.drain(&out, 1).await, [first("queued 2")]);
     peer.assert_requeued(peer.drain(&q, 1).await, &first_deliveries(3..=3));
@@ -336,12 +347,14 @@ async fn rollback_redelivers_messages_received_by_a_closed_consumer(peer: &Peer)
         .await
         .unwrap();
     assert_eq!(receive_summaries(&closed, 2).await, first_deliveries(1..=2));
+
     or_timeout(closed.close()).await.unwrap();
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     assert_eq!(
         receive_summaries(&consumer, 1).await,
         first_deliveries(3..=3)
     );
+
     or_timeout(session.rollback()).await.unwrap();
     let mut seen = receive_summaries(&consumer, 5).await;
     // Sort the messages, because the open consumer gets its own rolled-back message before those of
@@ -368,6 +381,7 @@ async fn rollback_after_the_consumer_is_closed_counts_towards_the_redelivery_lim
         or_timeout(consumer.close()).await.unwrap();
         or_timeout(session.rollback()).await.unwrap();
     }
+
     peer.send_numbered(&q, 1).await;
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     assert_eq!(

@@ -157,6 +157,7 @@ async fn prepared_branch_accepts_only_a_two_phase_commit_or_a_rollback(peer: &Pe
     send_text(&session, &output, "prepared").await;
     session.end(&xid).await.unwrap();
     session.prepare(&xid).await.unwrap();
+
     // ActiveMQ does not leave the branch unchanged after an invalid call.
     if peer.is_corriere() {
         assert_eq!(
@@ -171,6 +172,7 @@ async fn prepared_branch_accepts_only_a_two_phase_commit_or_a_rollback(peer: &Pe
         );
         peer.drain(&output, 0).await;
     }
+
     session.commit(&xid).await.unwrap();
     assert_eq!(peer.drain(&output, 1).await, [first("prepared")]);
     assert_eq!(

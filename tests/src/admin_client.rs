@@ -91,6 +91,7 @@ impl AdminClient {
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
+
         let request = headers.iter().fold(request, |request, (name, value)| {
             request.header(*name, *value)
         });

@@ -92,6 +92,7 @@ pub fn spawn(url: &str, directory: &Path) -> KillOnDrop {
             "cannot create an Artemis instance: {created:?}"
         );
     }
+
     let mut server = Command::new(instance.join("bin/artemis"));
     // The optimizing compiler would use more CPU than it saves.
     server

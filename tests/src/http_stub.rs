@@ -65,6 +65,7 @@ pub fn answer(
             length = rest.parse().unwrap();
         }
     }
+
     reader
         .by_ref()
         .take(length)
@@ -72,6 +73,7 @@ pub fn answer(
     let Some((status, body)) = respond(&request) else {
         return Ok(());
     };
+
     let (mut stream, body) = (reader.into_inner(), body.to_string());
     let head = format!(
         "HTTP/1.1 {status} Stub\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",

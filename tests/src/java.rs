@@ -249,6 +249,7 @@ impl Stack {
             .args(["-cp", &jars, "-d"])
             .arg(&classes)
             .args(sources(self.name()));
+
         // Both stacks run the suite, and JMS has a different package name in each.
         for source in sources("suite") {
             let text = fs::read_to_string(&source)
@@ -258,6 +259,7 @@ impl Stack {
             fs::write(&copy, text).unwrap();
             command.arg(copy);
         }
+
         let output = command
             .output()
             .unwrap_or_else(|error| panic!("cannot start javac ({error}); {INSTALL_HINT}"));
@@ -266,6 +268,7 @@ impl Stack {
             "{}\n{INSTALL_HINT}",
             String::from_utf8_lossy(&output.stderr)
         );
+
         // The source directory has the programs' property files.
         format!(
             "{}:{}:{jars}",

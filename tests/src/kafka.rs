@@ -103,6 +103,7 @@ impl Kafka {
                 .replace("{controller}", controller);
             nodes.push(Node::spawn(parent, address, &config, users));
         }
+
         for node in &nodes {
             node.wait_until_started();
         }
@@ -188,6 +189,7 @@ impl Node {
             .unwrap()
             .keep();
         fs::write(directory.join("server.properties"), config).unwrap();
+
         // Kafka fetches signing keys only from a URL that the command line allows.
         let keys_url = config.lines().find_map(|line| {
             line.trim()

@@ -70,6 +70,7 @@ impl Nats {
                 directory,
             });
         }
+
         for node in &nodes {
             node.wait_until_healthy();
         }

@@ -41,6 +41,7 @@ impl PgBouncer {
         let file = directory.path().join("pgbouncer.ini");
         fs::write(&file, config).unwrap();
         let mut command = Command::new(program());
+
         // It refuses to run as root.
         if file.metadata().unwrap().uid() == 0 {
             command.args(["-u", "nobody"]);
@@ -51,6 +52,7 @@ impl PgBouncer {
             assert!(Instant::now() < deadline, "PgBouncer does not start");
             thread::sleep(Duration::from_millis(20));
         }
+
         Self {
             port,
             _process: process,

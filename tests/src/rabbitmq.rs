@@ -69,6 +69,7 @@ impl RabbitMq {
             ]);
         });
         epmd.wait_for_port(epmd_port);
+
         // The Erlang cookie is random, so that other users of the machine cannot control the nodes.
         let cookie = format!("c{:x}", RandomState::new().hash_one(epmd_port));
         let mut cluster = Self {
@@ -149,6 +150,7 @@ impl RabbitMq {
             .env("ERL_EPMD_PORT", self.epmd_port.to_string())
             .env("RABBITMQ_NODENAME", format!("node{node}@localhost"))
             .env("RABBITMQ_CONFIG_FILE", directory.join("rabbitmq.conf"));
+
         // These paths default to the files of the system's own RabbitMQ.
         for name in [
             "CONF_ENV_FILE",

@@ -97,6 +97,7 @@ impl Proxy {
         let (mut input, mut missing) = (Vec::<u8>::new(), 0_usize);
         let (mut from_client, mut from_broker) = (vec![0_u8; 32 * 1024], vec![0_u8; 4_096]);
         let (mut is_negotiated, mut has_client) = (false, true);
+
         // The broker answers any first datagram with a probe.
         self.send_next(command(65, 0, &[1, 1])).await?;
         loop {

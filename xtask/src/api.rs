@@ -74,6 +74,7 @@ fn check_examples(pages: &Pages) -> Result<()> {
             }
         }
     }
+
     ensure!(
         examples > 0,
         "found no examples; adapt {} to this version of rustdoc",
@@ -95,6 +96,7 @@ fn check_snapshot(workspace: &Workspace, pages: &Pages) -> Result<()> {
             ));
         }
     }
+
     if workspace
         .shell
         .var("CONFIG_DOCS")
@@ -102,6 +104,7 @@ fn check_snapshot(workspace: &Workspace, pages: &Pages) -> Result<()> {
     {
         workspace.shell.write_file(SNAPSHOT, &actual)?;
     }
+
     let expected = workspace.shell.read_file(SNAPSHOT)?;
     let expected: BTreeSet<_> = expected.lines().collect();
     let actual: BTreeSet<_> = actual.lines().collect();
@@ -154,6 +157,7 @@ fn signatures(html: &str) -> Vec<String> {
             _ => {}
         }
     }
+
     if !plain_traits.is_empty() {
         lines.push(format!("impl {}", Vec::from_iter(plain_traits).join(" + ")));
     }
@@ -191,6 +195,7 @@ fn text(html: &str) -> String {
             text.push_str(content);
         }
     }
+
     for (entity, character) in [
         ("&lt;", "<"),
         ("&gt;", ">"),

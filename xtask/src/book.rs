@@ -103,6 +103,7 @@ fn install_mermaid(workspace: &Workspace) -> Result<PathBuf> {
     if script.exists() {
         return Ok(script);
     }
+
     shell.create_dir(&directory)?;
     let _directory = shell.push_dir(&directory);
     let archive = cmd!(

@@ -40,6 +40,7 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
             }
         }
     }
+
     report_violations(
         "sibling modules must not import each other in a cycle",
         &violations,

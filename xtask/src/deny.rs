@@ -21,6 +21,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
             .context("cannot install cargo-deny; run `cargo install --locked cargo-deny`")?
             .join("bin/cargo-deny")
     };
+
     // Without `--workspace`, only the root package is checked, which leaves out the server.
     cmd!(
         shell,
@@ -28,6 +29,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     )
     .run()
     .context("a dependency has a licence or a source that deny.toml does not allow")?;
+
     // A firewall that drops packets would make the fetch hang.
     let probe = cmd!(shell, "timeout 10 git ls-remote {ADVISORY_DATABASE} HEAD")
         .env("GIT_TERMINAL_PROMPT", "0");

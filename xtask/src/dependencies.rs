@@ -227,6 +227,7 @@ fn layer_violations(root: &Path, package: &Package) -> Vec<String> {
             file!()
         )];
     };
+
     let mut violations = Vec::new();
     for dependency in package
         .dependencies

@@ -108,6 +108,7 @@ pub(crate) fn test_chart(workspace: &Workspace) -> Result<()> {
             install_from_conda_forge(workspace, name, package)?.display()
         );
     }
+
     // This builds the server with the same features as the other tests, and so reuses their build.
     workspace
         .cargo_test()

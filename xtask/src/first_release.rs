@@ -232,6 +232,7 @@ mod tests {
                 path.display()
             );
         }
+
         for package in workspace.published_packages() {
             assert!(
                 files[package.manifest_path.as_std_path()]

@@ -200,6 +200,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
                 .env_remove(RABBITMQ4_VARIABLE),
         )?;
     }
+
     // Each of these starts many processes, which must not starve other tests or lose their leases
     // to them.
     let service_suite = Tier::Extended
@@ -269,6 +270,7 @@ pub(crate) fn install_artemis(workspace: &Workspace) -> Result<PathBuf> {
     if home.exists() {
         return Ok(home);
     }
+
     install_maven(shell)?;
     cmd!(
         shell,
@@ -482,6 +484,7 @@ fn install(shell: &Shell, packages: &[&str]) -> Result<()> {
         is_root || succeeds(&cmd!(shell, "sudo --version")),
         "automatic installation requires root or sudo"
     );
+
     // The package `slapd` would otherwise ask for an administrator's password.
     let apt = || {
         let env = if is_root {
@@ -552,6 +555,7 @@ fn install_confluent_client(workspace: &Workspace) -> Result<()> {
     {
         return Ok(());
     }
+
     cmd!(shell, "python3 -m venv {directory}").run()?;
     let python = directory.join("bin/python");
     cmd!(
@@ -573,6 +577,7 @@ pub(crate) fn install_apicurio(workspace: &Workspace) -> Result<()> {
     if directory.join(format!("{name}-runner.jar")).exists() {
         return Ok(());
     }
+
     cmd!(
         shell,
         "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}"

@@ -85,6 +85,7 @@ fn run(task: Task) -> Result<()> {
     ) {
         interop::install_build_tools(&workspace.shell)?;
     }
+
     match task {
         Task::TestExtended(options) => checks::test_extended(&workspace, &options),
         Task::Lint(options) => checks::lint(&workspace, &options),

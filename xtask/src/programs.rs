@@ -45,6 +45,7 @@ pub(crate) fn install_from_conda_forge(
     {
         return Ok(directory.into());
     }
+
     ensure!(
         succeeds(&cmd!(shell, "micromamba --version")),
         "installing `{package}` requires micromamba; get it from \

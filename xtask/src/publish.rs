@@ -36,6 +36,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         tags.lines().any(|line| line == tag),
         "the current commit does not have the tag `{tag}`"
     );
+
     // All names are checked first, because the uploads take hours and cannot be undone.
     let mut missing = Vec::new();
     for package in in_dependency_order(workspace.published_packages())? {
@@ -43,6 +44,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             missing.push(package);
         }
     }
+
     for (index, package) in missing.iter().enumerate() {
         eprintln!(
             "\n==> {} ({} of {})",

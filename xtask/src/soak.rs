@@ -196,6 +196,7 @@ fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> 
     eprintln!("\n==> mixed soak, {minutes} minutes, seed {seed}");
     interop::install_java_client(&workspace.shell)?;
     let target = workspace.metadata.target_directory.as_std_path();
+
     // The test runs in another directory, so it needs absolute paths.
     let server = match std::env::var_os(SERVER_VAR) {
         Some(path) => std::path::absolute(path)?,

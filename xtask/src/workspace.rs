@@ -100,6 +100,7 @@ impl Workspace {
                 entries.push(args);
             }
         }
+
         ensure!(
             !entries.is_empty(),
             "no manifest defines the test group `{group}`"

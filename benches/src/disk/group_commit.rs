@@ -335,6 +335,7 @@ fn verify(ring: &Ring, written: u64) -> io::Result<()> {
         last = sequence;
         offset += (HEADER_BYTES + length).next_multiple_of(8);
     }
+
     if last == written {
         Ok(())
     } else {

@@ -135,6 +135,7 @@ async fn run_phase<P: Producer>(
             tasks.spawn(task);
         }
     }
+
     while let Some(result) = tasks.join_next().await {
         producers.push(result??);
     }

@@ -109,6 +109,7 @@ pub(super) async fn isolation(directory: &Path, is_full: bool) -> Result<Value> 
     let options = SendOptions::default()
         .with_delivery_mode(DeliveryMode::NonPersistent)
         .with_timeout(Duration::from_secs(3_600));
+
     // The last send stays blocked in the broker after its future is dropped.
     while is_full
         && let Ok(sent) = tokio::time::timeout(
@@ -144,6 +145,7 @@ pub(super) async fn compaction(directory: &Path) -> Result<Value> {
             session.commit().await?;
         }
     }
+
     session.close().await?;
     let files =
         std::fs::read_dir(directory.join(NAME).join("journal"))?.collect::<Result<Vec<_>, _>>()?;
@@ -166,6 +168,7 @@ pub(super) async fn compaction(directory: &Path) -> Result<Value> {
     while remaining() == segments.len() && start.elapsed() < Duration::from_secs(120) {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     let before = remaining();
     let result = throughput(running, "").await?;
     if !(2..before).contains(&remaining()) {
@@ -267,6 +270,7 @@ async fn beside_settlement(
     for _ in 0..count {
         last = consumer.receive().await?;
     }
+
     let Some(last) = last else {
         bail!("the consumer was closed")
     };
@@ -276,6 +280,7 @@ async fn beside_settlement(
     } else {
         last.acknowledge().await?;
     }
+
     // The store updates its index after it has replied.
     tokio::time::sleep(DURATION).await;
     let longest_ms = probe.finish().await?;

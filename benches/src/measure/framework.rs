@@ -80,6 +80,7 @@ impl Producer for TemplateProducer {
                 .await?;
             return Ok(());
         }
+
         let mut send = self.template.to(destination.clone());
         if let Some(selectors) = self.load.selectors {
             send = send.property("k", i64::from(stamp.sequence % selectors));
@@ -202,6 +203,7 @@ async fn start(
     if let Some(prefetch) = load.prefetch {
         writeln!(config, "prefetch = {prefetch}")?;
     }
+
     let query = load
         .url_options
         .as_ref()
@@ -216,12 +218,14 @@ async fn start(
             load.shape.batch > 1
         )?;
     }
+
     if load.console {
         writeln!(
             config,
             "[management]\nlisten = '127.0.0.1:0'\nconsole = true"
         )?;
     }
+
     if load.shape.url.is_none() {
         writeln!(config, "[broker]\nname = 'local'")?;
         if load.shape.persistent {
@@ -239,6 +243,7 @@ async fn start(
             )?;
         }
     }
+
     let document = Document::from_text("config.toml", &config)?;
     Ok(Application::from_document(document)
         .bean(meter)

@@ -31,6 +31,7 @@ pub(super) async fn measure(url: Option<String>) -> Result<Value> {
     if let Some(url) = url {
         builder = builder.url(url);
     }
+
     let app = builder.start().await?;
     let select = "SELECT sum(calls) FROM pg_stat_statements WHERE userid = 'corriere'::regrole";
     let count = || database.execute("postgres", select).parse::<f64>();

@@ -36,11 +36,13 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     if let Some(server) = &server {
         load.shape.url = Some(server.url.clone());
     }
+
     let database = load.postgres.then(Database::postgres);
     load.database = database.as_ref().map(Database::url);
     if load.client == Client::Spring || load.server == Some(ServerKind::Activemq) {
         load.shape.warm_up = load.shape.warm_up.max(JVM_WARM_UP_SECONDS);
     }
+
     if load.shape.persistent {
         load.shape.warm_up = load.shape.warm_up.max(STORE_WARM_UP_SECONDS);
     }
@@ -48,6 +50,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         // A full window would take much longer to drain than the measurement takes.
         load.shape.window = 100 * load.workers as usize;
     }
+
     let mut command = match load.client {
         Client::Corriere => return framework::measure(&load, directory).await,
         Client::Stomp => return stomp::measure(&load).await,
@@ -55,6 +58,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         Client::Spring => programs::java(directory)?,
         Client::Ruststream => programs::rust_peer("rust", "ruststream")?,
     };
+
     // A peer's driver rejects the options that it does not support.
     let query = load
         .url_options

@@ -38,11 +38,13 @@ pub(super) async fn measure(backlog: u64) -> Result<Value> {
         .messages(State::Waiting)
         .limit(PAGE_MESSAGES as u64);
     let start = Instant::now();
+
     // Nothing has been counted yet. The console reads the queues for its tabs, its buttons and the
     // payloads' converter.
     for _ in 0..3 {
         service.queues().await?;
     }
+
     let page = waiting.list().await?;
     let listed_at = Instant::now();
     let search = waiting.search("4711").list().await?;

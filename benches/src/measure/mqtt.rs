@@ -195,6 +195,7 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
     else {
         bail!("the MQTT client supports only one subscriber, with one connection per producer");
     };
+
     ensure!(
         shape.batch == 1 && !shape.json,
         "the MQTT client supports neither --batch nor --json"
@@ -211,6 +212,7 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
         u8::from(shape.persistent),
         Meter::leak(shape.payload, shape.window, 1),
     );
+
     // A broker stores a message only for a persistent session.
     let mut subscriber =
         Connection::open(url, "subscriber", !shape.persistent, READ_BUFFER_BYTES).await?;
@@ -228,6 +230,7 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
             padding: &meter.padding,
         });
     }
+
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,
         failure = consumer => failure?,

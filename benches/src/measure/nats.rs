@@ -70,6 +70,7 @@ impl Connection {
                 ),
             }
         }
+
         // The line is `MSG SUBJECT SUBSCRIPTION [REPLY_SUBJECT] LENGTH`.
         let mut words = self.line.split_ascii_whitespace();
         let length: usize = words.next_back().unwrap_or_default().parse()?;

@@ -87,6 +87,7 @@ impl Server {
                 url = format!("{url}?{}", url_options.join("&"));
             }
         }
+
         let (process, startup) = launch(&mut command, address)?;
         Ok(Self {
             process,
@@ -112,6 +113,7 @@ impl Server {
                 )
             })?;
         }
+
         let ports: Vec<_> = (0..count).map(|_| free_port()).collect();
         let routes = Vec::from_iter(
             ports
@@ -186,6 +188,7 @@ fn write_configuration(file: &Path, safeguards: Safeguards) -> Result<Vec<String
                    [broker.permissions.bench]\nqueue = 'bench.>'\nread = ['bench']\nwrite = ['bench']\n";
         url_options.push("jms.userName=bench&jms.password=bench".to_owned());
     }
+
     if safeguards.tls {
         let (certificate, key) = (file.with_extension("pem"), file.with_extension("key"));
         let request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost \
@@ -200,6 +203,7 @@ fn write_configuration(file: &Path, safeguards: Safeguards) -> Result<Vec<String
         config += &format!("[broker.tls]\ncertificate = '{certificate}'\nprivate_key = '{key}'\n");
         url_options.push(format!("tls.ca={certificate}"));
     }
+
     if safeguards.policy {
         config += "[broker.policies.bench]\nqueue = 'bench.>'\nmax_messages = 1000000\n";
     }
@@ -243,6 +247,7 @@ pub(super) fn java(directory: &Path) -> Result<Command> {
             .arg(classes)
             .arg(source))?;
     }
+
     let mut command = Command::new("java");
     command
         .args(["-Xms1g", "-Xmx1g", "-XX:+UseParallelGC", "-cp"])

@@ -86,6 +86,7 @@ pub(super) async fn connections(options: &Connections, directory: &Path) -> Resu
     };
     let server = Server::start_with(ServerKind::Corriere, "tcp", safeguards, directory)?;
     let (factory, mut connections) = (ConnectionFactory::from_url(&server.url)?, Vec::new());
+
     // Only the first login needs the memory of a full password hash, so it must not count as a cost
     // per connection.
     factory.create_connection().await?.close().await?;
@@ -98,11 +99,13 @@ pub(super) async fn connections(options: &Connections, directory: &Path) -> Resu
                 .context("cannot connect; check `ulimit -n`")?,
         );
     }
+
     let loaded = resident_mib_after(Duration::from_secs(1), &server).await?;
     let mut result = json!({ "each_kib": (loaded - idle) * 1024.0 / f64::from(options.count) });
     for connection in connections {
         connection.close().await?;
     }
+
     if !options.skip_retained {
         result["retained_mib"] = (resident_mib_after(SETTLE_TIME, &server).await? - idle).into();
     }

@@ -43,11 +43,13 @@ async fn used_share(url: &str, listener: ListenerDef) -> Result<f64> {
                 .await?,
         );
     }
+
     let (service, template) = (apps[0].service(), apps[0].template()?);
     service.listener("work")?.pause().await?;
     for number in 0..MESSAGES {
         template.convert_and_send_to("work", &number).await?;
     }
+
     service.listener("work")?.resume().await?;
     sleep(secs(2)).await;
     let handled = || {

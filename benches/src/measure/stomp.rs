@@ -108,6 +108,7 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
     else {
         anyhow::bail!("the STOMP client supports only one queue, with one connection per producer");
     };
+
     ensure!(
         shape.batch == 1,
         "the STOMP client does not support transactions"
@@ -130,6 +131,7 @@ pub(super) async fn measure(load: &Load) -> Result<Value> {
             padding: &meter.padding,
         });
     }
+
     tokio::select! {
         result = driver::run(shape, meter, senders) => result,
         failure = consumer => failure?,

@@ -35,6 +35,7 @@ pub(super) async fn measure(kind: ServerKind, directory: &Path) -> Result<Value>
     for _ in 0..10 {
         template.to("backlog").send_batch(&batch).await?;
     }
+
     let mut outage = Duration::ZERO;
     for kill in 0..KILLS {
         urls.reverse();

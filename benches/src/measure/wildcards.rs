@@ -51,6 +51,7 @@ pub(super) async fn measure(shape: &Shape, directory: &Path, bindings: u32) -> R
                 .await?,
         );
     }
+
     let meter = Meter::leak(shape.payload, shape.window, 1);
     let consumer = new_session()
         .await?

@@ -47,6 +47,7 @@ pub(crate) fn write(directory: &Path, suite: &Suite, results: &Results) -> Resul
             }
         }
     }
+
     write!(text, "\n## Method\n\n{}", suite.method)?;
     chart::draw(&directory.join(ASSETS).join("summary.svg"), &bars)?;
     fs::write(directory.join("performance.md"), &text)?;
@@ -92,6 +93,7 @@ fn cells(row: &Row, comparison: Option<&Comparison>, results: &Results) -> [Stri
         };
         return [ours, peer, String::new(), String::new()];
     };
+
     let verdict = match comparison.verdict {
         Verdict::Ahead => "ahead",
         Verdict::Level => "level",

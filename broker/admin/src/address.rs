@@ -68,6 +68,7 @@ impl FromStr for AdminAddress {
         else {
             return Err(invalid(FORM));
         };
+
         let allowed_hosts = match uri
             .query()
             .map(|query| query.strip_prefix("allowed_hosts="))

@@ -44,6 +44,7 @@ impl<T: DeserializeOwned> JsonBody<T> {
         {
             turn = caller.context.turns.wait(caller.principal.user()).await;
         }
+
         let read = Bytes::from_request(Request::from_parts(parts.clone(), body), &());
         let bytes = tokio::time::timeout(BODY_TIMEOUT, read)
             .await
@@ -60,6 +61,7 @@ impl<T: DeserializeOwned> JsonBody<T> {
             let reason = format!("the request has more than {MAX_VALUES} JSON values; split it");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
         }
+
         match axum::Json::<T>::from_request(Request::from_parts(parts, bytes.into()), &()).await {
             Ok(json) => Ok((json.0, turn)),
             Err(error) => Err(ApiError::new(error.status(), error.body_text())),

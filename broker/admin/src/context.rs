@@ -248,6 +248,7 @@ impl Caller {
         if let Some(reason) = &status.store_full {
             problems.push(format!("the store is full: {reason}"));
         }
+
         if status.scrub.as_ref().is_some_and(|it| it.damage.is_some()) {
             problems.push("the store is damaged; see the broker's log".to_owned());
         }

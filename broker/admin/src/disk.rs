@@ -31,6 +31,7 @@ impl DiskGauge {
         let Some(directory) = store.or(temp).map(|it| it.directory.clone()) else {
             return storage;
         };
+
         let measured = tokio::time::timeout(TIMEOUT, async {
             let turn = Arc::clone(&self.0).lock_owned().await;
             let measure = move || {

@@ -37,6 +37,7 @@ pub(crate) async fn authenticate(
             "the admin API does not accept cross-origin requests",
         ));
     }
+
     let (user, password) = credentials(request.headers())?.unzip();
     let certificate = request.extensions().get::<ClientCertificate>().cloned();
     let result = match (&user, &certificate) {
@@ -62,17 +63,20 @@ pub(crate) async fn authenticate(
             ApiError::new(StatusCode::UNAUTHORIZED, error)
         }
     })?;
+
     // A browser sends no credentials to an attacker's host name, so only anonymous requests can be
     // rebound.
     if principal.user().is_none() {
         check_host(&context, request.headers())?;
     }
+
     // Ignoring a misplaced `?selector=` would turn a selective purge into a complete purge.
     if can_modify && request.uri().query().is_some() {
         return Err(ApiError::bad_request(
             "only GET requests accept query parameters; use the JSON body",
         ));
     }
+
     let guard = slot.begin_request(principal.user())?;
     let record = AuditRecord::begin(principal.clone(), peer, &request, can_modify);
     let caller = Caller::new(context, principal, peer, record.details.clone(), guard);

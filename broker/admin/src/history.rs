@@ -49,6 +49,7 @@ impl History {
         if elapsed.is_some_and(|elapsed| elapsed.is_zero()) {
             return;
         }
+
         // A counter restarts from zero if its destination is deleted and recreated.
         let rate = |new: u64, old: u64| {
             elapsed.map_or(0.0, |it| {

@@ -83,6 +83,7 @@ impl AdminServer {
                 "admin API does not use TLS; passwords and messages are sent unencrypted"
             );
         }
+
         let context = Context {
             address: address.clone(),
             broker,

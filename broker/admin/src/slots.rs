@@ -129,6 +129,7 @@ impl Slot {
                 "the admin server is full; retry",
             ));
         };
+
         entry.holder = holder;
         if own >= MAX_REQUESTS - all {
             let reason = format!(

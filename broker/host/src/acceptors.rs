@@ -64,6 +64,7 @@ impl Acceptors {
             // The first clients connect before the list is known.
             network.set_cluster_urls(Vec::new());
         }
+
         let limit = network.max_connections();
         if config
             .max_connections
@@ -73,6 +74,7 @@ impl Acceptors {
                 "reducing `broker.max_connections` to {limit} to stay within the open file limit (ulimit -n)"
             );
         }
+
         let can_reload = network.has_users() || config.tls.is_some();
         let reloader =
             can_reload.then(|| Reloader::new(network.clone(), config, document, listener_ids));
@@ -114,6 +116,7 @@ impl Acceptors {
         let Some(listen) = &table.listen else {
             return Ok(started);
         };
+
         let protocols = Protocols::linked();
         let context = BrokerContext {
             provider: Arc::new(broker.clone()),

@@ -145,6 +145,7 @@ fn peers(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(Peer, P
     if config.name == table.name {
         return Err(invalid_name());
     }
+
     Ok((
         peer(&table.name, &format!("vm://{}", table.name))?,
         peer(&config.name, &config.url.value)?,

@@ -112,6 +112,7 @@ pub(crate) fn store(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         }
         _ => {}
     }
+
     if keys.get("url").is_none() {
         let key = if table.store.journaled {
             "journaled"

@@ -19,6 +19,7 @@ pub(crate) fn add_store(table: &mut EmbeddedBrokerConfig, configuration: &Config
     let Ok(source) = DataSource::of_application(url) else {
         return;
     };
+
     match source.dialect() {
         Dialect::Sqlite => {
             let mut directory = source.sqlite_file().into_os_string();

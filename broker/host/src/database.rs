@@ -42,6 +42,7 @@ pub(crate) async fn open(
             unused.display()
         );
     }
+
     let options = options(table, url, journal)?;
     let mut last_outage = String::new();
     loop {

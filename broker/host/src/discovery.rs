@@ -63,6 +63,7 @@ impl Discovery {
                 problems.push(invalid(&setting.location, reason));
             }
         }
+
         for config in table
             .bridges
             .values()
@@ -334,6 +335,7 @@ impl Task {
                 self.update_mesh(index, brokers);
             }
         }
+
         let mut stopping = Vec::new();
         for mesh in self.meshes {
             for member in mesh.members.into_values() {
@@ -437,6 +439,7 @@ impl Task {
                 urls.extend_from_slice(&bridge.urls);
             }
         }
+
         for mesh in &self.meshes {
             let mut totals = mesh.removed.clone();
             for member in mesh.members.values() {
@@ -452,6 +455,7 @@ impl Task {
             }
             discovered.totals.push((mesh.config.name.clone(), totals));
         }
+
         *self.published.lock() = discovered;
         if let Some(network) = &self.network {
             network.set_cluster_urls(urls);

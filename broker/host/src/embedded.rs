@@ -80,6 +80,7 @@ impl EmbeddedBroker {
                 error.to_string(),
             ));
         }
+
         if table.standby && !table.has_store() {
             problems.push(ConfigError::value(
                 corriere_config::Location::in_code("broker.standby"),
@@ -88,6 +89,7 @@ impl EmbeddedBroker {
                     .to_owned(),
             ));
         }
+
         if let Err(error) = broker_settings(table).validate() {
             let names = table
                 .policies
@@ -109,6 +111,7 @@ impl EmbeddedBroker {
                 problems.push(ConfigError::invalid(location.clone(), error.reason));
             }
         }
+
         #[cfg(feature = "bridge")]
         bridges::Bridges::check(table, problems);
         #[cfg(feature = "discovery")]
@@ -129,6 +132,7 @@ impl EmbeddedBroker {
         let (store, description) = open_store(table, standby, cluster).await?;
         let temp_directory =
             local_journal(table).map(|journal| journal.directory.join("tmp-storage"));
+
         // The broker needs the users first, because it delivers overdue scheduled messages as soon
         // as it starts.
         let acceptors = Acceptors::prepare(
@@ -157,6 +161,7 @@ impl EmbeddedBroker {
                 );
             }
         }
+
         // Wrap the broker first, so that it is stopped on drop if binding fails.
         let mut embedded = Self::new(broker);
         #[cfg(feature = "bridge")]
@@ -175,6 +180,7 @@ impl EmbeddedBroker {
                 .await?,
             );
         }
+
         #[cfg(feature = "bridge")]
         {
             embedded.bridges = bridges::Bridges::start(table)?;
@@ -268,6 +274,7 @@ async fn open_store(
         }
         return Ok((store, Some("a replicated store".to_owned())));
     }
+
     #[cfg(feature = "sql")]
     if let Some(url) = &table.store.url {
         return match database::open(table, &url.value, local_journal(table), standby).await {
@@ -279,6 +286,7 @@ async fn open_store(
             .into()),
         };
     }
+
     let (Some(data_directory), Some(options)) = (&table.data_directory, local_journal(table))
     else {
         if !table.store.explicit.is_empty() {
@@ -286,6 +294,7 @@ async fn open_store(
         }
         return Ok((Arc::new(MemoryStore), None));
     };
+
     let description = format!("data directory {}", options.directory.display());
     loop {
         // The master's directory may be in the middle of a swap. Creating it would hide all its

@@ -23,6 +23,7 @@ pub(crate) fn with_defaults(configured: &str, table: &EmbeddedBrokerConfig) -> S
     let Some(lease) = frozen_master_timeout(table) else {
         return url;
     };
+
     let default = WireFormatOptions::default();
     for (option, value) in [
         (

@@ -59,6 +59,7 @@ fn security(broker: &EmbeddedBrokerConfig) -> Result<Option<Security>, ConfigErr
             .restriction_location()
             .map_or(Ok(None), |location| Err(invalid(location, reason)));
     };
+
     let mut users = Users::default();
     for (name, table) in config.users.iter() {
         let password = table
@@ -69,6 +70,7 @@ fn security(broker: &EmbeddedBrokerConfig) -> Result<Option<Security>, ConfigErr
             .and_then(|user| users.insert(name, user))
             .map_err(|error| invalid(&table.location, error))?;
     }
+
     let options = SecurityOptions {
         users,
         users_file: file.map(|file| file.value.clone()),
@@ -118,6 +120,7 @@ fn external_login(config: &NetworkConfig) -> Result<ExternalLogin, ConfigError> 
             "`certificate_login` requires `client_ca`",
         ));
     }
+
     let [admin_groups, monitor_groups] =
         [&login.admin_groups, &login.monitor_groups].map(|groups| {
             groups

@@ -140,6 +140,7 @@ impl Reloader {
         let Some(document) = self.document.reread().map_err(|error| error.to_string())? else {
             return Ok(());
         };
+
         let configuration = document
             .read(&self.listener_ids)
             .map_err(|error| error.to_string())?;
@@ -147,6 +148,7 @@ impl Reloader {
         let rules = broker
             .map(|it| crate::network::rules(&it.network))
             .unwrap_or_default();
+
         // Editors truncate a file before they write it. That must not open every destination to
         // every user.
         if rules.is_empty() && self.has_rules {

@@ -123,6 +123,7 @@ impl Endpoint {
         if let Some(path) = &self.ca {
             tls = tls.root_certs(RootCerts::new_with_certs(&read_pem(path)?.0));
         }
+
         if let Some(path) = &self.certificate {
             ensure!(
                 scheme == "https",
@@ -134,6 +135,7 @@ impl Endpoint {
             })?;
             tls = tls.client_cert(Some(ClientCert::new_with_certs(&chain, key)));
         }
+
         let config = Agent::config_builder()
             .http_status_as_error(false)
             .proxy(None)
@@ -237,6 +239,7 @@ impl Api {
         if let Some(authorization) = &self.authorization {
             request = request.header("Authorization", authorization);
         }
+
         let request = request
             .header("Content-Type", "application/json")
             .body(body)
@@ -261,6 +264,7 @@ impl Api {
         if status.is_success() {
             return Ok(response.into_body());
         }
+
         ensure!(
             status != 401 || self.authorization.is_some(),
             "the broker requires a login: pass --user or --certificate, or set CORRIERE_TOKEN"

@@ -73,6 +73,7 @@ impl PendingMessage {
                 location: entry.location,
             };
         }
+
         Self {
             message,
             state: entry.state,
@@ -163,6 +164,7 @@ impl QueueCursor {
             }
             return;
         };
+
         let mut entries = VecDeque::new();
         for candidate in candidates {
             match candidate {
@@ -216,6 +218,7 @@ impl QueueCursor {
             }
             ids.push(entry.location.stored());
         }
+
         let count = ids.len();
         let (sender, receiver) = oneshot::channel();
         // The send only fails if the caller dropped the future.
@@ -225,6 +228,7 @@ impl QueueCursor {
             self.loaded.push_back(Err(StoreError::Closed));
             Vec::new()
         });
+
         // The store returns results in request order.
         let results = self.entries.drain(..count).zip(messages);
         let results = results

@@ -402,6 +402,7 @@ pub impl QueueAdmin {
             message.headers_mut().delivery_count = 0;
             prepared.push((Arc::new(message), duplicate_id));
         }
+
         let mut imported = 0;
         let mut retries = 0;
         let mut progress = 0;

@@ -37,6 +37,7 @@ pub(crate) fn submit_scheduler_request(
             .map(|(target, _)| target)
             .collect(),
     };
+
     // The cursors are created now, so that the request does not affect the client's later sends.
     let open = |target| {
         let mut jobs = QueueAdmin::scheduled(Arc::clone(runtime), target)?;

@@ -399,6 +399,7 @@ impl Advisories {
             .filter(is_subscribed)
             .peekable();
         subscribers.peek()?;
+
         // The time keeps the ids unique across restarts, because a failover client discards
         // repeated ids.
         let id = self

@@ -562,6 +562,7 @@ impl MessageCache {
             self.allow_sharing(message, &body);
             return body;
         };
+
         if let Some(body) = content.newest.upgrade()
             && body.target == target
             && body.message.headers().destination.as_ref() == header
@@ -569,6 +570,7 @@ impl MessageCache {
             self.add_entries(target, 1);
             return body;
         }
+
         let body = self.allocate(readdress(&content.message, header), target, size, true);
         if let Some(content) = self.contents.get_mut(&key).expected() {
             body.content.get_or_init(|| key);
@@ -619,6 +621,7 @@ impl MessageCache {
         else {
             return self.remove_entries(target, 1);
         };
+
         if !self.debits.is_empty() {
             self.debits.remove(&address);
         }
@@ -660,6 +663,7 @@ fn has_same_content(this: &Arc<Message>, that: &Arc<Message>) -> bool {
         headers.delivery_count = 0;
         headers
     };
+
     // Copies that were loaded together already share their bytes, which saves comparing megabytes.
     let shares_bytes = match (this.body(), that.body()) {
         (message::Body::Text(Some(this)), message::Body::Text(Some(that))) => {

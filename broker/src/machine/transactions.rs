@@ -322,6 +322,7 @@ impl Transactions {
         if !self.by_key.get(&key).is_none_or(is_joinable) || self.heuristics.contains_key(&id) {
             return Err(already_exists("transaction", id));
         }
+
         let store_id = match id {
             TransactionId::Local(number) => StoreTransaction::Local(connection_id, number),
             TransactionId::Xa(xid)

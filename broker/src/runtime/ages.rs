@@ -46,6 +46,7 @@ async fn earliest_timestamp(runtime: &Weak<BrokerRuntime>, probe: &AgeProbe) -> 
             ids.extend(listed.first().map(|message| message.stored));
         }
     }
+
     let mut times = probe.known.clone();
     // The bodies count towards no memory limit, so only one is loaded at a time.
     for id in ids {

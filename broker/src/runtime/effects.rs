@@ -27,6 +27,7 @@ impl BrokerRuntime {
         if calls_store {
             return self.on_store_panic(&panic);
         }
+
         tracing::error!(broker = self.name, panic, "delivery sink panicked");
         if let Some(connection) = connection {
             self.lock().queue_event(

@@ -142,6 +142,7 @@ impl BrokerRuntime {
                     StoreError::Io(format!("cannot start the broker's I/O thread: {error}"))
                 })?;
         }
+
         let mut target = target.lock();
         while let Some(event) = target.1.pop_front() {
             MutexGuard::unlocked(&mut target, || runtime.on_store_event(event));
@@ -375,6 +376,7 @@ impl BrokerRuntime {
                 },
             )
         };
+
         // The machine and `pending` must compute the same deadline for a send.
         self.step_at(&mut state, now, input);
         self.run_effects(&mut state);
@@ -478,6 +480,7 @@ impl BrokerRuntime {
             }
             return;
         }
+
         loop {
             match state.store_state {
                 StoreState::Closed => return,
@@ -491,6 +494,7 @@ impl BrokerRuntime {
                 StoreState::Open | StoreState::Closing => self.shutdown_progress.wait(&mut state),
             }
         }
+
         state.store_state = StoreState::Closing;
         drop(state);
         close_store(&*self.store);

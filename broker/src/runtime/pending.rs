@@ -55,6 +55,7 @@ impl PendingCommands {
             }
             send = Some((deadline, id.clone()));
         }
+
         let ((confirmer, receipt), follows) = (Receipt::pending(), Follows::response_to(command));
         self.commands.insert(
             request.0,

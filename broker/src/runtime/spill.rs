@@ -278,6 +278,7 @@ impl SpillFile {
         if let Err(error) = self.file.as_ref()?.read_exact_at(&mut bytes, offset) {
             return Some(Err(StoreError::Io(format!("{}: {error}", location()))));
         }
+
         let message = (crc32c::crc32c(&bytes) == checksum)
             .then(|| decode_message(&bytes.into()))
             .flatten();
@@ -452,6 +453,7 @@ mod tests {
             });
             assert_eq!(result.recv().unwrap(), (1, None));
         }
+
         store.remove(vec![StoredId(0)]);
         let (sender, result) = mpsc::channel();
         store.submit(move |file| {

@@ -132,6 +132,7 @@ impl State {
                 holder: "another connection".to_owned(),
             });
         }
+
         self.last_connection += 1;
         let connection = ConnectionKey(self.last_connection);
         self.connections.insert(
@@ -253,11 +254,13 @@ impl State {
         if self.records_deliveries {
             self.recorder.add(updates, waiting);
         }
+
         if !effects.load.is_empty() {
             self.work
                 .pending
                 .push_back(Work::Load(take(&mut effects.load)));
         }
+
         drain_each(&mut effects.scan, |(page, range)| {
             self.work.pending.push_back(Work::Scan(page, range));
         });
@@ -271,11 +274,13 @@ impl State {
                 .pending
                 .push_back(Work::Spill(take(&mut effects.spill)));
         }
+
         if !effects.remove_spilled.is_empty() {
             self.work
                 .pending
                 .push_back(Work::RemoveSpilled(take(&mut effects.remove_spilled)));
         }
+
         drain_each(&mut effects.flow_warnings, |warning| {
             self.work.pending.push_back(Work::FlowWarning(warning));
         });
@@ -284,6 +289,7 @@ impl State {
                 .pending
                 .push_back(Work::Discards(take(&mut effects.discards)));
         }
+
         drain_each(&mut effects.dead_letters, |message| {
             self.work.pending.push_back(Work::LogDeadLetter(message));
         });
@@ -337,6 +343,7 @@ impl State {
                 );
             }
         });
+
         // This step has answered the blocked sends that have timed out, so the rest are in the
         // store.
         while let Some((confirmer, error)) = self.pending.pop_timed_out(now) {
@@ -344,6 +351,7 @@ impl State {
                 .pending
                 .push_back(Work::Confirm(confirmer, Err(error)));
         }
+
         self.wake_at = effects
             .wake_at
             .into_iter()
@@ -421,6 +429,7 @@ impl State {
                 .extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));
             self.stopped = Some(error);
         }
+
         for (_, entry) in take(&mut self.connections) {
             self.work.pending.push_back(Work::Notify(
                 entry.sink,

@@ -141,6 +141,7 @@ fn runtime_with_blocked_executor(
     ] {
         drop(runtime.submit(connection, command));
     }
+
     drop(runtime.submit(connection, send(&runtime, "other", Some(10))));
     let shared = Arc::clone(&runtime);
     let executor =
@@ -151,6 +152,7 @@ fn runtime_with_blocked_executor(
         }
         thread::sleep(std::time::Duration::from_millis(1));
     }
+
     assert!(
         sink.entered.load(Ordering::Acquire),
         "the sink should have received a delivery"
@@ -198,11 +200,13 @@ fn response_to_a_send_waits_behind_a_long_effect_queue() {
         pin!(send_non_persistent()).poll(&mut context),
         Poll::Ready(Ok(_))
     ));
+
     for _ in 0..MAX_EFFECTS_AHEAD {
         drop(runtime.submit(connection, Command::Recover));
     }
     let mut receipt = pin!(send_non_persistent());
     assert!(receipt.as_mut().poll(&mut context).is_pending());
+
     release.send(()).unwrap();
     executor.join().unwrap();
     while !runtime.lock().is_idle() {
@@ -265,6 +269,7 @@ async fn failed_broker_rejects_new_commands() {
         .unwrap();
     runtime.fail(&mut runtime.lock(), "no".to_owned());
     runtime.run_effects(&mut runtime.lock());
+
     // The timer task may notify the sink before this thread does.
     let all_submitted = async {
         while sink.receipts.lock().len() < 1_000 {

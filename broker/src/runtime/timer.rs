@@ -22,6 +22,7 @@ impl BrokerRuntime {
         else {
             return;
         };
+
         // Every burst of sends wakes this task, but few change its deadline.
         let mut alarm = pin!(sleep_until(&clock, None, Moment::default()));
         let mut alarm_setting = None;

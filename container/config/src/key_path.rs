@@ -104,6 +104,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in ["", ".", "a.", ".a", "a..b", "a b", "a.\"b", "a.\"b\"c", "ä"] {
             assert_eq!(parse(text), None, "{text}");
         }

@@ -152,6 +152,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in [
             "",
             " ",

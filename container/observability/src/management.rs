@@ -176,6 +176,7 @@ fn address(config: &ManagementConfig) -> Result<Option<Setting<SocketAddr>>, Con
             location: console.location.clone(),
         }));
     };
+
     let Ok(address) = value.parse::<SocketAddr>() else {
         return Err(invalid(
             location,
@@ -187,6 +188,7 @@ fn address(config: &ManagementConfig) -> Result<Option<Setting<SocketAddr>>, Con
                       `management.console_token`, or listen on 127.0.0.1";
         return Err(invalid(&console.location, reason));
     }
+
     Ok(Some(Setting {
         value: address,
         location: location.clone(),

@@ -85,6 +85,7 @@ impl SendObserver for Recorder {
         if destination.is_temporary() {
             return;
         }
+
         let sender = ContainerId::current();
         let first = hash(sender, destination.name());
         for probe in 0..MAX_PROBES {

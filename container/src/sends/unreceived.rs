@@ -114,11 +114,13 @@ async fn lacks_receiver(
         factory,
         ..
     } = route;
+
     // These destinations need no warning. A reply address was chosen by the requester, and a
     // dead-letter queue is read by an operator.
     if destination.is_reply_address() || destination.name().starts_with("DLQ.") {
         return false;
     }
+
     for container in listeners.all() {
         let settings = container.settings();
         // If this process only sends, its listeners run in other processes. Such a listener does
@@ -132,6 +134,7 @@ async fn lacks_receiver(
             return false;
         }
     }
+
     let has_receiver = match CatalogProvider::catalog_of(factory) {
         Some(catalog) => catalog.has_receiver(destination).await.ok(),
         None => factory
@@ -168,6 +171,7 @@ impl Warnings {
         if *count > MAX_WARNINGS {
             return;
         }
+
         let consequence = if destination.is_topic() {
             "has no subscription, so its messages are discarded"
         } else {
@@ -189,6 +193,7 @@ fn advice(route: &Route, nearest: Option<&ListenerContainer>) -> String {
                 `use that_crate as _;`"
             .to_owned();
     };
+
     let id = container.listener().id;
     let settings = container.settings();
     if settings.destination != route.destination {

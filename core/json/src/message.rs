@@ -180,6 +180,7 @@ impl TryFrom<MessageData> for Message {
             .map_err(invalid("reply_to"))?;
         headers.message_type = data.message_type.map(Into::into);
         headers.delivery_count = data.delivery_count.unwrap_or(0);
+
         // An exported message can have property names that only a wire protocol allows.
         for (name, value) in data.properties {
             message

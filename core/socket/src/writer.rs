@@ -128,6 +128,7 @@ impl Writer {
         let Some((budget, stall_timeout)) = &self.budget else {
             return true;
         };
+
         let memory = self.memory.get_or_insert_with(|| {
             Box::new(Memory {
                 meter: budget.meter(),
@@ -139,12 +140,14 @@ impl Writer {
             })
         });
         let total = memory.claimed + bytes;
+
         // The next poll replaces this waker.
         let cx = Context::from_waker(Waker::noop());
         if total > memory.meter.reserved() && memory.meter.poll_reserve(&cx, total).is_pending() {
             memory.wanted = bytes;
             return false;
         }
+
         memory.meter.stop_waiting();
         memory.claimed = total;
         memory.wanted = 0;

@@ -40,6 +40,7 @@ mod tests {
         ] {
             assert_eq!(validate_name(name), None, "{name}");
         }
+
         let longer = "n".repeat(1_025);
         for (name, expected) in [
             ("", "it is empty"),

@@ -89,6 +89,7 @@ mod tests {
         for unacknowledged in 2..=4 {
             sink.notify(slow(unacknowledged));
         }
+
         assert!(
             events.try_recv().is_err(),
             "the hook must run on a separate task"
@@ -100,6 +101,7 @@ mod tests {
             };
             assert_eq!(events.recv().await, Some(expected));
         }
+
         drop(sink);
         assert_eq!(
             events.recv().await,

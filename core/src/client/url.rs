@@ -529,6 +529,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!((url.scheme.as_str(), url.target.as_str()), ("vm", "local"));
+
         let policy = url.options.redelivery.unwrap();
         let broker = RedeliveryPolicy {
             initial_delay: Duration::from_secs(9),
@@ -825,6 +826,7 @@ mod tests {
                 "{rendered}"
             );
         }
+
         let error = FactoryUrl::parse("tcp://u:geheim@h:1?jms.password=x")
             .unwrap_err()
             .to_string();

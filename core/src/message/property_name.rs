@@ -157,6 +157,7 @@ mod tests {
         ] {
             assert_eq!(check_name(name), Ok(()), "`{name}`");
         }
+
         for name in [
             "",
             "sentry-trace",
@@ -206,6 +207,7 @@ mod tests {
                 "`{name}`"
             );
         }
+
         assert_eq!(check_name("JMSXGroupID"), Ok(()));
         assert_eq!(check_value("JMSXGroupID", &Value::from("red")), Ok(()));
         assert_eq!(check_value("JMSXGroupSeq", &Value::Int(1)), Ok(()));

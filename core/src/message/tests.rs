@@ -40,6 +40,7 @@ fn body_accessor_fails_if_the_message_has_a_different_body_type() {
         .collect();
         assert_eq!(results, expected, "{}", message.body().kind());
     }
+
     assert_eq!(
         Message::from_text("text")
             .as_bytes()
@@ -47,6 +48,7 @@ fn body_accessor_fails_if_the_message_has_a_different_body_type() {
             .to_string(),
         "the body is of type text and cannot be read as bytes"
     );
+
     let no_body = Message::new(Body::Empty);
     assert!(matches!(
         no_body.as_text(),
@@ -259,6 +261,7 @@ fn sending_a_received_message_gives_it_a_new_identity() {
         message.headers().jms_message_id().as_deref(),
         Some("ID:AMQP_ULONG:1")
     );
+
     let queue = "queue://next".parse().unwrap();
     let id = "ID:p:2".parse().unwrap();
     crate::client::set_send_headers(

@@ -29,6 +29,7 @@ fn message() -> Message {
             .properties_mut_unchecked()
             .set_unchecked(name, value);
     }
+
     let headers = message.headers_mut();
     headers.message_id = Some("ID:p:7".parse().unwrap());
     headers.correlation_id = Some("it's".into());

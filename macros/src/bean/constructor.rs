@@ -45,6 +45,7 @@ impl Constructor {
         if !item.generics.params.is_empty() {
             return Err(Error::custom("a bean type cannot be generic").with_span(&item.generics));
         }
+
         let functions = || {
             item.items.iter().filter_map(|item| match item {
                 ImplItem::Fn(function) => Some(function),
@@ -58,6 +59,7 @@ impl Constructor {
             )
             .with_span(&item.self_ty));
         };
+
         let bean = &*item.self_ty;
         let path = quote!(<#bean>::new);
         let methods = functions()

@@ -83,6 +83,7 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
         returned,
         ..
     } = constructor;
+
     // Mixed-site hygiene avoids clashes with user identifiers.
     let local = |name: &str| Ident::new(name, Span::mixed_site());
     let settings = local("settings");
@@ -91,6 +92,7 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
     let values: Vec<Ident> = (0..arguments.len())
         .map(|index| format_ident!("argument_{index}", span = Span::mixed_site()))
         .collect();
+
     // Call `prepare` only once per argument, because the compiler reports an unsupported argument
     // type at every use.
     let read = arguments.iter().zip(&values).map(|(argument, value)| {
@@ -103,6 +105,7 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
     });
     let is_configuration = arguments.iter().map(is_configuration);
     let awaited = is_async.then(|| quote!(.await));
+
     // Give `output` a span in the user's code, so that type errors involving it are reported there.
     let output_at = |span: Span| Ident::new("output", Span::mixed_site().located_at(span));
     let spanned_output = output_at(*returned);

@@ -214,6 +214,7 @@ impl Listener {
                     .with_span(item),
             );
         };
+
         let key = format!("{prefix}{}", path_to_string(meta.path()));
         let table = format!("{key}.");
         let is_named_policy = key == "redelivery" && matches!(meta, Meta::NameValue(_));
@@ -240,6 +241,7 @@ impl Listener {
         if self.get(&key).is_some() || (key == "id" && self.id.is_some()) {
             return Err(Error::duplicate_field(&key).with_span(meta.path()));
         }
+
         let span = if let Meta::NameValue(pair) = meta {
             pair.value.span()
         } else {
@@ -272,6 +274,7 @@ impl Listener {
                 );
             }
         }
+
         if self.get("topic").is_some()
             && self.get("shared").is_none()
             && let Some(
@@ -319,6 +322,7 @@ fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
             )));
         }
     };
+
     // A declarative macro wraps the fragments that it substitutes in invisible groups.
     while let Expr::Group(group) = value {
         value = &group.expr;

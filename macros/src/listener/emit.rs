@@ -206,6 +206,7 @@ fn destination_constant(
         );
         return quote!(#name, #is_topic);
     }
+
     let arguments = functions
         .iter()
         .flat_map(|function| function.extractors())
@@ -213,6 +214,7 @@ fn destination_constant(
             let is_payload = is_payload(ty);
             quote!(#ty, { #is_payload })
         });
+
     // With `send_to`, the return value is the input of the next stage rather than a reply to the
     // sender.
     let replies = replies.filter(|_| listener.get("send_to").is_none());

@@ -17,6 +17,7 @@ pub(crate) fn expand(arguments: &TokenStream, item: &TokenStream) -> TokenStream
         let error = Error::custom(text).write_errors();
         return quote!(#error #item);
     };
+
     let mut errors = Error::accumulator();
     errors.handle(check_block(&block));
     let methods: Vec<_> = annotated(&mut block.items, "jms_listener")
@@ -30,6 +31,7 @@ pub(crate) fn expand(arguments: &TokenStream, item: &TokenStream) -> TokenStream
             "this `impl` block has no listeners; add `#[jms_listener(…)]` to a method",
         ));
     }
+
     let expanded = errors
         .finish()
         .map_or_else(Error::write_errors, |()| quote!(#(#methods)*));

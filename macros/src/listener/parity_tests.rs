@@ -105,6 +105,7 @@ fn attribute_accepts_the_same_keys_as_the_listeners_table() {
             _ => configured.push(key.name.to_owned()),
         }
     }
+
     // The attribute derives this key from the type of a `send_to` constant.
     configured.retain(|key| key != "reply.topic");
     configured.sort();

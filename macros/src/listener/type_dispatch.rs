@@ -43,6 +43,7 @@ pub(super) fn expand(arguments: TokenStream, block: &mut ItemImpl) -> Result<Tok
              `#[jms_listeners]` if each method has its own `#[jms_listener]`",
         ));
     }
+
     let (listeners, ((), methods)) = both(
         Listener::take_all(Some(arguments), &mut block.attrs),
         methods,
@@ -95,6 +96,7 @@ fn take_route(method: &mut ImplItemFn) -> Result<Route> {
     let [attribute] = attributes.as_slice() else {
         return Err(Error::custom(EXPECTED).with_span(&method.sig.ident));
     };
+
     let route = match (&attribute.meta, attribute.parse_args()) {
         (Meta::Path(_), _) => Some(Route::PayloadType),
         (_, Ok(Meta::Path(path))) if path.is_ident("default") => Some(Route::Default),

@@ -61,6 +61,7 @@ pub(crate) fn parse_exception(message: &str, name: &str, client_id: &str) -> Opt
             holder,
         });
     }
+
     let rest = message.strip_prefix(UNKNOWN)?;
     let nearest = rest
         .rsplit_once(NEAREST)

@@ -509,6 +509,7 @@ mod tests {
                 );
             }
         }
+
         let short = RedeliveryRequest {
             delay: Some(Duration::from_micros(1)),
             cause: Cause::failure("x"),
@@ -574,6 +575,7 @@ mod tests {
             cause_text(Some(&java("java.lang.Throwable", None))),
             "java.lang.Throwable"
         );
+
         // A Corriere class name with a malformed message.
         assert_eq!(
             cause_text(Some(&java("corriere.Failure", Some("x\n\ny")))),
@@ -608,6 +610,7 @@ mod tests {
                 Ok(extensions)
             );
         }
+
         assert_eq!(
             ConsumerExtensions::from_structure(None),
             Ok(ConsumerExtensions::default())
@@ -636,6 +639,7 @@ mod tests {
             read("extension=1&redeliveryDelay=1s"),
             "invalid consumer option `redeliveryDelay=1s`: expected a number of milliseconds"
         );
+
         let other = Structure::from(JournalTrace::default());
         assert!(ConsumerExtensions::from_structure(Some(&other)).is_ok());
         assert!(

@@ -204,6 +204,7 @@ impl Cluster {
                     .to_string(),
             );
         }
+
         if lane == Lane::Compressed {
             properties
                 .remove("compression.codec")
@@ -212,6 +213,7 @@ impl Cluster {
                 .set("compression.type", "zstd")
                 .set("batch.num.messages", "1");
         }
+
         let producer = Producer::create(properties, self.tokens.clone()).await?;
         // Two producers could reorder the records of one sender.
         Ok(Arc::clone(
@@ -264,6 +266,7 @@ impl Cluster {
                 by_leader.entry(leader).or_default().push(*partition);
             }
         }
+
         // Each leader has its own thread, so that a silent one does not hide the others' answers.
         let queries = Vec::from_iter(by_leader.into_values().map(|ids| {
             let observer = Arc::clone(&self.observer);
@@ -277,6 +280,7 @@ impl Cluster {
         for query in queries {
             ends.extend(query.await.unwrap_or_default());
         }
+
         partitions
             .iter()
             .map(|partition| ends.get(partition).copied())
@@ -397,6 +401,7 @@ impl Cluster {
             created.map_err(|error| error::convert(&error, Operation::Create { topic }))?;
             retry(|| self.expect_topic(topic)).await.map_err(failed)?
         };
+
         // A queue and a topic with one name are the same Kafka topic.
         if !destination.is_temporary() {
             for alias in [Destination::queue(topic), Destination::topic(topic)]

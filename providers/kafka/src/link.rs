@@ -97,6 +97,7 @@ impl KafkaLink {
         if self.cluster.is_known(topic) {
             return Ok(true);
         }
+
         if is_dead_letter {
             self.cluster.declare_for_letter(destination).await?;
         } else if !destination.is_reply_address() {
@@ -158,6 +159,7 @@ impl Link for KafkaLink {
                 records.push((record, producer));
             }
         }
+
         let mut reports = Vec::with_capacity(records.len());
         for (mut record, producer) in records {
             match producer.enqueue(&mut record, batch.deadline).await {
@@ -172,6 +174,7 @@ impl Link for KafkaLink {
                 }
             }
         }
+
         let cluster = Arc::clone(&self.cluster);
         Ok(Box::pin(async move {
             for (envelope, producer, report) in reports {

@@ -100,6 +100,7 @@ impl Settings {
                 expected: "kafka[+ssl]://HOST[:PORT][,HOST[:PORT]...]",
             });
         }
+
         let mut properties = ClientConfig::new();
         properties
             .set("bootstrap.servers", servers)
@@ -107,6 +108,7 @@ impl Settings {
         for (name, value) in DEFAULTS.iter().chain(FIXED) {
             properties.set(*name, *value);
         }
+
         let mut settings = Self {
             url,
             is_tls: scheme == TLS_SCHEME,
@@ -128,6 +130,7 @@ impl Settings {
                 });
             }
         }
+
         if settings.is_tls && settings.uses_tokens() {
             for (option, value) in &options {
                 if let Err(reason) =
@@ -143,6 +146,7 @@ impl Settings {
                 }
             }
         }
+
         if let Err(reason) = settings.token_endpoint.check(settings.uses_tokens()) {
             let option = "kafka.sasl.oauthbearer.token.endpoint.url".to_owned();
             return Err(ProviderError::InvalidOption {
@@ -163,6 +167,7 @@ impl Settings {
         {
             return Err(format!("the provider requires `{fixed}`"));
         }
+
         match name {
             "partitions" => self.partitions = Some(parse_positive(value)?),
             "start" => self.start = Some(parse_start(value)?),

@@ -568,6 +568,7 @@ mod tests {
                 .properties_mut_unchecked()
                 .set_unchecked(name, value);
         }
+
         let Record { headers, payload } = encode(&message);
         for (name, value) in &headers {
             assert!(
@@ -580,6 +581,7 @@ mod tests {
                 "{value}"
             );
         }
+
         let headers = headers
             .iter()
             .map(|(name, value)| (&**name, value.as_bytes()));

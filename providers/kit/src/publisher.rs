@@ -410,6 +410,7 @@ mod tests {
                 waiter,
             });
         }
+
         let first = queue.ready.pop_front().unwrap().waiter;
         let error = timed_out("Test", first.destination());
         queue.complete(first, Err(error));
@@ -441,6 +442,7 @@ mod tests {
                 waiter,
             });
         }
+
         let pop_all = |queue: &mut Queue<_>| {
             Vec::from_iter(std::iter::from_fn(|| Some(queue.pop()?.batch.records[0])))
         };

@@ -135,6 +135,7 @@ impl Consumer {
         {
             return Ok(());
         }
+
         let stream = self.stream.as_str();
         let subject = self.connection.endpoint.subjects.of(destination);
         match streams::can_store(&self.connection, stream, destination).await {
@@ -184,6 +185,7 @@ impl Consumer {
                 .subscription_in_use(kind, "a consumer with a different topic")
                 .into());
         }
+
         self.delete().await?;
         let discarded = info.num_pending + info.num_ack_pending as u64;
         if discarded > 0 {
@@ -200,6 +202,7 @@ impl Consumer {
             .endpoint
             .subjects
             .filters(&subscription.destination);
+
         // Without a filter, only the stream's subjects would tell, which a consumer need not be
         // allowed to read. The receiver then checks each message.
         let is_wanted =
@@ -247,6 +250,7 @@ impl Consumer {
                 AckKind::Progress.into(),
             )
             .await?;
+
         // A refusal that nobody waits for would end the connection.
         let pull = pull.wait().await;
         let ack = ack.wait().await;
@@ -344,6 +348,7 @@ impl Consumer {
                 .metadata
                 .insert(CREATOR_KEY.to_owned(), CREATOR.to_owned());
         }
+
         let mut config = json!(config);
         let default_start = if destination.is_topic() {
             StartPosition::Latest
@@ -367,6 +372,7 @@ impl Consumer {
             Ok(info) => return Ok(info),
             Err(failure) => failure,
         };
+
         // Another process may have created the consumer in the meantime.
         if failure.has_code(&[ErrorCode::CONSUMER_ALREADY_EXISTS])
             && let Some(info) = self.info().await?
@@ -374,6 +380,7 @@ impl Consumer {
         {
             return Ok(info);
         }
+
         let advice = if failure.has_code(QUEUE_IS_TAKEN) {
             "a work-queue stream has one consumer for each subject, so take that over with `consumer_group`"
         } else if failure.has_code(&[ErrorCode::CONSUMER_WQ_CONSUMER_NOT_DELIVER_ALL]) {
@@ -459,6 +466,7 @@ impl Consumer {
         if info.num_ack_pending <= held.len() || self.is_in_use_within(patience).await? {
             return Ok(());
         }
+
         let last = info.delivered.stream_sequence;
         let floor = info
             .ack_floor
@@ -471,6 +479,7 @@ impl Consumer {
                 self.stream, self.name
             ))
         };
+
         // NATS cannot list the unacknowledged messages, but ignores the release of any other.
         for position in floor + 1..=last {
             if !held.contains(&position) {
@@ -479,6 +488,7 @@ impl Consumer {
                     .await?;
             }
         }
+
         // A pull could overtake the releases, because the server queues them separately.
         self.connection
             .request(subject(last), HeaderMap::new(), AckKind::Progress.into())

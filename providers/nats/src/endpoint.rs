@@ -75,6 +75,7 @@ impl Endpoint {
                 expected: "nats[+ssl]://HOST[:PORT][,HOST[:PORT]...]",
             });
         };
+
         let mut endpoint = Self {
             url,
             servers,

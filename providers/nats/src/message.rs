@@ -95,12 +95,14 @@ impl Record {
         if let Some(reply_to) = &message.headers().reply_to {
             headers.insert(REPLY_SUBJECT, endpoint.subjects.of(reply_to));
         }
+
         let mut record = Self::new(endpoint, unique_id, destination, message, headers);
         if let Some(id) = record.headers.get(DUPLICATE_ID) {
             // A duplicate id applies to one destination, but a stream can hold several.
             let id = format!("{} {id}", record.subject);
             record.headers.insert(NATS_MESSAGE_ID, id);
         }
+
         if let Some(due) = due_time(message)? {
             if destination.is_temporary() {
                 return Err(rejected(
@@ -135,6 +137,7 @@ impl Record {
                 fallback.append(name, value);
             }
         }
+
         if let Some(encoded) = &original.encoded_headers {
             headers.insert(ORIGINAL_HEADERS, encoded.as_str());
         }
@@ -154,6 +157,7 @@ impl Record {
         {
             record.wildcard = Some(queues);
         }
+
         let limit = connection.client.max_payload();
         if record.check_size(limit, 0).is_err() && record.shrink() {
             record.check_size(limit, 0)?;

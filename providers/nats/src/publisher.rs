@@ -60,6 +60,7 @@ impl Publisher {
             is_transaction,
             ..
         } = batch;
+
         // A transaction with an invalid destination sends nothing.
         let mut records = Vec::with_capacity(offered.len());
         for mut record in offered {
@@ -70,6 +71,7 @@ impl Publisher {
                 records.push(record);
             }
         }
+
         let mut first_reply = match records.first() {
             Some(first) => Some(self.send(first).await?),
             None => None,
@@ -135,6 +137,7 @@ impl Publisher {
             Err(failure) if failure.is_denied() => {}
             Err(failure) => return Err(failure),
         }
+
         let mut checked = self.checked.lock();
         if checked.len() >= MAX_CHECKED {
             checked.clear();

@@ -179,6 +179,7 @@ async fn check_unclaimed(
     if subject.starts_with(names::DEFAULT_TOPIC_PREFIX) || subject.starts_with("DLQ.") {
         return Ok(());
     }
+
     let segments = subject.split('.').map(|segment| {
         if matches!(segment, "*" | ">") {
             PROBE
@@ -200,6 +201,7 @@ async fn check_unclaimed(
         }
         Audience::Silent | Audience::Answering => {}
     }
+
     let reason = format!(
         "no stream stores the subject `{subject}`, and a core NATS service subscribes to it, whose callers a new stream \
          would answer; choose another name, or create the stream yourself"
@@ -252,6 +254,7 @@ async fn create(
         config.num_replicas = 1;
         result = connection.call(&operation, Some(json!(config))).await;
     }
+
     match result {
         // Another process may have created the stream in the meantime.
         Err(failure) if !failure.has_code(&[ErrorCode::STREAM_NAME_EXIST]) => Err(failure),
@@ -280,6 +283,7 @@ pub(crate) async fn declare_for_delays(
         );
         return Err(invalid_destination(destination, &reason).into());
     }
+
     // An interest stream confirms a schedule that matches no consumer, and then drops it.
     if config.retention == RetentionPolicy::Interest {
         let name = subjects.delay_consumer();

@@ -75,6 +75,7 @@ impl Endpoint {
                 expected: "rabbitmq[+ssl]://HOST[:PORT][/VHOST]",
             });
         };
+
         let mut endpoint = Self {
             url,
             uri,
@@ -157,6 +158,7 @@ impl Endpoint {
                 );
             });
         }
+
         let options = ConnectOptions {
             password: options.current_password().await?,
             ..options.clone()
@@ -180,6 +182,7 @@ impl Endpoint {
         if let Some(password) = &options.password {
             uri.authority.userinfo.password = password.0.to_string();
         }
+
         // The default connector of `lapin` would trust the system's CAs in addition to `tls.ca`.
         let tls = match uri.scheme {
             AMQPScheme::AMQPS => Some(RustlsConnector::from(

@@ -65,6 +65,7 @@ impl RabbitLink {
                     _ => connector.report(&error),
                 })?;
         }
+
         Ok(Self {
             publisher: Publisher::new(&connector),
             connector,
@@ -135,6 +136,7 @@ impl RabbitLink {
                 "it can have a delivery limit",
             ));
         }
+
         if subscription.is_exclusive && settings.kind != Kind::Stream {
             let is_single_active = match settings.is_single_active {
                 Some(is_single_active) => is_single_active,
@@ -176,6 +178,7 @@ impl RabbitLink {
             let kind = topology.read_kind(queue.clone()).await.map_err(report)?;
             return Ok(QueueSettings::unread(Origin::Foreign, kind));
         }
+
         if !declare(topology, queue, subscription, &endpoint.queue_prefix)
             .await
             .map_err(report)?
@@ -188,11 +191,13 @@ impl RabbitLink {
             };
             return Err(context.subscription_in_use(kind, holder));
         }
+
         let bound = topology.bind(queue, &subscription.destination).await;
         if bound.is_err() && subscription.is_private() {
             // Each attempt to subscribe would leave another queue behind.
             topology.delete(queue).await.map_err(report)?;
         }
+
         let kind = if subscription.is_private() {
             EXCLUSIVE_KIND
         } else {
@@ -219,12 +224,14 @@ impl RabbitLink {
         {
             return;
         }
+
         let Some(queue) = dead_letter_queue
             .clone()
             .or_else(|| destination.default_dead_letter_queue().ok())
         else {
             return;
         };
+
         if self.connector.context.options().creation.is_off
             && matches!(topology.exists(&routing_key(&queue)).await, Ok(false))
         {
@@ -298,6 +305,7 @@ impl Link for RabbitLink {
             );
             return Err(invalid_destination(destination, &reason));
         }
+
         self.check_dead_letter_queue(&mut topology, subscription)
             .await;
         let is_only_worker =
@@ -341,6 +349,7 @@ impl Link for RabbitLink {
         {
             return Err(self.connector.context.unknown_subscription(kind));
         }
+
         if topology
             .delete_if_unused(&queue)
             .await
@@ -427,6 +436,7 @@ async fn declare(
     if subscription.is_private() {
         return topology.declare_exclusive(queue).await.map(|()| true);
     }
+
     if topology
         .declare_subscription(queue, destination, kind.is_durable(), prefix)
         .await?
@@ -436,6 +446,7 @@ async fn declare(
     let Some(discarded) = topology.delete_if_unused(queue).await? else {
         return Ok(false);
     };
+
     if discarded > 0 {
         DiscardReason::SubscriptionReplaced.record(destination, discarded.into());
     }

@@ -114,6 +114,7 @@ impl Publisher {
                 None => parts.push((route, vec![message])),
             }
         }
+
         let mut results = Vec::new();
         for (route, messages) in parts {
             let (on_result, result) = oneshot::channel();
@@ -423,6 +424,7 @@ impl Task {
             let reason = "RabbitMQ did not confirm the message within the send timeout, but may still deliver it";
             return Err(unconfirmed(&destination, id.as_ref(), reason));
         };
+
         let confirm = match confirm {
             Ok(confirm) => confirm,
             Err(error) => return self.check_closed_channel(&destination, id.as_ref(), &error),
@@ -434,6 +436,7 @@ impl Task {
                 returned.properties.message_id().clone(),
             ));
         }
+
         if !is_accepted {
             // A channel that first used a queue during an election keeps rejecting that queue's
             // messages.
@@ -444,6 +447,7 @@ impl Task {
                 "the RabbitMQ queue is full or unavailable",
             ));
         }
+
         let is_this =
             |(key, other): &(ShortString, _)| *other == id && *key == routing_key(&destination);
         let Some(index) = self.returned.iter().position(is_this) else {
@@ -543,6 +547,7 @@ async fn publish(channel: Arc<Channel>, message: Outgoing, deadline: Instant) ->
         ..
     } = message;
     let exchange = exchange(&destination);
+
     // RabbitMQ 3 reports direct replies as unroutable although it delivers them.
     let mandatory = !destination.name().starts_with(DIRECT_REPLY_TO);
     let key = routing_key(&destination);

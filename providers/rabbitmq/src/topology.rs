@@ -284,6 +284,7 @@ impl Topology {
                 break;
             }
         }
+
         Ok(QueueSettings::unread(
             Origin::Foreign,
             self.read_kind(queue).await?,
@@ -335,6 +336,7 @@ impl Topology {
         if ORDINARY.lock().contains(&key) {
             return Ok(false);
         }
+
         // Only a quorum queue with a single active consumer refuses this request.
         let channel = self.channel().await?;
         match channel
@@ -391,6 +393,7 @@ impl Topology {
                 AMQPValue::LongInt(SHARED_SUBSCRIPTION_EXPIRY_MILLIS),
             );
         }
+
         let _guard = lock_declaration(queue).await;
         match self.declare_quorum(queue, arguments).await {
             Err(error) if matches!(reply(&error), Some((PRECONDITION_FAILED, text)) if text.contains(TOPIC_ARGUMENT)) => {

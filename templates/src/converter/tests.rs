@@ -149,6 +149,7 @@ fn conversion_error_identifies_the_message_the_field_and_the_target_type() {
     ] {
         assert!(error.contains(part), "`{part}` is missing from: {error}");
     }
+
     assert!(
         !error.contains("dear"),
         "the value may be a secret: {error}"
@@ -229,6 +230,7 @@ fn missing_body_decodes_as_none_and_empty_text_decodes_as_an_empty_string() {
             "{name}"
         );
     }
+
     for name in ["bytes", "map", "object"] {
         let absent = Message::new(Body::Empty);
         assert_eq!(
@@ -241,6 +243,7 @@ fn missing_body_decodes_as_none_and_empty_text_decodes_as_an_empty_string() {
             "{name}"
         );
     }
+
     assert_eq!(
         converter("bytes")
             .decode::<Vec<u8>>(&Message::from_bytes(Vec::new()))
@@ -300,6 +303,7 @@ fn text_converter_accepts_only_scalars() {
     );
     assert!(text.decode::<i8>(&Message::from_text("300")).is_err());
     assert!(text.decode::<bool>(&Message::from_text("yes")).is_err());
+
     let error = text.encode(&parcel()).unwrap_err().to_string();
     assert!(
         error.contains("tests::Parcel") && error.contains("a struct"),
@@ -317,6 +321,7 @@ fn bytes_messages_and_text_messages_are_not_interchangeable() {
             .unwrap(),
         [0, 255]
     );
+
     let body = ::bytes::Bytes::from_static(b"abc");
     assert_eq!(
         bytes
@@ -340,6 +345,7 @@ fn bytes_messages_and_text_messages_are_not_interchangeable() {
             .to_string()
             .contains("other than u8")
     );
+
     let error = converter("text")
         .decode::<String>(&received(Message::from_bytes("abc")))
         .unwrap_err()
@@ -461,6 +467,7 @@ fn type_id_comes_from_the_mapping_then_the_serde_name_then_the_fallback() {
         .unwrap();
     assert_eq!(json.type_id_of::<Order>(), json.message_type_id(&order));
     assert_ne!(json.type_id_of::<Parcel>(), json.message_type_id(&order));
+
     let messages = [
         order,
         json.encode(&parcel()).unwrap(),
@@ -490,6 +497,7 @@ fn allow_list_accepts_only_mapped_and_listed_type_ids() {
         message.set_property(Properties::TYPE_NAME, id).unwrap();
         assert_eq!(composite.decode::<u8>(&message).is_ok(), is_allowed, "{id}");
     }
+
     let error = composite
         .decode::<u8>(&Message::from_text("1"))
         .unwrap_err()

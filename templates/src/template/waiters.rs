@@ -226,12 +226,14 @@ mod tests {
             reply.headers_mut().correlation_id = Some(id.into());
             waiters.route(reply);
         }
+
         let _later_call = waiters.register();
         registration.set_message_id(&MessageId::new("ID:producer".into(), 2));
         assert_eq!(
             correlation_id(&receiver.try_recv().unwrap()),
             "ID:producer:2"
         );
+
         drop(registration);
         let state = waiters.state.lock();
         assert!(

@@ -250,6 +250,7 @@ async fn submit_call_does_a_bounded_amount_of_work_under_contention() {
             (max, receipts, connection)
         }));
     }
+
     for thread in threads {
         let (max, receipts, _connection) = thread.join().unwrap();
         assert!(max <= MAX_DELIVERIES_PER_CALL, "{max}");
@@ -319,6 +320,7 @@ async fn panic_in_a_delivery_sink_drops_the_connection_and_requeues_unacked_mess
             DONE
         );
     }
+
     let mut sequences = sink.sequences();
     sequences.sort_unstable();
     assert_eq!(
@@ -400,6 +402,7 @@ async fn store_can_complete_writes_on_another_thread() {
         .map(|sequence| connection.submit(send(message(sequence))))
         .collect();
     assert!(sink.sequences().is_empty());
+
     std::thread::spawn({
         let store = Arc::clone(&store);
         move || store.complete_held(&Ok(()))
@@ -409,6 +412,7 @@ async fn store_can_complete_writes_on_another_thread() {
     for receipt in receipts {
         assert_eq!(with_timeout(receipt).await, DONE);
     }
+
     assert_eq!(sink.sequences(), [1, 2, 3]);
     let receipt = connection.submit(send(message(4)));
     store.complete_held(&Err(StoreError::Io("disk is full".to_owned())));
@@ -435,6 +439,7 @@ async fn messages_from_concurrent_producers_all_arrive_in_per_producer_order() {
             }
         }));
     }
+
     for sender in senders {
         sender.await.unwrap();
     }

@@ -77,6 +77,7 @@ async fn end_of_browse_event_arrives_between_the_last_message_and_the_command_re
             DONE
         );
     }
+
     let (subscription, session) = (SubscriptionId(7), SessionId(1));
     let browse = Command::Browse {
         subscription,
@@ -118,12 +119,14 @@ async fn temporary_destination_events_and_messages_arrive_in_order() {
         with_timeout(owner.submit(create("ID:a:1"))).await,
         Ok(Confirmation::Created(temporary("ID:a:1")))
     );
+
     open_consumer(&*watcher).await;
     assert_eq!(
         with_timeout(watcher.submit(Command::WatchEvents)).await,
         DONE
     );
     assert_eq!(log.take(), ["ID:a:1 created"]);
+
     // Submit both commands without waiting.
     owner.submit_oneway(create("ID:a:2"));
     owner.submit_oneway(send(message(1)));
@@ -135,6 +138,7 @@ async fn temporary_destination_events_and_messages_arrive_in_order() {
         DONE
     );
     assert_eq!(log.take(), ["ID:a:2 created", "1 to 1", "ID:a:1 deleted"]);
+
     drop(owner);
     assert_eq!(
         with_timeout(watcher.submit(Command::Recover)).await,

@@ -37,6 +37,7 @@ async fn stalled_disk_does_not_block_the_tokio_worker() {
             DONE
         );
     }
+
     // A send is confirmed before the dispatch of its message is recorded.
     sink.wait_for(10).await;
     let ((stalled, has_stalled), (resume, resumed)) = (mpsc::channel(), mpsc::channel());
@@ -59,6 +60,7 @@ async fn stalled_disk_does_not_block_the_tokio_worker() {
         10,
         "a delivery must wait until its dispatch is recorded"
     );
+
     resume
         .send(())
         .expect("the worker should not have waited for the disk");
@@ -178,6 +180,7 @@ async fn broker_failure_does_not_deadlock_if_a_waker_calls_back_into_the_broker(
             .poll(&mut Context::from_waker(&waker))
             .is_pending()
     );
+
     std::thread::spawn(move || store.emit(StoreEvent::Failed(StoreError::Io("no".into()))));
     woken
         .recv_timeout(std::time::Duration::from_secs(40))

@@ -66,12 +66,14 @@ async fn broker_name_cannot_be_reused_until_the_broker_is_dropped() {
             name: "taken".to_owned()
         }
     );
+
     let (connection, _sink) = connect("taken").await;
     drop(broker);
     assert!(
         try_start().is_err(),
         "the connection should keep the broker alive"
     );
+
     drop(connection);
     try_start().unwrap().stop();
     let next = try_start().unwrap();
@@ -104,6 +106,7 @@ async fn startup_fails_if_two_destination_policies_have_the_same_pattern() {
             pattern
         }
     );
+
     let text = "broker `policed` has more than one policy for pattern `queue://shop.>`";
     assert_eq!(error.to_string(), text);
     start(vec![queues("shop.>"), queues("shop.*"), topics])
@@ -195,6 +198,7 @@ async fn stopping_the_broker_fails_all_pending_and_subsequent_commands() {
         Err(ProviderError::ConnectionLost)
     );
     assert!(sink.is_lost());
+
     let stopped = ProviderError::Stopped {
         broker: "stopped".to_owned(),
         reason: "shutdown was requested".to_owned(),
@@ -207,6 +211,7 @@ async fn stopping_the_broker_fails_all_pending_and_subsequent_commands() {
         connection.submit(Command::Close).await,
         Err(stopped.clone())
     );
+
     let error = broker
         .connect(options(None), Arc::new(Sink::default()))
         .await
@@ -229,6 +234,7 @@ async fn message_is_redelivered_exactly_when_the_redelivery_delay_ends() {
     .unwrap();
     let (connection, sink) = connect("on_time").await;
     assert_eq!(connection.submit(send(message(1))).await, DONE);
+
     for count in 2..=4 {
         let failed = AckKind::Redelivered {
             delay: None,
@@ -260,6 +266,7 @@ async fn timer_is_rescheduled_when_an_earlier_deadline_is_added() {
     let mut late = message(1);
     late.headers_mut().expiration = Some(Timestamp(1_000_000));
     assert_eq!(connection.submit(send(late)).await, DONE);
+
     tokio::task::yield_now().await;
     let failed = AckKind::Redelivered {
         delay: Some(Duration::from_secs(2)),

@@ -67,6 +67,7 @@ fn errors_with_fifo(name: &str) -> Vec<String> {
     ] {
         assert!(files.open(&path, mode).is_err(), "{name} {mode:?}");
     }
+
     assert!(
         files.lock(&path, "holder").is_err() && files.lock_read_only(&path).is_err(),
         "{name}"
@@ -75,6 +76,7 @@ fn errors_with_fifo(name: &str) -> Vec<String> {
         files.create_directory(&path.join("below")).is_err(),
         "{name}"
     );
+
     let results = [
         inspect::verify(&files, &root)
             .map(drop)

@@ -130,6 +130,7 @@ async fn cancelling_a_scheduled_message_reads_only_that_message() {
         running.broker.stop();
         running = PagingBroker::start("cancel", &files, &clock).await;
     }
+
     let remaining = MESSAGES - 2 * CANCELLED_PER_RUN;
     assert_eq!(running.broker.schedules(), [(orders(), remaining)]);
     clock.advance(Duration::from_secs(MESSAGES));
@@ -142,6 +143,7 @@ async fn cancelling_a_scheduled_message_reads_only_that_message() {
     for _ in 0..remaining {
         with_timeout(consumer.receive()).await.unwrap().unwrap();
     }
+
     assert!(
         !running.cancel(None, &ids[2]).await,
         "the message has been delivered"
@@ -186,6 +188,7 @@ async fn overdue_messages_are_delivered_in_order_even_if_they_do_not_fit_in_memo
         .create_consumer(&orders())
         .await
         .unwrap();
+
     // The delays of the two priorities are even and odd.
     let mut last_seconds = [0; 2];
     for _ in 0..MESSAGES {

@@ -61,11 +61,13 @@ async fn broker_stops_and_pending_commands_fail_when_the_store_fails() {
     );
     assert_eq!(with_timeout(failed).await.unwrap(), error);
     assert!(sink.is_lost());
+
     let connect_error = broker
         .connect(options(None), Arc::new(Sink::default()))
         .await
         .unwrap_err();
     assert_eq!(connect_error, error);
+
     for completion in store.take_held() {
         completion.complete(Err(StoreError::Failed {
             reason: "no".into(),
@@ -97,6 +99,7 @@ async fn commit_with_an_unknown_outcome_is_not_reported_as_rolled_back() {
         transaction,
         one_phase: true,
     });
+
     // Both batches were written but the sync failed. The completions arrive before the `Failed`
     // event.
     let [sent, committed]: [Completion; 2] = store
@@ -113,6 +116,7 @@ async fn commit_with_an_unknown_outcome_is_not_reported_as_rolled_back() {
         matches!(&error, ProviderError::Stopped { reason, .. } if reason.contains("7.journal")),
         "{error}"
     );
+
     store.emit(StoreEvent::Failed(StoreError::Io(
         "fdatasync of 7.journal: no".to_owned(),
     )));
@@ -338,6 +342,7 @@ async fn browse_returns_pending_messages_in_order_without_consuming_them() {
             DONE
         );
     }
+
     assert!(broker.memory_used() <= 10_000);
     store.corrupt(StoredId(9));
     let before = broker.counts(&orders());
@@ -347,6 +352,7 @@ async fn browse_returns_pending_messages_in_order_without_consuming_them() {
         DONE,
         "send after opening the cursor"
     );
+
     let mut browsed = Vec::new();
     while let Some(message) = with_timeout(browse.next()).await {
         browsed.push(
@@ -355,6 +361,7 @@ async fn browse_returns_pending_messages_in_order_without_consuming_them() {
                 .ok(),
         );
     }
+
     let expected: Vec<_> = (1..=20)
         .map(|sequence| Some(sequence).filter(|sequence| *sequence != 9))
         .collect();
@@ -365,6 +372,7 @@ async fn browse_returns_pending_messages_in_order_without_consuming_them() {
         before.map(|counts| counts.pending + 1)
     );
     assert_eq!(after.map(|counts| counts.in_flight), Some(0));
+
     let nothing = broker
         .browse(&Destination::queue("nowhere").unwrap())
         .next()
@@ -382,6 +390,7 @@ async fn consumer_skips_a_corrupt_paged_out_message_and_receives_all_other_messa
             DONE
         );
     }
+
     store.corrupt(StoredId(15));
     let (reader, sink) = connect("backlog").await;
     for number in 1..=29 {
@@ -391,6 +400,7 @@ async fn consumer_skips_a_corrupt_paged_out_message_and_receives_all_other_messa
             DONE
         );
     }
+
     let expected: Vec<_> = (1..=30).filter(|sequence| *sequence != 15).collect();
     assert_eq!(sink.sequences(), expected);
     assert_eq!(broker.counts(&orders()).unwrap().pending, 1);
@@ -407,6 +417,7 @@ async fn browser_skips_a_corrupt_paged_out_message_and_sees_all_other_messages()
             DONE
         );
     }
+
     store.corrupt(StoredId(15));
     let (subscription, session) = (SubscriptionId(7), SessionId(1));
     let browse = Command::Browse {
@@ -416,6 +427,7 @@ async fn browser_skips_a_corrupt_paged_out_message_and_sees_all_other_messages()
         selector: None,
     };
     assert_eq!(with_timeout(connection.submit(browse)).await, DONE);
+
     drop(connection.submit(Command::GrantCredit {
         subscription,
         credit: 500,
@@ -424,6 +436,7 @@ async fn browser_skips_a_corrupt_paged_out_message_and_sees_all_other_messages()
         with_timeout(connection.submit(Command::Drain { subscription })).await,
         DONE
     );
+
     let expected: Vec<_> = (1..=30).filter(|sequence| *sequence != 15).collect();
     assert_eq!(sink.sequences(), expected);
     assert!(broker.memory_used() <= 10_000);
@@ -450,6 +463,7 @@ async fn messages_sent_to_a_temporary_destination_are_not_stored() {
     reply.headers_mut().destination = Some(replies.clone());
     assert!(reply.headers().is_persistent());
     assert_eq!(with_timeout(connection.submit(send(reply))).await, DONE);
+
     let consumer = Subscribe {
         destination: replies,
         ..subscription_request(10)

@@ -114,6 +114,7 @@ fn unmatched_and_expired_acks_increment_the_acknowledged_and_expired_counters() 
         with_expiration(&orders, 2, harness.now.0 + 20_000),
     );
     harness.ack(consumer, 1, 1, AckKind::Unmatched);
+
     // The client's clock is ahead of the broker's. The broker must expire the message anyway.
     harness.ack(consumer, 2, 2, AckKind::Expired);
     let counts = harness.stats(&orders);
@@ -121,6 +122,7 @@ fn unmatched_and_expired_acks_increment_the_acknowledged_and_expired_counters() 
         (counts.acknowledged, counts.expired, counts.in_flight),
         (1, 1, 0)
     );
+
     let dlq = queue("DLQ.orders");
     let reader = harness.consumer(connection, &dlq, window(1));
     let dead_letter = harness.received(reader).remove(0).message;
@@ -165,6 +167,7 @@ fn undeliverable_message_is_dead_lettered_without_incrementing_its_delivery_coun
     for sequence in 1..=5 {
         harness.send(connection, message(&orders, sequence));
     }
+
     harness.received(consumer);
     harness.ack(consumer, 3, 3, undeliverable());
     assert_eq!(
@@ -172,6 +175,7 @@ fn undeliverable_message_is_dead_lettered_without_incrementing_its_delivery_coun
         [5],
         "only one credit should be freed, because nothing reached the application"
     );
+
     let reader = harness.consumer(connection, &queue("DLQ.orders"), window(1));
     let dead_letter = harness.received(reader).remove(0).message;
     let cause: String = dead_letter
@@ -183,6 +187,7 @@ fn undeliverable_message_is_dead_lettered_without_incrementing_its_delivery_coun
         dead_letter.property::<i32>("JMSXDeliveryCount").unwrap(),
         Some(0)
     );
+
     // The application received only the first message and reports that processing it failed.
     harness.ack(consumer, 1, 1, failed());
     harness.advance(Duration::from_secs(1));
@@ -190,6 +195,7 @@ fn undeliverable_message_is_dead_lettered_without_incrementing_its_delivery_coun
         delivery_counts(&harness.received(consumer)),
         [(1, 2), (2, 1), (4, 1), (5, 1)]
     );
+
     harness.close(consumer, 0);
     harness.close_session(consumer);
     let next = harness.consumer(connection, &orders, window(5));

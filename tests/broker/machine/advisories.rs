@@ -126,6 +126,7 @@ fn stalled_advisory_subscriber_may_miss_expiry_events_but_not_producer_events() 
         harness.call_ok(connection, Command::CloseProducer { producer });
         harness.clear_outcomes();
     }
+
     assert_eq!(
         families.map(|it| harness.stats(&it.of(&orders).unwrap()).pending),
         [10_000, 0]

@@ -56,6 +56,7 @@ fn jitter_gives_different_redelivery_times_to_messages_that_fail_together() {
     for sequence in 1..=MESSAGE_COUNT {
         harness.send(connection, message(&orders, sequence));
     }
+
     harness.mark_delivered(consumer, MESSAGE_COUNT);
     for dispatch in harness.received(consumer) {
         harness.ack(consumer, dispatch.number, dispatch.number, failed());
@@ -65,11 +66,13 @@ fn jitter_gives_different_redelivery_times_to_messages_that_fail_together() {
         harness.received(consumer).is_empty(),
         "redelivered more than 15% early"
     );
+
     let mut distinct_times = 0;
     for _ in 0..302 {
         harness.advance(MILLISECOND);
         distinct_times += usize::from(!harness.received(consumer).is_empty());
     }
+
     assert!(
         distinct_times > 50,
         "only {distinct_times} distinct redelivery times for {MESSAGE_COUNT} messages"

@@ -147,17 +147,20 @@ fn queue_entries_of_many_subscribers_count_towards_the_memory_limit() {
     });
     let [subscriber, publisher, bystander] = [0; 3].map(|_| harness.connect());
     (0..100).for_each(|_| _ = harness.consumer(subscriber, &prices(), window(1)));
+
     // The bodies alone would take a tenth of the limit.
     let sends: Vec<_> = (1..=300)
         .map(|n| harness.send(publisher, non_persistent(&prices(), n)))
         .collect();
     assert_eq!(harness.outcome(sends[299]), None);
+
     harness.call_ok(bystander, send(non_persistent(&queue("q"), 1), None));
     harness.call_ok(subscriber, Command::Close);
     for _ in 0..100 {
         harness.now = harness.now.saturating_add(Duration::from_millis(1));
         harness.step(Input::Tick);
     }
+
     assert_eq!(harness.outcome(sends[299]), Some(&Ok(Confirmation::Done)));
     assert!(
         harness.machine.memory_used() < 1_000,
@@ -269,6 +272,7 @@ fn huge_credit_is_served_over_several_steps_before_a_drain_completes() {
     harness.grant(consumer, u32::MAX);
     let mut received = harness.received(consumer);
     assert!(received.len() < 20_000);
+
     let drain = harness.submit(
         connection,
         Command::Drain {
@@ -521,6 +525,7 @@ fn composite_send_is_rejected_if_wildcards_multiply_its_recipients() {
             window(1),
         );
     }
+
     let composite = |members: usize| {
         let names: Vec<_> = (0..members).map(|n| n.to_string()).collect();
         send(
@@ -727,6 +732,7 @@ fn dead_letters_that_a_full_store_rejected_are_retried_in_order_over_several_ste
         };
         harness.complete_batch(outcome);
     }
+
     harness.store_paused = false;
     harness.step(Input::StoreSpaceAvailable);
     assert!((1..COUNT / 2).contains(&harness.stats(&dlq).pending));
@@ -759,6 +765,7 @@ fn send_timeouts_are_charged_for_finding_the_destinations_that_hold_the_memory()
         None,
         "one step visited 200,000 destinations"
     );
+
     harness.finish_postponed();
     assert!(sends.iter().all(|it| matches!(
         harness.outcome(*it),

@@ -42,6 +42,7 @@ fn browser_sees_in_flight_and_delayed_messages_without_consuming_them() {
         (harness.operations.len(), harness.marks.clone()),
         (operations, marks)
     );
+
     harness.received(consumer);
     harness.advance(Duration::from_secs(1));
     assert_eq!(
@@ -140,6 +141,7 @@ fn browser_acks_have_no_effect() {
     ] {
         harness.ack(browser, 1, 3, kind);
     }
+
     harness.ack_in(browser, 1, 1, 3);
     harness.mark_delivered(browser, 3);
     let commit = harness.commit(connection, 1);
@@ -164,6 +166,7 @@ fn closed_browser_receives_no_more_messages_and_its_id_can_be_reused() {
     });
     assert_eq!(harness.call(connection, grant), not_found);
     assert_eq!(sequences(&harness.received(browser)), [1]);
+
     let again = subscribe(SessionId(1), browser.subscription, &orders, window(1));
     harness.call_ok(connection, Command::OpenSubscription(Box::new(again)));
     let duplicate = Command::Browse {
@@ -198,6 +201,7 @@ fn browser_is_closed_when_its_session_or_connection_closes() {
         harness.call(connection, grant),
         Err(ProviderError::NotFound { .. })
     ));
+
     let other = harness.browser(connection, &orders);
     harness.step(Input::Disconnected { connection });
     assert!(!harness.browse_finished(other));
@@ -265,6 +269,7 @@ fn browser_loads_paged_out_messages_in_small_batches_without_caching_them() {
         let messages = messages.collect();
         harness.step(Input::Loaded { messages });
     }
+
     assert!(loaded > 50, "only {loaded} messages were paged in");
     assert_eq!(
         sequences(&harness.received(browser)),
@@ -344,6 +349,7 @@ fn corrupt_message_is_skipped_by_the_browser_and_reported_only_once() {
             .collect::<Vec<_>>(),
         [corrupt]
     );
+
     let again = harness.browser(connection, &orders);
     harness.grant(again, 500);
     let consumer = harness.consumer(connection, &orders, window(200));
@@ -369,6 +375,7 @@ fn browse_completes_if_messages_are_consumed_while_being_loaded_from_the_store()
         .take(3)
         .map(|stored| sequence_of_stored(&harness, *stored))
         .collect();
+
     // Complete the loads of both the browser and the consumer before the consumer acknowledges.
     let first: Vec<_> = std::mem::take(&mut harness.loads);
     let all = requested.into_iter().chain(first);

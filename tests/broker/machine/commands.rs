@@ -31,6 +31,7 @@ fn durable_subscription_commands_fail_without_side_effects_if_no_client_id_is_se
             Err(ProviderError::NoClientId { name: "d".into() })
         );
     }
+
     assert!(harness.machine.destinations().is_empty());
     harness.call_ok(
         connection,

@@ -42,6 +42,7 @@ fn message_over_the_redelivery_limit_is_dead_lettered_with_its_failure_cause() {
         harness.ack(consumer, received[0].number, received[0].number, failed());
         harness.advance(SECOND);
     }
+
     assert_eq!(harness.stats(&orders).dead_lettered, 1);
     let dead_letter = receive_dead_letter(&mut harness, &queue("DLQ.orders"));
     assert_eq!(

@@ -70,6 +70,7 @@ fn blocked_send_resumes_when_a_subscription_is_deleted() {
     });
     harness.create_offline_durable("c", "d");
     let sender = harness.connect();
+
     // A large destination may use seven eighths of the limit.
     while harness.machine.memory_used() + max_message_bytes() <= memory_limit / 8 * 7 {
         harness.publish(sender, [1]);
@@ -85,6 +86,7 @@ fn blocked_send_resumes_when_a_subscription_is_deleted() {
         !waiting.iter().all(|it| is_admitted(&harness, *it)),
         "memory should be full"
     );
+
     let client = harness.connect_as(Some("c"));
     harness.call_ok(client, unsubscribe("d"));
     harness.finish_postponed();
@@ -106,6 +108,7 @@ fn closing_a_lagging_subscriber_discards_its_undelivered_backlog() {
     for sequence in 1..=MESSAGE_COUNT {
         harness.send(sender, non_persistent(&prices(), sequence));
     }
+
     assert_eq!(harness.received(lagging).len(), 10);
     harness.close(lagging, 2);
     let counts = harness.stats(&prices());
@@ -113,6 +116,7 @@ fn closing_a_lagging_subscriber_discards_its_undelivered_backlog() {
         (counts.discarded, counts.pending, counts.in_flight),
         (MESSAGE_COUNT - 2, 2, 2)
     );
+
     let used = harness.machine.memory_used();
     assert!(0 < used && used <= 2 * max_message_bytes(), "{used} bytes");
     harness.close_session(lagging);

@@ -79,6 +79,7 @@ fn dispatch_is_fifo_when_priorities_are_disabled() {
         harness.send(connection, with_priority(&orders, sequence, priority));
         harness.send(connection, with_priority(&prices, sequence, priority));
     }
+
     assert_eq!(sequences(&harness.received(subscriber)), [1, 2, 3, 4]);
     let consumer = harness.consumer(connection, &orders, window(10));
     let received = harness.received(consumer);
@@ -88,6 +89,7 @@ fn dispatch_is_fifo_when_priorities_are_disabled() {
         9,
         "the priority header should be preserved"
     );
+
     harness.close(consumer, 0);
     let next = harness.consumer(connection, &orders, window(10));
     assert_eq!(
@@ -104,12 +106,14 @@ fn delivered_messages_extend_the_prefetch_window_up_to_a_limit() {
     for sequence in 1..=20 {
         harness.send(connection, message(&orders, sequence));
     }
+
     let credit = Credit::Window {
         prefetch: 5,
         extension: Some(3),
     };
     let consumer = harness.consumer(connection, &orders, credit);
     assert_eq!(harness.received(consumer).len(), 5);
+
     harness.ack(consumer, 1, 2, AckKind::Delivered);
     assert_eq!(harness.received(consumer).len(), 2);
     harness.mark_delivered(consumer, 5);
@@ -119,6 +123,7 @@ fn delivered_messages_extend_the_prefetch_window_up_to_a_limit() {
         "the window should extend by at most three"
     );
     assert_eq!(harness.stats(&orders).in_flight, 8);
+
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(
         harness.received(consumer).len(),
@@ -151,6 +156,7 @@ fn pull_consumer_receives_one_message_per_credit_until_a_drain_revokes_the_credi
     for sequence in 1..=4 {
         harness.send(connection, message(&orders, sequence));
     }
+
     assert!(harness.received(pull_consumer).is_empty());
     let subscription = pull_consumer.subscription;
     harness.call_ok(
@@ -161,6 +167,7 @@ fn pull_consumer_receives_one_message_per_credit_until_a_drain_revokes_the_credi
         },
     );
     assert_eq!(sequences(&harness.received(pull_consumer)), [1]);
+
     harness.call_ok(
         connection,
         Command::GrantCredit {
@@ -173,6 +180,7 @@ fn pull_consumer_receives_one_message_per_credit_until_a_drain_revokes_the_credi
         [2],
         "unsettled messages should not limit explicit credit"
     );
+
     harness.call_ok(
         connection,
         Command::GrantCredit {
@@ -181,6 +189,7 @@ fn pull_consumer_receives_one_message_per_credit_until_a_drain_revokes_the_credi
         },
     );
     assert_eq!(sequences(&harness.received(pull_consumer)), [3, 4]);
+
     harness.call_ok(connection, Command::Drain { subscription });
     harness.send(connection, message(&orders, 5));
     assert!(

@@ -23,18 +23,21 @@ fn forged_message_id_does_not_suppress_the_send_of_another_user() {
     harness.begin(connection, 1);
     harness.send_in(connection, 1, from("eve", "ID:a", 2));
     harness.store_paused = true;
+
     // These forgeries are still being stored when the real messages arrive.
     harness.commit(connection, 1);
     harness.send(connection, from("eve", "ID:a", 3));
     for sequence in 1..=3 {
         harness.send(connection, from("alice", "ID:a", sequence));
     }
+
     harness.store_paused = false;
     for producer in 0..1_100 {
         harness.send(connection, from("eve", &format!("ID:{producer}"), 1));
     }
     let stats = harness.stats(&queue("orders"));
     assert_eq!((stats.pending, stats.duplicates), (1_107, 0));
+
     harness.send(connection, from("alice", "ID:a", 3));
     assert_eq!(
         harness.stats(&queue("orders")).duplicates,

@@ -106,6 +106,7 @@ fn acking_a_message_as_expired_frees_space_in_the_prefetch_window() {
             with_expiration(&orders, sequence, harness.now.0 + 4_000),
         );
     }
+
     harness.send(connection, message(&orders, 101));
     harness.advance(SECOND * 5);
     assert_eq!(harness.received(consumer).len(), 101);
@@ -114,6 +115,7 @@ fn acking_a_message_as_expired_frees_space_in_the_prefetch_window() {
     for sequence in 200..400 {
         harness.send(connection, message(&orders, sequence));
     }
+
     assert_eq!(harness.received(consumer).len(), 200);
     harness.ack(consumer, 1, u64::MAX, AckKind::Standard);
     let counts = harness.stats(&orders);

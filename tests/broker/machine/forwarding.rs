@@ -71,6 +71,7 @@ fn message_follows_every_matching_rule_and_stays_in_its_source_if_none_matches()
     for (sequence, color) in (1..).zip(["red", "blue", "grey"]) {
         harness.send(connection, colored("in.a", sequence, color));
     }
+
     let pending = ["red", "all", "in.a"].map(|name| harness.pending(&queue(name)));
     assert_eq!(pending, [vec![1], vec![1, 2], vec![3]]);
     assert_eq!(harness.appended(), [1, 2, 3]);
@@ -199,6 +200,7 @@ fn selector_aware_queue_collects_for_a_consumer_that_is_away() {
     for (sequence, color) in (1..).zip(["red", "blue", "grey"]) {
         harness.send(connection, colored("topic://events.a", sequence, color));
     }
+
     assert_eq!(harness.pending(&group), [1, 2]);
     let unselected = harness
         .discards
@@ -232,6 +234,7 @@ fn wildcard_consumer_of_many_selector_aware_queues_is_confirmed_once_its_selecto
             non_persistent(&queue(&format!("Sub.g.events.{n}")), n),
         );
     }
+
     harness.store_paused = true;
     let mut open = subscribe(
         SessionId(1),
@@ -243,6 +246,7 @@ fn wildcard_consumer_of_many_selector_aware_queues_is_confirmed_once_its_selecto
     let request = harness.submit(connection, Command::OpenSubscription(Box::new(open)));
     harness.finish_postponed();
     assert!(!harness.pending_batches.is_empty());
+
     while !harness.pending_batches.is_empty() {
         assert!(harness.outcome(request).is_none());
         harness.complete_batch(Ok(()));
@@ -284,11 +288,13 @@ fn without_auto_create_clients_can_use_only_declared_and_broker_destinations() {
     harness.step(Input::StartCleanup);
     harness.advance(Duration::from_secs(3_600));
     assert_eq!(harness.machine.destinations(), [queue("orders")]);
+
     let connection = harness.connect();
     let temporary = harness.temporary_queue(connection);
     for to in [queue("orders"), queue("replies.a"), temporary] {
         harness.call_ok(connection, send(message(&to, 1), None));
     }
+
     for name in ["DLQ.orders", "topic://ActiveMQ.Advisory.Connection"] {
         harness.consumer(connection, &named(name), window(10));
     }
@@ -301,6 +307,7 @@ fn without_auto_create_clients_can_use_only_declared_and_broker_destinations() {
         let error = harness.call(connection, command).unwrap_err();
         assert!(error.to_string().contains("broker.auto_create"), "{error}");
     }
+
     let error = harness.call(
         connection,
         Command::DeleteDestination {

@@ -193,6 +193,7 @@ fn consecutive_sends_of_one_transaction_share_a_store_batch() {
             command,
         });
     }
+
     let effects = fixture
         .harness
         .machine

@@ -68,6 +68,7 @@ fn large_acknowledgement_is_confirmed_when_all_of_its_batches_are_stored() {
     let later = harness.submit(consumer.connection, Command::WatchEvents);
     harness.call_ok(other, send(non_persistent(&queue("q"), COUNT + 1), None));
     assert_eq!(sequences(&harness.received(consumer)), [COUNT + 1]);
+
     finish(&mut harness, acknowledged);
     assert_eq!(harness.outcome(later), Some(&Ok(Confirmation::Done)));
     assert!(harness.pending_batches.len() > 1);
@@ -329,6 +330,7 @@ fn store_that_has_space_again_releases_its_blocked_sends_in_slices_and_in_order(
         matches!(late, Err(ProviderError::StoreFull { .. })),
         "one step released all sends: {late:?}"
     );
+
     harness.finish_postponed();
     assert!(
         sends
@@ -386,6 +388,7 @@ fn closing_subscription_with_many_deliveries_discards_its_backlog() {
     });
     assert_eq!(harness.outcome(close), Some(&Ok(Confirmation::Done)));
     assert_eq!(harness.stats(&topic).pending, COUNT);
+
     harness.submit(
         connection,
         acknowledge(consumer, 1, COUNT, AckKind::Standard, None),
@@ -473,6 +476,7 @@ fn connection_with_many_xa_branches_rolls_them_back() {
         );
         harness.call_ok(connection, send(message(&queue("q"), n), Some(branch(n))));
     }
+
     harness.call_ok(
         other,
         Command::Begin {
@@ -654,6 +658,7 @@ fn deleting_a_temporary_queue_fails_its_blocked_sends_and_admits_none() {
         harness.outcome(create),
         Some(&Ok(Confirmation::Created(destination.clone())))
     );
+
     for send in sends {
         assert!(matches!(
             harness.outcome(send),
@@ -701,6 +706,7 @@ fn recover_visits_many_branches_and_lists_the_prepared_ones_oldest_first() {
                 .is_ok()
         );
     }
+
     let recover = harness.submit(manager, Command::Recover);
     assert_eq!(
         harness.outcome(recover),

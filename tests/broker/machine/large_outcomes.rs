@@ -58,6 +58,7 @@ fn start_with_branch() -> (Harness, Consumer, ConnectionKey) {
             send(message(&queue("q"), n), Some(branch())),
         );
     }
+
     harness.submit(
         consumer.connection,
         acknowledge(consumer, 1, COUNT, AckKind::Standard, Some(branch())),
@@ -153,6 +154,7 @@ fn large_prepared_branch_outlives_its_connection_and_rolls_back_ahead_of_later_s
         harness.connect(),
     );
     assert!(harness.received(successor).is_empty());
+
     let rollback = harness.submit(
         coordinator,
         Command::Rollback {
@@ -163,6 +165,7 @@ fn large_prepared_branch_outlives_its_connection_and_rolls_back_ahead_of_later_s
     harness.send(other, message(&queue("q"), 2 * COUNT + 1));
     harness.finish_postponed();
     assert_eq!(harness.outcome(rollback), Some(&DONE));
+
     let expected = (1..=COUNT).map(|n| (n, 2)).chain([(2 * COUNT + 1, 1)]);
     assert!(
         delivery_counts(&harness.received(successor))

@@ -134,6 +134,7 @@ fn selector_and_no_local_apply_to_a_transaction_that_exceeds_the_memory_limit_of
         assert_eq!(harness.outcome(send), DONE, "{sequence}");
         assert!(harness.machine.memory_used() < 13_000);
     }
+
     harness.commit(publisher, 1);
     assert_eq!(
         drain(&mut harness, selective),
@@ -245,6 +246,7 @@ fn blocked_and_later_sends_of_a_rollback_only_transaction_fail_without_waiting()
     harness.begin(connection, 1);
     let blocked = send_large(&mut harness, connection, message(&orders, 2));
     assert_eq!(harness.outcome(blocked), None);
+
     let (transaction, reason) = (TransactionId::Local(1), "invalid message".to_owned());
     harness.call_ok(
         connection,

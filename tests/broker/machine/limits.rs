@@ -206,6 +206,7 @@ fn blocked_sends_visit_a_consumer_only_after_it_has_received_a_message() {
         harness.consumer(connection, &orders, window(2));
         harness.send(connection, non_persistent(&orders, 1));
     }
+
     let block_sends = |harness: &mut Harness| {
         for n in 1..=5 {
             let producer = harness.connect();
@@ -398,11 +399,13 @@ fn drop_oldest_policy_evicts_nothing_for_a_send_whose_transaction_is_rolling_bac
     (1..=2).for_each(|n| _ = send_bytes(&mut harness, &prices, n, 10_000));
     let connection = harness.connect();
     harness.begin(connection, 1);
+
     // No eviction makes room for the first send. It holds up the others.
     let mut last = harness.send_in(connection, 1, with_size(non_persistent(&prices, 3), 40_000));
     for n in 4..10 {
         last = harness.send_in(connection, 1, with_size(non_persistent(&prices, n), 10_000));
     }
+
     harness.submit(
         connection,
         Command::Rollback {
@@ -435,6 +438,7 @@ fn drop_oldest_policy_evicts_nothing_for_a_limit_that_is_gone_while_the_store_re
     let [first, second, resender] = [harness.connect(), harness.connect(), harness.connect()];
     let original = message(&queue("orders"), 1);
     harness.send(resender, original.clone());
+
     // Both sends find the limit reached, because they wait in different lanes. One eviction makes
     // room for both.
     harness.send(first, message(&queue("prices,copies"), 3));
@@ -624,6 +628,7 @@ fn poison_ack_fails_if_its_paged_out_message_cannot_be_read() {
     harness.call_ok(connection, Command::Acceptor(written));
     let ack = harness.submit(connection, acknowledge(consumer, 1, 1, poison(), None));
     assert_eq!(harness.outcome(ack), None);
+
     let stored = harness.loads.remove(0);
     harness.step(Input::Loaded {
         messages: vec![(stored, Err(read_error()))],

@@ -168,6 +168,7 @@ fn restart(before: &Harness) -> Harness {
             _ => {}
         }
     }
+
     for (name, subscription) in &mut subscriptions {
         let recipient = Recipient::Subscription(name.clone());
         subscription.messages = before.scan(&ScanRange {
@@ -180,6 +181,7 @@ fn restart(before: &Harness) -> Harness {
             .messages
             .retain(|message| !removed.contains(&message.stored));
     }
+
     let subscriptions = subscriptions.into_values().collect();
     let recovered = Recovered {
         subscriptions,
@@ -557,6 +559,7 @@ fn group_shares_its_messages_and_ends_with_its_last_member() {
         assert_eq!(harness.received(member).len(), 1);
         harness.ack(member, 1, 1, AckKind::Individual);
     }
+
     disconnect(&mut harness, members[0].connection);
     assert_eq!(harness.machine.durable_subscriptions().len(), 1);
     disconnect(&mut harness, members[1].connection);
@@ -673,6 +676,7 @@ fn many_retained_messages_are_replayed_in_several_steps() {
     for n in 1..=3_000 {
         harness.send(sender, retained(&format!("state.{n:04}"), n));
     }
+
     let (mailbox, _) = open(
         &mut harness,
         "device",
@@ -684,6 +688,7 @@ fn many_retained_messages_are_replayed_in_several_steps() {
     bind(&mut harness, mailbox, filter("state.*"));
     let mut received = sequences(&harness.received(mailbox));
     assert!(received.len() < 3_000);
+
     for _ in 0..10 {
         harness.advance(Duration::from_millis(1));
         harness.finish_postponed();
@@ -822,6 +827,7 @@ fn repeated_replays_cannot_fill_a_store_without_a_limit() {
     for _ in 0..3 * fitting {
         bind(&mut harness, mailbox, filter("large"));
     }
+
     let is_copy = |it: &&StoreOperation| {
         matches!(
             it,
@@ -1067,6 +1073,7 @@ fn will_beyond_its_share_of_the_store_is_stored_or_refused_and_blocks_no_send() 
         );
         assert_eq!(outcome.is_ok(), is_accepted, "{outcome:?}");
     }
+
     assert_eq!(
         facts(&harness)
             .iter()

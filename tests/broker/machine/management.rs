@@ -130,6 +130,7 @@ fn message_selected_for_purge_is_not_dispatched_while_the_purge_runs() {
             },
         );
     }
+
     harness.received(consumer);
     assert_eq!(
         harness.run_admin(&orders, AdminAction::Purge, |sequence| sequence < 3),
@@ -145,6 +146,7 @@ fn purge_and_move_skip_in_flight_messages() {
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &orders, window(3));
     harness.begin(connection, 1);
+
     // The ack marks the message as delivered, which extends the window by one.
     harness.ack_in(consumer, 1, 1, 1);
     let mut expected = OperationCounts::default();
@@ -155,6 +157,7 @@ fn purge_and_move_skip_in_flight_messages() {
         harness.run_admin(&orders, AdminAction::Purge, |_| true),
         expected
     );
+
     let target = queue("away");
     let mut expected = OperationCounts::default();
     expected.matched = 4;
@@ -296,6 +299,7 @@ fn dead_letter_from_a_topic_is_not_retried_without_its_durable_subscription() {
         harness.run_admin(&dlq, AdminAction::Move(prices), |sequence| sequence == 2),
         done(1)
     );
+
     for reader in readers {
         assert_eq!(delivery_counts(&harness.received(reader)), [(2, 1)]);
     }
@@ -329,6 +333,7 @@ fn dead_letter_from_a_topic_is_retried_only_in_its_subscription_even_if_the_stor
         delivery_counts(&harness.received(failing)),
         [(1, 1), (1, 1)]
     );
+
     for bystander in [other, plain] {
         assert_eq!(delivery_counts(&harness.received(bystander)), [(1, 1)]);
     }
@@ -354,6 +359,7 @@ fn moved_message_is_appended_to_the_target_queue_with_its_delivery_count_reset()
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &orders, window(1));
     harness.ack(consumer, 1, 1, failed());
+
     // The consumer is waiting for message 1 to be redelivered. Moving that message lets the
     // consumer continue.
     assert_eq!(
@@ -364,6 +370,7 @@ fn moved_message_is_appended_to_the_target_queue_with_its_delivery_count_reset()
         ),
         done(1)
     );
+
     harness.received(consumer);
     harness.ack(consumer, 2, 2, AckKind::Standard);
     assert_eq!(sequences(&harness.received(consumer)), [3]);
@@ -398,11 +405,13 @@ fn message_stays_in_its_queue_if_a_move_fails_because_the_store_is_full() {
         "each move should have its own batch"
     );
     assert_eq!(harness.stats(&orders).pending, 0);
+
     harness.complete_batch(store_full());
     assert!(
         harness.admin_results.is_empty(),
         "the request should wait for all batches"
     );
+
     harness.complete_batch(Ok(()));
     let mut expected = OperationCounts::default();
     expected.matched = 2;
@@ -412,11 +421,13 @@ fn message_stays_in_its_queue_if_a_move_fails_because_the_store_is_full() {
         harness.admin_results.pop(),
         Some((request_id, Ok(expected)))
     );
+
     harness.store_paused = false;
     assert_eq!(
         (harness.pending(&orders), harness.pending(&target)),
         (vec![1], vec![2])
     );
+
     let counts = harness.stats(&orders);
     assert_eq!((counts.moved_out, counts.pending), (1, 1));
     // The message keeps its delay and delivery count, and is not dead-lettered.
@@ -569,6 +580,7 @@ fn blocked_sends_wait_for_pending_admin_copies_after_store_space_is_freed() {
         harness.resume_count, 0,
         "appends must not resume while copies are pending"
     );
+
     harness.complete_batch(store_full());
     harness.send(connection, message(&orders, 3));
     assert_eq!(
@@ -577,6 +589,7 @@ fn blocked_sends_wait_for_pending_admin_copies_after_store_space_is_freed() {
         "the send should wait for the second copy"
     );
     assert!(harness.admin_results.is_empty());
+
     harness.complete_batch(store_full());
     let mut expected = OperationCounts::default();
     expected.matched = 2;
@@ -590,6 +603,7 @@ fn blocked_sends_wait_for_pending_admin_copies_after_store_space_is_freed() {
         (1, 1),
         "the blocked send should now be written"
     );
+
     harness.complete_batch(Ok(()));
     harness.store_paused = false;
     assert_eq!(
@@ -638,6 +652,7 @@ fn messages_can_be_moved_between_temporary_and_regular_queues() {
         harness.run_admin(&orders, AdminAction::Move(temporary.clone()), |_| true),
         done(2)
     );
+
     harness.call_ok(
         connection,
         Command::DeleteTemporary {
@@ -645,6 +660,7 @@ fn messages_can_be_moved_between_temporary_and_regular_queues() {
         },
     );
     assert_eq!(harness.machine.memory_used(), 0);
+
     harness.send(connection, message(&orders, 3));
     let mut expected = OperationCounts::default();
     expected.matched = 1;
@@ -701,6 +717,7 @@ fn admin_request_skips_messages_that_have_already_left_the_queue() {
         .browse(&orders.clone().into(), cursor, 10)
         .unwrap();
     assert_eq!(browsed.len(), 1, "the other message is being moved");
+
     harness.store_paused = false;
     let messages = browsed
         .into_iter()
@@ -710,6 +727,7 @@ fn admin_request_skips_messages_that_have_already_left_the_queue() {
         harness.run_admin(&orders, AdminAction::Purge, |_| true),
         done(1)
     );
+
     let request = AdminRequest::Apply(MessageOperation {
         source: orders.into(),
         action: AdminAction::Purge,

@@ -97,17 +97,20 @@ fn oversized_message_blocks_only_its_producer() {
             "message {sequence} should fit in memory"
         );
     }
+
     let waiting = harness.send(producer_b, message(&orders, 5));
     assert_eq!(
         [oversized, later, waiting].map(|send| harness.outcome(send)),
         [None; 3]
     );
+
     let consumer = harness.consumer(producer_b, &orders, window(9));
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(
         [oversized, later, waiting].map(|send| harness.outcome(send)),
         [None, None, DONE]
     );
+
     harness.ack(consumer, 2, 4, AckKind::Standard);
     assert_eq!(
         [oversized, later].map(|send| harness.outcome(send)),
@@ -150,6 +153,7 @@ fn blocked_send_resumes_when_the_oversized_send_ahead_of_it_times_out() {
         [second, later].map(|send| harness.outcome(send)),
         [None, None]
     );
+
     harness.advance(Duration::from_secs(1));
     assert!(matches!(
         harness.outcome(second),
@@ -170,6 +174,7 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
         (harness.outcome(sends[2]), harness.outcome(sends[3])),
         (DONE, None)
     );
+
     let consumer = harness.consumer(worker, &orders, window(1));
     let producer = ProducerId(2);
     let identity = "ID:worker".into();
@@ -199,6 +204,7 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
         None,
         "a session without deliveries cannot overdraw"
     );
+
     harness.roll_back(worker, 1);
     harness.begin(worker, 2);
     harness.ack_in(consumer, 2, 1, 1);
@@ -208,12 +214,14 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
         let overdrawn = harness.submit(worker, mail(sequence, Some(2), producer));
         assert_eq!(harness.outcome(overdrawn), DONE, "mail {sequence}");
     }
+
     let too_many = harness.submit(worker, mail(4, Some(2), producer));
     let outside = harness.submit(worker, mail(5, None, producer));
     assert_eq!(
         (harness.outcome(too_many), harness.outcome(outside)),
         (None, None)
     );
+
     harness.roll_back(worker, 2);
     harness.begin(worker, 3);
     harness.ack_in(consumer, 3, 1, 1);
@@ -271,6 +279,7 @@ fn blocked_send_times_out_with_descriptive_error() {
     let Some(Err(error @ ProviderError::MemoryFull { .. })) = harness.outcome(short_timeout) else {
         panic!("{:?}", harness.outcome(short_timeout));
     };
+
     let text = error.to_string();
     assert!(
         text.contains("ID:test-")

@@ -205,6 +205,7 @@ fn full_queue_blocks_neither_other_queues_nor_the_pipeline_of_the_same_user() {
         harness.machine.memory_used() <= MEMORY_LIMIT / 8 * 7,
         "a full queue gets no share"
     );
+
     let send = harness.send(other, to(&queue("other")));
     assert_eq!(harness.outcome(send), DONE);
     for (number, pair) in (2..).zip(stages.windows(2)) {

@@ -35,6 +35,7 @@ fn backlog_larger_than_memory_is_delivered_in_order() {
         );
         assert!(harness.machine.memory_used() <= 10_000);
     }
+
     let consumer = harness.consumer(connection, &orders, window(5));
     let mut delivered = Vec::new();
     while delivered.len() < 100 {
@@ -56,6 +57,7 @@ fn backlog_larger_than_memory_is_delivered_in_order() {
             );
         }
     }
+
     assert_eq!(delivered, (1..=100).collect::<Vec<_>>());
     assert_eq!(
         (
@@ -117,6 +119,7 @@ fn unreadable_message_is_quarantined_and_dispatch_continues() {
     for sequence in 1..=2 {
         harness.send(connection, sized_message(&orders, sequence, 3_000));
     }
+
     let consumer = harness.consumer(connection, &orders, window(1));
     let stored = harness.loads.remove(0);
     let error = StoreError::Corrupt {
@@ -131,6 +134,7 @@ fn unreadable_message_is_quarantined_and_dispatch_continues() {
         (&harness.quarantined[0].queue, harness.quarantined[0].stored),
         (&orders, stored)
     );
+
     harness.complete_loads();
     assert_eq!(sequences(&harness.received(consumer)), [2]);
     harness.ack(consumer, 1, 1, AckKind::Standard);
@@ -175,6 +179,7 @@ fn expired_message_is_paged_in_before_dead_lettering() {
         message.headers_mut().expiration = Some(corriere_core::Timestamp(harness.now.0 + 1_000));
         harness.send(connection, message);
     }
+
     harness.advance(std::time::Duration::from_secs(1));
     assert_eq!(
         harness.stats(&orders).expired,
@@ -194,6 +199,7 @@ fn expired_message_is_paged_in_before_dead_lettering() {
         ),
         (3, 0)
     );
+
     let dlq_consumer = harness.consumer(connection, &queue("DLQ.orders"), window(9));
     harness.complete_loads();
     let dead_letters = harness.received(dlq_consumer);
@@ -233,6 +239,7 @@ fn memory_usage_stays_within_the_limit_with_a_large_backlog() {
         harness.operations.clear();
         harness.clear_outcomes();
     }
+
     println!(
         "{} bytes for each of {count} messages",
         resident().saturating_sub(before) / count
@@ -256,12 +263,14 @@ fn transaction_larger_than_the_memory_limit_is_committed_and_delivered_in_order(
         );
         assert!(harness.machine.memory_used() <= 10_000);
     }
+
     assert_eq!(
         (harness.stats(&orders).pending, harness.loads.len()),
         (0, 0)
     );
     let commit = harness.commit(connection, 1);
     assert_eq!(harness.outcome(commit), Some(&Ok(Confirmation::Done)));
+
     let mut delivered = Vec::new();
     while delivered.len() < 100 {
         harness.complete_loads();
@@ -301,11 +310,13 @@ fn transacted_message_stays_in_memory_until_it_is_stored_or_rolled_back() {
             .count()
     };
     assert_eq!(done(&harness), 1, "an unwritten body cannot be paged out");
+
     let used = harness.machine.memory_used();
     harness.complete_batch(Ok(()));
     assert_eq!((done(&harness), harness.machine.memory_used()), (2, used));
     harness.complete_batch(Ok(()));
     assert_eq!(done(&harness), 3);
+
     let transaction = TransactionId::Local(1);
     harness.submit(
         connection,
@@ -315,6 +326,7 @@ fn transacted_message_stays_in_memory_until_it_is_stored_or_rolled_back() {
         },
     );
     assert_eq!(harness.machine.memory_used(), 0);
+
     // Reuse the transaction id while a write of the first transaction is still pending.
     harness.begin(connection, 1);
     harness.send_in(connection, 1, sized_message(&orders, 4, 3_000));

@@ -75,6 +75,7 @@ fn max_redeliveries_is_taken_from_the_consumer_then_the_policy_then_the_broker()
             "{name}"
         );
     }
+
     let topic = Destination::topic("orders.eu").unwrap();
     assert_eq!(
         count_deliveries(&mut harness, &topic, None),
@@ -127,6 +128,7 @@ fn destination_policy_overrides_the_dead_letter_strategy() {
             harness.ack(consumer, dispatch.number, dispatch.number, poison());
         }
     }
+
     let pending = |harness: &Harness, name: &str| harness.stats(&queue(name)).pending;
     assert_eq!(
         (
@@ -142,6 +144,7 @@ fn destination_policy_overrides_the_dead_letter_strategy() {
         ),
         (2, 0)
     );
+
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &queue("ActiveMQ.DLQ"), window(5));
     harness.received(consumer);
@@ -184,6 +187,7 @@ fn prefetch_from_a_policy_applies_only_to_consumers_without_an_explicit_prefetch
     for sequence in 1..=20 {
         harness.send(connection, message(&orders, sequence));
     }
+
     let custom = harness.consumer(connection, &orders, window(1));
     assert_eq!(harness.received(custom).len(), 1);
     assert_eq!(prefetch_changes(&mut harness), [0; 0]);
@@ -203,6 +207,7 @@ fn prefetch_from_a_policy_applies_only_to_consumers_without_an_explicit_prefetch
         assert_eq!(harness.received(consumer).len(), extra, "{extension:?}");
         harness.close_session(consumer);
     }
+
     // No event is sent if the prefetch does not change.
     let consumer = default_consumer(
         &mut harness,
@@ -219,6 +224,7 @@ fn prefetch_from_a_policy_applies_only_to_consumers_without_an_explicit_prefetch
         ),
         (0, 3)
     );
+
     let explicit = default_consumer(&mut harness, &orders, Credit::Explicit);
     assert_eq!(
         (
@@ -236,6 +242,7 @@ fn prefetch_set_by_an_admin_applies_only_to_consumers_without_an_explicit_prefet
     for sequence in 1..=20 {
         harness.send(connection, message(&orders, sequence));
     }
+
     let credit = Credit::Window {
         prefetch: 2,
         extension: Some(1),
@@ -253,6 +260,7 @@ fn prefetch_set_by_an_admin_applies_only_to_consumers_without_an_explicit_prefet
         harness.call(changed.connection, command),
         Ok(Confirmation::Done)
     );
+
     for consumer in [consumer, custom, changed] {
         harness.received(consumer);
     }
@@ -267,6 +275,7 @@ fn prefetch_set_by_an_admin_applies_only_to_consumers_without_an_explicit_prefet
     );
     assert_eq!(harness.received(consumer).len(), 3);
     assert!(harness.received(custom).is_empty() && harness.received(changed).is_empty());
+
     // Lowering the prefetch does not requeue dispatched messages. The new value also applies to
     // consumers opened later.
     harness.step(Input::SetPrefetch {
@@ -274,6 +283,7 @@ fn prefetch_set_by_an_admin_applies_only_to_consumers_without_an_explicit_prefet
         prefetch: 0,
     });
     assert_eq!(prefetch_changes(&mut harness), [1]);
+
     harness.ack(consumer, 1, 4, corriere_core::provider::AckKind::Standard);
     assert!(harness.received(consumer).is_empty());
     let later = default_consumer(&mut harness, &orders, credit);

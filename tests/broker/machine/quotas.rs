@@ -159,6 +159,7 @@ fn prepared_branch_counts_towards_its_sender_after_a_restart() {
     ));
     let eve = connect_user(&mut harness, EVE, "eve", Resource::Sessions, 4);
     assert_exceeds(&mut harness, open_session(2), Resource::Sessions);
+
     harness.call_ok(
         EVE,
         Command::Rollback {
@@ -182,6 +183,7 @@ fn sessions_producers_and_transactions_share_a_quota() {
     ] {
         assert_exceeds(&mut harness, command, Resource::Sessions);
     }
+
     harness.commit(EVE, 1);
     harness.call_ok(EVE, open_producer(2));
     harness.call_ok(
@@ -206,6 +208,7 @@ fn consumers_and_browsers_are_charged_by_size() {
     ] {
         assert_exceeds(&mut harness, large, Resource::Consumers);
     }
+
     assert!(harness.machine.destinations().is_empty());
     harness.browser(EVE, &queue("q"));
     harness.call_ok(EVE, open_consumer(50, "orders.>", |_| ()));
@@ -214,6 +217,7 @@ fn consumers_and_browsers_are_charged_by_size() {
         open_consumer(51, "q", |_| ()),
         Resource::Consumers,
     );
+
     harness.call_ok(EVE, close_consumer(50));
     harness.call_ok(EVE, open_consumer(51, "q", |_| ()));
     harness.call_ok(
@@ -235,6 +239,7 @@ fn creator_of_a_queue_pays_for_the_wildcard_consumers_of_other_users() {
             open_consumer(number, ">", |it| it.credit = window(100)),
         );
     }
+
     let create = |number: u64| send(message(&queue(&format!("q{number}")), number), None);
     for number in 1..=20 {
         harness.call_ok(ADA, create(number));
@@ -276,6 +281,7 @@ fn creator_of_a_virtual_topic_pays_for_the_queue_of_another_users_group() {
         let topic = Destination::topic(&format!("VirtualTopic.t{number}")).unwrap();
         harness.call_ok(ADA, send(message(&topic, number), None));
     }
+
     assert_eq!(
         (
             eve.used(Resource::Destinations),
@@ -353,6 +359,7 @@ fn wildcard_consumer_is_closed_when_queues_that_nobody_pays_for_take_it_over_its
             assert_eq!(eve.used(Resource::Consumers), 2);
         }
     }
+
     assert!(
         matches!(
             harness.events[..],
@@ -434,12 +441,14 @@ fn durable_subscription_is_charged_until_it_is_deleted_and_can_be_replaced_at_th
         harness.call_ok(EVE, close_consumer(number));
         assert_eq!(eve.used(Resource::DurableSubscriptions), 1);
     }
+
     assert_exceeds(
         &mut harness,
         durable(4, "topic://a", "second"),
         Resource::DurableSubscriptions,
     );
     assert_eq!(eve.used(Resource::Consumers), 0);
+
     harness.call_ok(
         EVE,
         Command::Unsubscribe {
@@ -557,6 +566,7 @@ fn scheduled_message_is_charged_from_its_send_until_its_delivery_or_rollback() {
     let mut large = scheduled(&q, 1);
     large.set_property("padding", "x".repeat(10_000)).unwrap();
     assert_exceeds(&mut harness, send(large, None), Resource::Schedules);
+
     let first = send(scheduled(&q, 2), None);
     harness.call_ok(EVE, first.clone());
     for transaction in [1, 2] {
@@ -577,6 +587,7 @@ fn scheduled_message_is_charged_from_its_send_until_its_delivery_or_rollback() {
             harness.roll_back(EVE, 1);
         }
     }
+
     harness.commit(EVE, 2);
     // A resend after a failover succeeds, and is not charged again.
     harness.call_ok(EVE, first);
@@ -596,6 +607,7 @@ fn deleting_a_temporary_queue_releases_it_and_its_schedules() {
         destination: temporary(DestinationKind::Topic, EVE, 9),
     };
     assert_exceeds(&mut harness, second, Resource::TemporaryDestinations);
+
     harness.call_ok(EVE, send(scheduled(&replies, 1), None));
     // An open transaction postpones the deletion of the schedules.
     let other = harness.connect();
@@ -711,6 +723,7 @@ fn transactions_of_a_connection_share_a_limit_of_sends_and_acknowledgements() {
     harness.ack_in(consumer, 1, 1, 2);
     (2..MAX_UNSETTLED).for_each(|_| harness.call_ok(EVE, transacted(&out, 1)));
     assert_exceeds(&mut harness, transacted(&out, 2), Resource::BufferedBytes);
+
     let ack = acknowledge(
         consumer,
         3,
@@ -719,6 +732,7 @@ fn transactions_of_a_connection_share_a_limit_of_sends_and_acknowledgements() {
         Some(TransactionId::Local(3)),
     );
     assert_exceeds(&mut harness, ack, Resource::BufferedBytes);
+
     for transaction in [2, 3] {
         let commit = harness.commit(EVE, transaction);
         assert!(matches!(
@@ -726,6 +740,7 @@ fn transactions_of_a_connection_share_a_limit_of_sends_and_acknowledgements() {
             Some(Err(ProviderError::RolledBack { .. }))
         ));
     }
+
     harness.commit(EVE, 1);
     assert_eq!(
         (harness.pending(&q), harness.stats(&out).pending),
@@ -829,12 +844,14 @@ fn pipeline_keeps_moving_when_its_input_fills_the_share_of_the_store() {
         ),
     );
     harness.commit(EVE, 1);
+
     // One stage cannot take the room that the next needs, and a handler cannot exceed twice the
     // share.
     harness.call_ok(EVE, open_producer(2));
     let Command::Send(mut again) = send(half_share(message(&second, 3)), None) else {
         unreachable!()
     };
+
     again.producer = ProducerId(2);
     let again = harness.submit(EVE, Command::Send(again));
     harness.call_ok(EVE, send(half_share(message(&third, 4)), None));

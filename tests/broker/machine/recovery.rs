@@ -99,6 +99,7 @@ fn recovery_restores_statistics_and_delivery_state() {
         (3, 3, 0)
     );
     assert_eq!(harness.machine.lifetime_stats(&orders).unwrap().enqueued, 9);
+
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &orders, window(9));
     harness.complete_loads();
@@ -106,12 +107,14 @@ fn recovery_restores_statistics_and_delivery_state() {
         delivery_counts(&harness.received(consumer)),
         [(5, 3), (3, 1)]
     );
+
     harness.advance(std::time::Duration::from_secs(5));
     harness.complete_loads();
     assert_eq!(delivery_counts(&harness.received(consumer)), [(4, 2)]);
     harness.ack(consumer, 1, 3, AckKind::Standard);
     let totals = harness.machine.lifetime_stats(&orders).unwrap();
     assert_eq!((totals.acknowledged, totals.enqueued), (8, 9));
+
     harness.send(connection, message(&orders, 6));
     let ids = harness
         .operations
@@ -208,6 +211,7 @@ fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
     for sequence in 1..=3 {
         harness.send(connection, message(&orders, sequence));
     }
+
     let recorded = |harness: &mut Harness| {
         let attempts = std::mem::take(&mut harness.attempts);
         attempts
@@ -224,12 +228,14 @@ fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
     harness.ack(consumer, 1, 3, AckKind::PossiblyDelivered);
     harness.mark_delivered(consumer, 1);
     assert_eq!(recorded(&mut harness), [(0, attempt(1, 1))]);
+
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(
         recorded(&mut harness),
         [],
         "recovery ignores attempts of removed messages"
     );
+
     harness.mark_delivered(consumer, 2);
     assert_eq!(recorded(&mut harness), [(0, attempt(2, 1))]);
     harness.ack(consumer, 2, 2, failed());
@@ -238,6 +244,7 @@ fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
         [],
         "the stored delivery state has the same count"
     );
+
     harness.advance(std::time::Duration::from_secs(1));
     harness.mark_delivered(consumer, 4);
     assert_eq!(recorded(&mut harness), [(0, attempt(2, 2))]);
@@ -248,6 +255,7 @@ fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
         [(0, None)],
         "an uncounted requeue should clear the slot"
     );
+
     let other = harness.consumer(connection, &queue("other"), window(9));
     harness.send(connection, message(&queue("other"), 1));
     harness.mark_delivered(other, 1);
@@ -256,6 +264,7 @@ fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
         [],
         "a first delivery should not be recorded"
     );
+
     harness.ack(other, 1, 1, AckKind::PossiblyDelivered);
     assert_eq!(
         recorded(&mut harness),
@@ -347,6 +356,7 @@ fn duplicate_message_is_dropped_without_an_error() {
     let sent = harness.send(connection, first.clone());
     let concurrent = harness.send(connection, first.clone());
     assert_eq!(harness.pending_batches.len(), 1);
+
     harness.complete_batch(Err(corriere_broker_store::StoreError::Io("no".to_owned())));
     assert!(
         harness.outcome(sent).unwrap().is_err() && harness.outcome(concurrent).unwrap().is_err()
@@ -358,6 +368,7 @@ fn duplicate_message_is_dropped_without_an_error() {
         Some(&Ok(Confirmation::Done)),
         "a failed send can be retried"
     );
+
     harness.store_paused = false;
     harness.begin(connection, 1);
     let transacted = harness.send_in(connection, 1, first.clone());
@@ -369,6 +380,7 @@ fn duplicate_message_is_dropped_without_an_error() {
         (1, 1, 2)
     );
     assert!(counts.are_conserved());
+
     let recovered = Recovered {
         producers: vec![(producer, [5].into_iter().collect())],
         ..Recovered::default()
@@ -510,6 +522,7 @@ fn sweep_that_takes_several_steps_keeps_the_marks_of_unacknowledged_messages() {
             harness.ack(consumer, n - 99, n, AckKind::Standard);
         }
     }
+
     assert_eq!(
         marked(&harness)
             .into_iter()

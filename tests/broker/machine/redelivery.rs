@@ -29,6 +29,7 @@ fn prefetched_messages_are_requeued_after_a_failure_in_blocking_redelivery_mode(
     for sequence in 1..=4 {
         harness.send(connection, message(&orders, sequence));
     }
+
     harness.received(consumer);
     let other = harness.consumer(connection, &orders, window(10));
     harness.ack(consumer, 1, 1, failed());
@@ -41,6 +42,7 @@ fn prefetched_messages_are_requeued_after_a_failure_in_blocking_redelivery_mode(
         harness.received(consumer).is_empty(),
         "redelivered before the delay elapsed"
     );
+
     harness.advance(SECOND);
     let redelivered = harness.received(consumer);
     assert_eq!(delivery_counts(&redelivered), [(1, 2)]);
@@ -80,6 +82,7 @@ fn messages_awaiting_redelivery_are_not_dispatched_to_other_consumers() {
     for sequence in 1..=4 {
         harness.send(connection, message(&orders, sequence));
     }
+
     harness.received(consumer);
     harness.ack(consumer, 1, 3, failed());
     let other = harness.consumer(connection, &orders, window(10));
@@ -88,6 +91,7 @@ fn messages_awaiting_redelivery_are_not_dispatched_to_other_consumers() {
         [4],
         "only the prefetched message should be released"
     );
+
     for count in 2..=4 {
         harness.advance(SECOND);
         let redelivered = harness.received(consumer);
@@ -99,6 +103,7 @@ fn messages_awaiting_redelivery_are_not_dispatched_to_other_consumers() {
             failed(),
         );
     }
+
     assert!(
         harness.received(other).is_empty(),
         "reserved messages must not go to other consumers"
@@ -125,6 +130,7 @@ fn redelivered_messages_keep_their_order_when_the_first_message_fails_again() {
     for sequence in 1..=3 {
         harness.send(connection, message(&orders, sequence));
     }
+
     let take = |harness: &mut Harness| {
         let dispatch = harness.received(consumer).remove(0);
         harness.mark_delivered(consumer, dispatch.number);
@@ -137,6 +143,7 @@ fn redelivered_messages_keep_their_order_when_the_first_message_fails_again() {
         [(); 3].map(|()| take(&mut harness).0),
         [(1, 1), (2, 1), (3, 1)]
     );
+
     harness.ack(consumer, 1, 3, failed());
     harness.advance(SECOND);
     let (first, number) = take(&mut harness);
@@ -146,6 +153,7 @@ fn redelivered_messages_keep_their_order_when_the_first_message_fails_again() {
         [(2, 2)],
         "the second message should be prefetched"
     );
+
     harness.ack(consumer, number, number, failed());
     harness.advance(SECOND);
     assert_eq!(
@@ -162,6 +170,7 @@ fn messages_are_redelivered_in_order_even_if_their_delays_differ() {
     for sequence in 1..=2 {
         harness.send(connection, message(&orders, sequence));
     }
+
     harness.received(consumer);
     harness.mark_delivered(consumer, 2);
     let late = AckKind::Redelivered {
@@ -235,6 +244,7 @@ fn prefetched_messages_are_redispatched_even_if_redelivery_is_non_blocking() {
     for sequence in 1..=3 {
         harness.send(connection, message(&orders, sequence));
     }
+
     harness.received(consumer);
     harness.ack(consumer, 1, 1, failed());
     let redelivered = harness.received(consumer);
@@ -244,6 +254,7 @@ fn prefetched_messages_are_redispatched_even_if_redelivery_is_non_blocking() {
         "the client cannot know the policy and drops its buffer"
     );
     assert!(redelivered.iter().all(|dispatch| dispatch.epoch == 1));
+
     harness.ack(
         consumer,
         redelivered[0].number,
@@ -265,6 +276,7 @@ fn backoff_is_tracked_per_message() {
     for sequence in 1..=101 {
         harness.send(connection, message(&orders, sequence));
     }
+
     for (delay, count) in [(100, 1), (200, 2), (400, 3), (0, 4)] {
         let mut failures = 0;
         // Each failure makes the broker dispatch all prefetched messages again, so only the first
@@ -330,6 +342,7 @@ fn session_close_increments_delivery_count_only_for_messages_the_application_rec
     for sequence in 1..=10 {
         harness.send(connection, message(&orders, sequence));
     }
+
     let consumer = harness.consumer(connection, &orders, window(10));
     harness.mark_delivered(consumer, 5);
     harness.close_session(consumer);
@@ -340,6 +353,7 @@ fn session_close_increments_delivery_count_only_for_messages_the_application_rec
         .map(|dispatch| dispatch.delivery_count)
         .collect();
     assert_eq!(counts, [2, 2, 2, 2, 2, 1, 1, 1, 1, 1]);
+
     harness.step(Input::Disconnected { connection });
     let connection = harness.connect();
     let last = harness.consumer(connection, &orders, window(10));
@@ -362,6 +376,7 @@ fn messages_that_were_only_prefetched_are_never_dead_lettered() {
     for sequence in 1..=20 {
         harness.send(connection, message(&orders, sequence));
     }
+
     for round in 0..5 {
         let consumer = harness.consumer(connection, &orders, window(20));
         let first = &harness.received(consumer)[0];
@@ -381,6 +396,7 @@ fn messages_that_were_only_prefetched_are_never_dead_lettered() {
         harness.close_session(consumer);
         harness.advance(SECOND);
     }
+
     assert_eq!(harness.pending(&queue("DLQ.orders")), [1]);
     let last = harness.consumer(connection, &orders, window(20));
     let received = delivery_counts(&harness.received(last));
@@ -411,6 +427,7 @@ fn first_conversion_failure_does_not_count_as_a_delivery_attempt() {
         "expected immediate, uncounted, in-order redelivery"
     );
     assert_eq!(redelivered[0].epoch, 1);
+
     harness.ack(
         consumer,
         redelivered[0].number,
@@ -432,6 +449,7 @@ fn prefetch_limit_is_not_exceeded_after_repeated_rollbacks() {
     for sequence in 1..=20 {
         harness.send(connection, message(&orders, sequence));
     }
+
     let consumer = harness.consumer_with(connection, &orders, window(5), Some(unlimited()));
     for _ in 0..10 {
         let received = harness.received(consumer);
@@ -441,6 +459,7 @@ fn prefetch_limit_is_not_exceeded_after_repeated_rollbacks() {
         assert!(harness.stats(&orders).in_flight <= 5);
         harness.advance(SECOND);
     }
+
     let mut seen = Vec::new();
     loop {
         let received = harness.received(consumer);
@@ -460,6 +479,7 @@ fn pull_consumer_regains_credit_when_a_prefetched_message_is_requeued() {
     for sequence in 1..=2 {
         harness.send(connection, message(&orders, sequence));
     }
+
     harness.call_ok(
         connection,
         Command::GrantCredit {
@@ -505,6 +525,7 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
             harness.send(connection, message(destination, sequence));
         }
     }
+
     for reader in readers {
         harness.ack(reader, 1, 2, failed());
     }
@@ -512,12 +533,14 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
     let delayed =
         |harness: &Harness| [&orders, &prices].map(|to| harness.machine.delayed(to, harness.now));
     assert_eq!(delayed(&harness), [2, 3]);
+
     // After the consumer closes, its failed messages may go to any consumer, but they are still
     // delayed.
     harness.close(readers[0], 2);
     assert_eq!(delayed(&harness), [2, 3]);
     harness.advance(SECOND - Duration::from_millis(1));
     assert_eq!(delayed(&harness), [2, 3]);
+
     harness.advance(Duration::from_millis(1));
     assert_eq!(delayed(&harness), [0, 0]);
     assert_eq!(
@@ -688,6 +711,7 @@ fn closing_the_consumer_after_each_requeued_failure_skips_only_the_first_delay()
             },
         );
     }
+
     let consumer = harness.consumer(connection, &orders, window(10));
     assert!(harness.received(consumer).is_empty());
     harness.advance(SECOND);
@@ -806,6 +830,7 @@ fn group_follows_its_postponed_messages_in_order_once_they_are_settled() {
         message.set_property(GROUP_ID, "tenant").unwrap();
         harness.send(connection, message);
     }
+
     assert_eq!(sequences(&harness.received(consumer)), [1, 2, 3, 4]);
     let cause = Cause::failure("not now").with_kind(CauseKind::Postponed);
     harness.ack(
@@ -819,11 +844,13 @@ fn group_follows_its_postponed_messages_in_order_once_they_are_settled() {
     );
     harness.advance(SECOND);
     assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
+
     harness.ack(consumer, 5, 5, failed());
     assert!(
         harness.received(consumer).is_empty(),
         "a postponed message has passed the failed one"
     );
+
     harness.advance(SECOND);
     assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
     harness.ack(consumer, 7, 8, AckKind::Standard);

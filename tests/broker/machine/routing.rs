@@ -106,6 +106,7 @@ fn wildcard_consumer_receives_a_message_that_was_paged_out_while_it_had_no_credi
             harness.ack(consumer, 1, 1, AckKind::Standard);
         }
     }
+
     harness.begin(connection, 1);
     harness.send_in(connection, 1, message(&queue("q.cold"), 3));
     harness.commit(connection, 1);
@@ -172,6 +173,7 @@ fn wildcard_subscriber_sends_a_poison_message_to_the_dlq_of_the_original_topic()
         1
     );
     assert_eq!(sequences(&harness.received(consumer)), [1, 1]);
+
     harness.close_session(consumer);
     assert_eq!(
         (
@@ -198,6 +200,7 @@ fn retried_send_to_a_composite_destination_reaches_each_queue_exactly_once() {
         (harness.outcome(request), harness.machine.memory_used()),
         (None, 0)
     );
+
     harness.store_paused = false;
     harness.step(Input::StoreSpaceAvailable);
     assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
@@ -323,6 +326,7 @@ fn retroactive_subscription_starts_with_the_retained_messages_of_each_topic() {
     for (sequence, name) in (1..).zip(["t.a", "t.a", "t.b", "t.a", "other"]) {
         harness.send(connection, message(&topic(name), sequence));
     }
+
     harness.send(connection, with_expiration(&topic("t.c"), 6, NOW.0 + 1));
     harness.advance(Duration::from_secs(1));
     for (kind, is_retroactive, expected) in [
@@ -463,6 +467,7 @@ fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() 
         Schedule::after(second).apply_to(&mut large);
         harness.send(connection, large);
     }
+
     harness.step(Input::StoreFull {
         reason: "disk".into(),
     });
@@ -474,6 +479,7 @@ fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() 
         ],
         [3, 3]
     );
+
     // The prefetch is limited in bytes, so the messages arrive in several rounds.
     let mut received = Vec::new();
     for _ in 0..6 {
@@ -487,6 +493,7 @@ fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() 
             received.push(dispatch);
         }
     }
+
     let (a, b): (Vec<_>, Vec<_>) = received
         .into_iter()
         .partition(|it| it.message.headers().destination == Some(queue("a")));
@@ -590,6 +597,7 @@ fn paged_in_messages_with_the_same_id_keep_their_own_bodies() {
         request: import,
     });
     assert_eq!(harness.machine.memory_used(), 0);
+
     for (name, sent) in [("a", original), ("b", forged)] {
         let consumer = harness.consumer(connection, &queue(name), window(1));
         harness.complete_loads();

@@ -73,6 +73,7 @@ fn non_matching_messages_are_loaded_from_the_store_only_once_per_selector() {
     assert!(harness.complete_loads() <= 500);
     assert!(harness.machine.memory_used() <= small_memory().memory_limit);
     assert_eq!(sequences(&harness.received(first)), [499]);
+
     harness.close(first, 0);
     harness.close(plain, 0);
     let second = selective(&mut harness, connection, "n >= 499", window(1));
@@ -483,11 +484,13 @@ fn check_history(history: Vec<(u8, [u8; 3])>, spills: bool) {
         model.harness.close_session(client.consumer);
         model.check_deliveries();
     }
+
     model.open("", 1, false);
     for _ in 0..model.pending.len() {
         model.check_progress();
         model.apply(0, (8, [0; 3]));
     }
+
     assert!(model.pending.is_empty() && model.harness.spilled.is_empty());
     assert_eq!(
         (

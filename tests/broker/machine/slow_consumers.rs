@@ -74,6 +74,7 @@ fn slow_consumer_is_reported_once_per_stall() {
     for sequence in 1..=4 {
         harness.send(connection, message(&orders, sequence));
     }
+
     assert!(
         slow_events(&mut harness, consumer).is_empty(),
         "nothing has reached the application"
@@ -83,6 +84,7 @@ fn slow_consumer_is_reported_once_per_stall() {
         slow_events(&mut harness, consumer).is_empty(),
         "the third message is still prefetched"
     );
+
     harness.mark_delivered(consumer, 3);
     assert_eq!(slow_events(&mut harness, consumer), [3]);
     harness.send(connection, message(&orders, 5));
@@ -90,6 +92,7 @@ fn slow_consumer_is_reported_once_per_stall() {
         slow_events(&mut harness, consumer).is_empty(),
         "the stall was already reported"
     );
+
     harness.ack(consumer, 1, 1, AckKind::Standard);
     harness.mark_delivered(consumer, 4);
     assert_eq!(
@@ -149,6 +152,7 @@ fn consumer_is_reported_as_slow_again_if_it_stalls_after_a_redelivery() {
     for sequence in 1..=3 {
         harness.send(connection, message(&orders, sequence));
     }
+
     harness.mark_delivered(consumer, 1);
     harness.mark_delivered(consumer, 2);
     assert_eq!(slow_events(&mut harness, consumer), [2]);
@@ -157,6 +161,7 @@ fn consumer_is_reported_as_slow_again_if_it_stalls_after_a_redelivery() {
         delivery_counts(&harness.received(consumer)).last(),
         Some(&(2, 2))
     );
+
     harness.mark_delivered(consumer, 3);
     assert_eq!(
         slow_events(&mut harness, consumer),

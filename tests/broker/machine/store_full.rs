@@ -46,6 +46,7 @@ fn transacted_send_to_a_full_store_fails_on_timeout_or_when_the_connection_close
         (harness.outcome(waiting), harness.outcome(commit)),
         (None, None)
     );
+
     harness.advance(Duration::from_millis(1));
     assert!(is_store_full(harness.outcome(waiting)));
     assert!(matches!(
@@ -57,6 +58,7 @@ fn transacted_send_to_a_full_store_fails_on_timeout_or_when_the_connection_close
         0,
         "no message should be enqueued"
     );
+
     harness.begin(connection, 2);
     let abandoned = harness.send_in(connection, 2, message(&orders, 3));
     let close = harness.submit(connection, Command::Close);
@@ -71,6 +73,7 @@ fn full_store_blocks_sends_until_space_is_freed_but_does_not_block_consumers() {
     for sequence in 1..=3 {
         harness.send(connection, message(&orders, sequence));
     }
+
     report_full(&mut harness);
     let other = harness.connect();
     let waiting = [4, 5].map(|sequence| harness.send(connection, message(&orders, sequence)));
@@ -85,12 +88,14 @@ fn full_store_blocks_sends_until_space_is_freed_but_does_not_block_consumers() {
         DONE,
         "a non-persistent send needs no store space"
     );
+
     let consumer = harness.consumer(other, &orders, window(9));
     harness.ack(consumer, 1, 1, AckKind::Standard);
     harness.begin(other, 1);
     harness.ack_in(consumer, 1, 2, 2);
     let commit = harness.commit(other, 1);
     assert_eq!(harness.outcome(commit), DONE);
+
     harness.ack(consumer, 3, 3, poison());
     assert_eq!(harness.stats(&queue("DLQ.orders")).pending, 1);
     harness.step(Input::StoreSpaceAvailable);
@@ -125,6 +130,7 @@ fn sends_rejected_by_a_full_store_are_retried_in_their_original_order() {
     let mut sends: Vec<_> = (1..=3)
         .map(|sequence| harness.send(connection, message(&orders, sequence)))
         .collect();
+
     // The store rejects batches both before it reports being full and after it reports free space.
     harness.complete_batch(store_full());
     sends.push(harness.send(connection, non_persistent(&orders, 4)));
@@ -138,11 +144,13 @@ fn sends_rejected_by_a_full_store_are_retried_in_their_original_order() {
         "the third write is still pending"
     );
     assert!(sends.iter().all(|send| harness.outcome(*send).is_none()));
+
     harness.complete_batch(store_full());
     assert_eq!(
         (harness.appended()[3..].to_vec(), harness.resume_count),
         (vec![1, 2, 3, 5], 1)
     );
+
     while !harness.pending_batches.is_empty() {
         harness.complete_batch(Ok(()));
     }
@@ -169,12 +177,14 @@ fn send_timeout_is_not_restarted_when_a_full_store_rejects_the_write() {
     harness.complete_batch(store_full());
     harness.advance(Duration::from_millis(499));
     assert_eq!(harness.outcome(late), None);
+
     harness.advance(Duration::from_millis(1));
     let error = harness.outcome(late);
     assert!(
         matches!(error, Some(Err(ProviderError::StoreFull { waited, .. })) if waited.as_secs() == 2)
     );
     assert!(is_store_full(error));
+
     // The second send is already past its deadline when the store rejects it.
     harness.complete_batch(store_full());
     assert!(is_store_full(harness.outcome(later)));
@@ -200,6 +210,7 @@ fn send_that_is_waiting_for_store_space_does_not_block_non_persistent_producers(
             .iter()
             .all(|send| harness.outcome(*send).is_none())
     );
+
     report_full(&mut harness);
     harness.complete_batch(store_full());
     assert_eq!(
@@ -207,6 +218,7 @@ fn send_that_is_waiting_for_store_space_does_not_block_non_persistent_producers(
         DONE,
         "the rejected send should free its memory"
     );
+
     harness.advance(Duration::from_secs(30));
     assert!(
         [first, second, third]
@@ -231,6 +243,7 @@ fn send_rejected_by_a_full_store_is_not_retried_after_its_connection_closes() {
         harness.outcome(blocked),
         Some(&Err(ProviderError::ConnectionLost))
     );
+
     harness.step(Input::Disconnected { connection: lost });
     harness.complete_batch(store_full());
     harness.step(Input::StoreSpaceAvailable);
@@ -258,6 +271,7 @@ fn message_resent_on_a_new_connection_is_stored_exactly_once() {
         (harness.outcome(resend), harness.stats(&orders).duplicates),
         (None, 0)
     );
+
     harness.step(Input::StoreSpaceAvailable);
     harness.complete_batch(Ok(()));
     assert_eq!(
@@ -306,17 +320,20 @@ fn transaction_is_rolled_back_if_a_transacted_write_is_rejected_by_a_full_store(
     for sequence in 2..=11 {
         harness.send_in(connection, 1, message(&orders, sequence));
     }
+
     let commit = harness.commit(connection, 1);
     harness.complete_batch(Ok(()));
     harness.complete_batch(store_full());
     while !harness.pending_batches.is_empty() {
         harness.complete_batch(Ok(()));
     }
+
     let Some(Err(ProviderError::RolledBack { reason, .. })) = harness.outcome(commit) else {
         panic!("{:?}", harness.outcome(commit));
     };
     assert!(reason.contains("all segments are in use"), "{reason}");
     assert_eq!(harness.pending(&orders), [100]);
+
     harness.store_paused = false;
     report_full(&mut harness);
     harness.step(Input::StoreSpaceAvailable);
@@ -335,6 +352,7 @@ fn dead_lettering_is_deferred_while_store_is_full() {
     harness.send(connection, message(&orders, 1));
     let consumer = harness.consumer(connection, &orders, window(9));
     assert_eq!(sequences(&harness.received(consumer)), [1]);
+
     harness.store_paused = true;
     let poisoned = harness.submit(connection, acknowledge(consumer, 1, 1, poison(), None));
     harness.complete_batch(Err(StoreError::Full {
@@ -350,6 +368,7 @@ fn dead_lettering_is_deferred_while_store_is_full() {
         (vec![1], vec![])
     );
     assert_eq!(harness.stats(&orders).dead_lettered, 0);
+
     harness.complete_batch(Ok(()));
     harness.step(Input::StoreSpaceAvailable);
     harness.complete_batch(Ok(()));

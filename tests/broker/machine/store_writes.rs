@@ -79,6 +79,7 @@ fn persistent_message_is_stored_before_it_is_delivered_and_before_the_send_compl
     );
     assert_eq!(harness.outcome(unblocked), Some(&Ok(Confirmation::Done)));
     assert_eq!(harness.outcome(first), None);
+
     harness.complete_batch(Ok(()));
     assert_eq!(sequences(&harness.received(consumer)), [1]);
     assert_eq!(harness.outcome(first), Some(&Ok(Confirmation::Done)));

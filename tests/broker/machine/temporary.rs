@@ -76,6 +76,7 @@ fn any_connection_can_send_to_a_temporary_queue_but_only_its_owner_can_consume()
         &replies,
         "belongs to connection ID:connection-1",
     );
+
     let delete = Command::DeleteTemporary {
         destination: replies.clone(),
     };
@@ -84,6 +85,7 @@ fn any_connection_can_send_to_a_temporary_queue_but_only_its_owner_can_consume()
         &replies,
         "belongs to connection ID:connection-1",
     );
+
     let consumer = harness.consumer(owner, &replies, window(5));
     assert_eq!(sequences(&harness.received(consumer)), [1]);
     let browser = harness.browser(owner, &replies);
@@ -121,6 +123,7 @@ fn using_a_missing_temporary_destination_fails_instead_of_creating_the_destinati
             "does not exist",
         );
     }
+
     let missing = temporary(DestinationKind::Queue, connection, 404);
     assert_invalid(
         &harness.call(connection, browse(&missing, 50)),
@@ -144,6 +147,7 @@ fn temporary_destination_cannot_be_created_with_an_invalid_or_duplicate_name() {
         &regular,
         "not temporary",
     );
+
     for name in [
         "replies",
         "ID:connection-2:1",
@@ -158,11 +162,13 @@ fn temporary_destination_cannot_be_created_with_an_invalid_or_duplicate_name() {
             "`ID:connection-1:`",
         );
     }
+
     let replies = harness.temporary_queue(connection);
     assert!(matches!(
         harness.call(connection, create(&replies)),
         Err(ProviderError::AlreadyExists { .. })
     ));
+
     // A topic with the same name is a different destination.
     let topic = Destination::temporary(DestinationKind::Topic, replies.name()).unwrap();
     assert_eq!(
@@ -170,6 +176,7 @@ fn temporary_destination_cannot_be_created_with_an_invalid_or_duplicate_name() {
         Ok(Confirmation::Created(topic.clone()))
     );
     assert_eq!(harness.machine.destinations(), [replies, topic]);
+
     harness.close_session(Consumer {
         connection: other,
         session: SessionId(1),
@@ -196,6 +203,7 @@ fn messages_on_a_temporary_queue_are_neither_stored_nor_dead_lettered() {
     let received = harness.received(consumer);
     assert_eq!(sequences(&received), [1, 2]);
     assert!(harness.marks.is_empty());
+
     harness.mark_delivered(consumer, 2);
     harness.ack(consumer, 1, 1, poison());
     harness.advance(Duration::from_secs(1));
@@ -203,6 +211,7 @@ fn messages_on_a_temporary_queue_are_neither_stored_nor_dead_lettered() {
         harness.ack(consumer, number, number, failed());
         harness.advance(Duration::from_secs(60));
     }
+
     let counts = harness.stats(&replies);
     assert_eq!(
         (counts.discarded, counts.expired, counts.pending),
@@ -253,6 +262,7 @@ fn messages_on_a_temporary_queue_are_never_paged_out() {
         let sent = harness.send(connection, message);
         assert_eq!(harness.outcome(sent), Some(&Ok(Confirmation::Done)));
     }
+
     assert!(
         size > 2_000,
         "the test must exceed the paging threshold of half the memory limit"
@@ -362,6 +372,7 @@ fn deleting_a_temporary_queue_fails_its_blocked_sends_and_unblocks_other_sends()
         [waiting, transacted, behind].map(|request_id| harness.outcome(request_id)),
         [None; 3]
     );
+
     let commit = harness.commit(other, 1);
     harness.call_ok(owner, Command::Close);
     for rejected in [waiting, transacted] {
@@ -429,6 +440,7 @@ fn prepared_transaction_can_commit_after_a_temporary_queue_it_uses_is_deleted() 
         },
     );
     assert_eq!(prepared, Ok(Confirmation::Prepared { must_commit: true }));
+
     harness.call_ok(owner, Command::Close);
     assert!(harness.machine.destinations().is_empty());
     harness.call_ok(
@@ -480,6 +492,7 @@ fn event_subscriber_is_notified_of_existing_new_and_deleted_temporary_queues() {
         .map(|(destination, exists)| (watcher, destination.clone(), exists))
         .collect();
     assert_eq!(events, expected);
+
     harness.call_ok(watcher, Command::Close);
     assert!(
         harness.events.is_empty(),
@@ -599,6 +612,7 @@ fn ten_thousand_temporary_reply_destinations_leak_no_memory() {
         assert!(machine.destinations().is_empty());
         assert_eq!(machine.memory_used(), 0);
     }
+
     let fresh = format!("{:?}", Machine::new(BrokerConfig::default()));
     let used = format!("{machine:?}");
     // Apart from counters, the debug output must match a new machine's, so no map has leaked

@@ -161,6 +161,7 @@ fn no_local_subscriber_does_not_receive_transacted_messages_from_its_own_connect
         harness.send_in(connection, 1, message(&prices, sequence));
         harness.commit(connection, 1);
     }
+
     // A prepared transaction no longer belongs to a connection, but its messages still record the
     // connection that sent them.
     let xid = Xid {

@@ -49,6 +49,7 @@ fn rollback_discards_sent_messages_and_leaves_received_messages_in_flight() {
         harness.received(consumer).is_empty(),
         "the message should stay in flight"
     );
+
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(
         (
@@ -80,6 +81,7 @@ fn send_rejected_by_the_broker_marks_the_transaction_as_rollback_only() {
             harness.send_in(connection, 1, message(&orders, sequence));
         }
     }
+
     let commit = harness.commit(connection, 1);
     assert!(is_rolled_back(harness.outcome(commit)));
     assert_eq!(harness.pending(&orders), [100]);
@@ -167,6 +169,7 @@ fn message_acknowledged_in_a_transaction_is_locked_until_the_transaction_ends() 
         1,
         "the transaction should still lock the message"
     );
+
     harness.close(consumer, 1);
     harness.close_session(consumer);
     let other = harness.consumer(connection, &orders, window(1));

@@ -136,6 +136,7 @@ fn active_xa_branch_cannot_be_used_by_other_connections_and_rolls_back_on_discon
             "{description}"
         );
     }
+
     let early = harness.call(
         connection,
         Command::Commit {
@@ -190,6 +191,7 @@ fn xa_branch_cannot_be_joined_after_prepare_or_committed_twice() {
         },
     );
     assert_eq!(join.unwrap_err().xa_code(), XaCode::DuplicateId);
+
     harness.store_paused = true;
     let commit = || Command::Commit {
         transaction: branch(1),
@@ -243,6 +245,7 @@ fn branch_is_rolled_back_if_prepare_fails_but_stays_prepared_if_commit_fails() {
         harness.outcome(first),
         Some(Err(ProviderError::RolledBack { .. }))
     ));
+
     harness.store_paused = false;
     harness.call_ok(
         connection,
@@ -255,12 +258,14 @@ fn branch_is_rolled_back_if_prepare_fails_but_stays_prepared_if_commit_fails() {
         acknowledge(consumer, 1, 1, AckKind::Standard, Some(branch(2))),
     );
     assert_eq!(prepare(&mut harness, connection, 2), VOTE_COMMIT);
+
     harness.store_paused = true;
     let commit = || Command::Commit {
         transaction: branch(2),
         one_phase: false,
     };
     let second = harness.submit(connection, commit());
+
     // Fail every pending batch, including the commit.
     while !harness.pending_batches.is_empty() {
         harness.complete_batch(failed());
@@ -286,6 +291,7 @@ fn prepare_second_delivery(harness: &mut Harness, connection: ConnectionKey) -> 
         harness.send(connection, message(&orders, sequence));
     }
     let consumer = harness.consumer(connection, &orders, window(9));
+
     // Attempts are recorded only for flagged messages.
     harness.ack(consumer, 2, 2, AckKind::PossiblyDelivered);
     harness.mark_delivered(consumer, 2);
@@ -329,6 +335,7 @@ fn acking_another_message_does_not_change_the_delivery_count_of_an_in_doubt_mess
         [],
         "a rollback after a restart would count the attempt twice"
     );
+
     harness.call_ok(
         connection,
         Command::Rollback {
@@ -564,6 +571,7 @@ fn illegal_requests_leave_a_prepared_xa_branch_unchanged() {
             "{description}"
         );
     }
+
     harness.call_ok(
         connection,
         Command::Commit {

@@ -44,6 +44,7 @@ fn message_of_every_type() -> Vec<Message> {
             .properties_mut_unchecked()
             .set_unchecked(format!("wire-name.{index}"), value);
     }
+
     plain.headers_mut().correlation_id = Some("correlation".into());
     plain.headers_mut().message_type = Some("type".into());
     plain.headers_mut().reply_to = Some("temp-topic://ID:peer:1".parse().unwrap());
@@ -196,6 +197,7 @@ async fn preserved_ids_survive_import_and_export_and_select_messages() {
         client.ok("POST queues/work/purge", r#"{"ids": ["ID:p:1:1:2"]}"#)["done"],
         1
     );
+
     let (_, export) = client.call("GET export", "");
     assert!(
         export.contains(r#""id":"ID:AMQP_ULONG:1","send_id":"ID:p:1:1:1""#)

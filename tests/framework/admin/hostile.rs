@@ -36,6 +36,7 @@ async fn scheduler_requests_need_the_same_permissions_as_over_the_protocols() {
         );
         assert_eq!(status, 403, "{action}: {text}");
     }
+
     let overview = system.get("overview");
     assert_eq!(
         (&overview["scheduled"], &overview["pending"]),
@@ -52,6 +53,7 @@ async fn forbidden_request_is_rejected_before_its_body_is_sent() {
             403
         );
     }
+
     for path in [
         "scheduled/SECRET/purge",
         "subscriptions/a/b/assign",
@@ -63,6 +65,7 @@ async fn forbidden_request_is_rejected_before_its_body_is_sent() {
             "{path}"
         );
     }
+
     let request = format!(r#"{{"messages": [{}{{}}]}}"#, "{},".repeat(60_000));
     let (status, text) = client
         .as_user("eve", "secret")
@@ -94,6 +97,7 @@ async fn one_users_requests_and_connections_block_neither_probes_nor_other_users
         })
         .await;
     }
+
     // Each rejected request leaves an authenticated connection open.
     let mut rejected: Vec<_> = Vec::new();
     for _ in 0..70 {

@@ -21,6 +21,7 @@ async fn answers_equal_those_of_activemq() {
     ] {
         client.send(path, count);
     }
+
     for line in RECORDED
         .replace("localhost", app.broker().unwrap().name())
         .lines()

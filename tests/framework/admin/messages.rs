@@ -64,6 +64,7 @@ async fn leased_messages_are_redelivered_if_the_lease_expires_or_is_released() {
         client.call(&format!("POST leases/{expired}/ack"), "").0,
         404
     );
+
     client.ok(&format!("DELETE leases/{released}"), "");
     client.ok(&format!("POST leases/{}/ack", receive(600_000, 3)), "");
     assert_eq!(client.texts("work"), ["m0"]);
@@ -132,16 +133,19 @@ async fn dead_letters_are_grouped_and_retried_by_cause() {
         };
         next(&consumer).await.release(release).await.unwrap();
     }
+
     wait_for_stats(app.broker().unwrap(), &queue("DLQ.work"), |stats| {
         stats.pending == 3
     })
     .await;
     assert_eq!(client.get("queues/DLQ.work")["stalls"], json!([]));
+
     let group = &client.get("queues/DLQ.work/causes")["groups"][0];
     assert_eq!(
         (&group["count"], &group["origins"]),
         (&json!(2), &json!(["queue://work"]))
     );
+
     client.ok(
         "POST queues/DLQ.work/retry",
         &json!({ "cause": group["cause"] }).to_string(),

@@ -58,6 +58,7 @@ async fn only_the_fullest_destinations_have_series() {
             .await
             .unwrap();
     }
+
     client.send("queues/work", 3);
     assert_eq!(
         value(

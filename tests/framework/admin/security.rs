@@ -46,6 +46,7 @@ async fn every_operation_except_health_probes_requires_credentials() {
             assert_eq!(client.call(&line, "").0, expected, "{line}");
         }
     }
+
     for (user, password) in [
         ("user", "wrong"),
         ("unknown", "secret"),
@@ -70,6 +71,7 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
     for name in ["USERS.A", "USERS.SEALED", "GUEST.A", "SECRET"] {
         system.send(&format!("queues/{name}"), 1);
     }
+
     let subscriber = session(&app, "jms.clientID=c").await;
     subscriber
         .create_durable_consumer(&Destination::topic("NEWS").unwrap(), "s")
@@ -155,6 +157,7 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         }
         assert_ne!(system.call(line, body).0, 403, "{line}");
     }
+
     for line in ["GET queues", "GET /metrics"] {
         assert!(
             !guest.call(line, "").1.contains("USERS.A")
@@ -216,6 +219,7 @@ async fn audit_log_records_the_user_name_for_both_allowed_and_denied_requests() 
             r#"{"selector": "n > 0"}"#,
         );
     }
+
     for parts in [
         ["user=guest", "403", "rule `users`"],
         ["user=user", "n > 0", r#""done":2"#],

@@ -105,6 +105,7 @@ async fn retained_body_is_shown_only_to_a_reader_of_its_topic() {
             .as_user("shop", "secret")
             .ok(&format!("POST topics/{topic}/messages"), &body.to_string());
     }
+
     let listed = client
         .as_user("ada", "secret")
         .get("mqtt/retained?prefix=state.");

@@ -103,6 +103,7 @@ async fn listen_addresses_are_validated_before_the_broker_starts() {
         application(&config).listeners([]).check().is_err(),
         "check should fail too"
     );
+
     let errors = startup_errors(application(&config).listeners([])).await;
     let expected = [
         "`templates.t.connection_factory` (config.toml:6:22): unknown connection factory `none`",
@@ -115,6 +116,7 @@ async fn listen_addresses_are_validated_before_the_broker_starts() {
         "`broker.listen` (config.toml:4:122): `tcp://[::]:0` can be reached from other machines",
     ];
     assert_eq!(errors.len(), expected.len(), "{errors:#?}");
+
     for (error, expected) in errors.iter().zip(expected) {
         assert!(error.starts_with(expected), "{error}");
     }

@@ -36,12 +36,14 @@ async fn fail_and_retry(app: &Application) -> Result<(), Error> {
     delivery
         .release(corriere::core::Release::Redeliver { delay: None, cause })
         .await?;
+
     // The policy sends the message to the shared DLQ after its first failure.
     let outcome = app.broker()?.queue("ActiveMQ.DLQ")?.retry(all).await?;
     let mut counts = OperationCounts::default();
     counts.matched = 1;
     counts.done = 1;
     assert_eq!(outcome, counts);
+
     let retried = consumer.receive().await?.expect("consumer is open");
     assert_eq!(
         (

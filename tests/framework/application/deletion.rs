@@ -129,6 +129,7 @@ async fn idle_queues_are_removed_from_memory_and_store() {
         }
         consumer.close().await.unwrap();
     }
+
     send_text(&fixture.session, &queue("backlog"), "kept").await;
     fixture.pass_minutes(15).await;
     // So many queues take several steps.
@@ -156,6 +157,7 @@ async fn offline_subscriber_timeout_counts_from_the_last_disconnect_even_after_a
     let fixture = fixture.crash().await;
     fixture.pass_minutes(19).await;
     assert_eq!(fixture.broker.durable_subscriptions().len(), 2);
+
     fixture.pass_minutes(3).await;
     let remaining = fixture.crash().await.broker.durable_subscriptions();
     assert_eq!(

@@ -131,6 +131,7 @@ async fn templates_and_connection_factories_are_available_as_beans() {
             .connection_factory()
             .is_same(&factory)
     );
+
     let converter: Bean<dyn MessageConverter> = app.bean("json").unwrap();
     assert_eq!(converter.decode::<u8>(&Message::from_text("7")).unwrap(), 7);
     assert_eq!(
@@ -163,6 +164,7 @@ async fn template_resolves_configured_destination_names() {
         .await
         .unwrap();
     assert_eq!(received.as_deref(), Some("by name"));
+
     let error = template
         .convert_and_send_to("order", "nowhere")
         .await

@@ -291,6 +291,7 @@ async fn registering_an_invalid_listener_fails_without_adding_it(app: TestApp) {
             "{error}"
         );
     }
+
     app.into_application().stop().await;
     let error = registry
         .register(idle("late").queue("q"))

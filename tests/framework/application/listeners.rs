@@ -53,6 +53,7 @@ async fn replies_from_one_listener_are_consumed_by_a_second_listener(app: TestAp
     for id in 1..=3 {
         app.send("orders", &Order { id }).await;
     }
+
     app.settled(on_order::DEF)
         .await
         .acked()
@@ -168,6 +169,7 @@ async fn listener_container_can_be_looked_up_by_listener_id() {
     );
     assert!(app.listener_registry().get("on_email").is_err());
     assert_eq!(app.listeners()[0].settings.concurrency.to_string(), "1-2");
+
     let rendered = app.listeners()[0].to_string();
     assert_eq!(
         rendered,

@@ -207,11 +207,13 @@ async fn crash_does_not_increment_the_delivery_count_of_prefetched_messages(app:
     for text in ["one", "two", "three"] {
         app.send("work", text).await;
     }
+
     let mut app = app;
     for _ in 0..3 {
         watch.wait_for_start().await;
         app = app.crash().await;
     }
+
     watch.permits.add_permits(3);
     app.settled(on_work::DEF).await.acked().times(3);
     // The prefetched message is flagged as redelivered, but no crash counts against it.
@@ -276,6 +278,7 @@ async fn dead_letter_and_its_cause_survive_crash(app: TestApp) {
     let app = app.crash().await;
     let letters = app.restart().await.dead_letters("work").await;
     assert_eq!(letters.len(), 1);
+
     let property = |name: &str| {
         letters[0]
             .property::<String>(name)
@@ -345,6 +348,7 @@ async fn crash_discards_uncommitted_sends(app: TestApp) {
         app.take_message("copies").await.as_text().unwrap(),
         Some("one")
     );
+
     app.assert_empty("copies")
         .assert_empty("results")
         .assert_empty("work");
@@ -369,6 +373,7 @@ async fn transactions_are_atomic_across_power_cuts(app: TestApp) {
         // At this point some messages are done, some in progress and some still queued.
         app = app.power_cut(seed).await;
     }
+
     app.settled(on_work_transacted::DEF).await;
     let (mut results, mut copies) = (Vec::new(), Vec::new());
     for _ in 0..sent.len() {
@@ -382,6 +387,7 @@ async fn transactions_are_atomic_across_power_cuts(app: TestApp) {
                 .to_owned(),
         );
     }
+
     app.assert_empty("copies")
         .assert_empty("results")
         .assert_empty("work");
@@ -558,6 +564,7 @@ async fn crash_while_forwarding(app: TestApp, ack: &str) -> Vec<u32> {
         }
         app = app.crash().await;
     }
+
     app.idle().await;
     assert_eq!(app.dead_letters("work").await.len(), 1);
     let count = app

@@ -38,6 +38,7 @@ async fn client_reports_a_redelivery_to_the_broker_before_running_the_handler() 
     for text in ["first", "second"] {
         template.convert_and_send_to("heavy", text).await.unwrap();
     }
+
     let heavy = Destination::queue("heavy").unwrap();
     let connection = template
         .connection_factory()
@@ -52,6 +53,7 @@ async fn client_reports_a_redelivery_to_the_broker_before_running_the_handler() 
     next(&session.create_consumer(&heavy).await.unwrap()).await;
     connection.close().await.unwrap();
     let app = or_timeout(client.run(async { app.start().await.unwrap() })).await;
+
     // With prefetch 1, the broker dispatches the second message only after the first is marked as
     // delivered.
     eventually("the broker to be notified of the delivery", || {
@@ -101,6 +103,7 @@ async fn asynchronous_send_failure_is_reported_to_the_error_handler() {
     for text in ["accepted", "rejected"] {
         template.convert_and_send_to("short", text).await.unwrap();
     }
+
     or_timeout(app.stop()).await;
     let errors: Vec<_> = errors.try_iter().collect();
     assert!(

@@ -51,6 +51,7 @@ async fn workers_of_a_shared_subscription_handle_each_message_once(app: TestApp)
             [number; 2]
         );
     }
+
     for listener in share::DEFS {
         registry.stop(listener.id).await.unwrap();
     }
@@ -125,6 +126,7 @@ async fn routing_tables_configure_the_broker(app: TestApp) {
             .await
             .unwrap();
     }
+
     assert_eq!(app.take_one::<u32>("tapped").await, 2);
     assert_eq!(
         [

@@ -166,6 +166,7 @@ async fn service_and_all_phases_share_one_deadline() {
             .await
             .unwrap();
     }
+
     timeout(TEST_TIMEOUT, started.acquire_many(3))
         .await
         .unwrap()

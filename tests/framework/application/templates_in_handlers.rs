@@ -273,6 +273,7 @@ async fn handler_blocked_in_receive_is_aborted_when_the_shutdown_timeout_expires
         .unwrap();
     let report = timeout(TEST_TIMEOUT, container.stop()).await.unwrap();
     assert_eq!(report.abandoned.len(), 1);
+
     app.advance(Duration::from_secs(1));
     assert_eq!(
         app.take_message("patient").await.headers().delivery_count,

@@ -226,6 +226,7 @@ fn exit_code_is_nonzero_if_the_second_of_two_applications_fails_validation() {
         let succeeded = format!("{code:?}") == format!("{:?}", std::process::ExitCode::SUCCESS);
         std::process::exit(if succeeded { 0 } else { 7 });
     }
+
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
     child.args([
         "--exact",

@@ -41,6 +41,7 @@ async fn configuration_keys_are_applied_to_the_connection_factory() {
         (8, 9)
     );
     assert!(!has_bounded_extension(&factory) && factory.optimizes_acknowledge());
+
     let _first = factory.create_connection().await.unwrap();
     let second = factory.create_connection().await.unwrap_err().to_string();
     assert!(

@@ -70,6 +70,7 @@ fn env_var_overrides_the_config_file_and_is_recorded_as_the_origin_of_the_value(
         configuration.destinations.queue("orders").unwrap().name(),
         "other"
     );
+
     let origin = configuration
         .beans
         .get("mailer")
@@ -372,6 +373,7 @@ fn destination_policy_can_be_configured_through_an_environment_variable() {
             .prefetch,
         Some(7)
     );
+
     let inner =
         document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__REDELIVERY__MAXIMUM_REDELIVERIES")
             .read(&[]);
@@ -387,6 +389,7 @@ fn destination_policy_can_be_configured_through_an_environment_variable() {
             .maximum_redeliveries,
         Some(Some(7))
     );
+
     for (variable, expected) in [
         (
             "CORRIERE__BROKER__POLICIES__FAST_ORDRES__PREFETCH",

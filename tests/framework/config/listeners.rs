@@ -187,6 +187,7 @@ fn placeholders_in_the_listener_attribute_are_expanded_and_validated() {
             .unwrap()
             .contains("queue://orders,")
     );
+
     for variables in [&[][..], &[("WORKERS", "many")]] {
         let error = check(variables).unwrap_err();
         assert!(
@@ -221,6 +222,7 @@ fn invalid_subscription_settings_are_rejected() {
            1,024 bytes, without control characters"
         ]
     );
+
     let with_newline =
         "[listeners.on_email]\ntopic = \"t\"\nsubscription = \"a\\nb\"\nclient_id = \"me\"\n";
     assert_eq!(

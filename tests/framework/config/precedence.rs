@@ -174,6 +174,7 @@ fn config_key_paths_set_in_code_may_contain_quoted_segments() {
         planned.listeners[0].settings.destination.name(),
         "shop.orders"
     );
+
     for key in [
         "",
         "listeners.",

@@ -285,6 +285,7 @@ fn debug_output_shows_configuration_keys_but_not_their_values() {
         read.beans.get("b").unwrap()
     );
     assert!(!rendered.contains("hunter2"), "{rendered}");
+
     for name in [
         "config.toml",
         "beans.b.password",
@@ -295,6 +296,7 @@ fn debug_output_shows_configuration_keys_but_not_their_values() {
     ] {
         assert!(rendered.contains(name), "{name}: {rendered}");
     }
+
     assert!(
         BeanSettings::from(&read.beans.get("b").unwrap().settings)
             .ensure_empty()

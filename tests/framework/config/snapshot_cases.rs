@@ -139,11 +139,13 @@ async fn run_case(case: &Case<'_>) -> String {
     for (name, text) in &case.files {
         std::fs::write(directory.path().join(name), text.trim_matches('\n')).unwrap();
     }
+
     let output = match start(case, directory.path()).await {
         Ok(()) => "ok".to_owned(),
         Err(error) => error.to_string(),
     };
     let directory = format!("{}/", directory.path().display());
+
     // Strip the attributes' source positions, which change whenever this file is edited.
     let mut output = output.replace(&directory, "");
     while let Some(start) = output.find(concat!(file!(), ":")) {

@@ -86,6 +86,7 @@ fn address_beyond_loopback_needs_a_token_that_cannot_be_guessed() {
             "{error}"
         );
     }
+
     let report = exposed()
         .set("management.console_token", TOKEN)
         .check()
@@ -199,6 +200,7 @@ async fn token_guards_every_route_also_on_loopback_but_not_the_health_checks() {
             "{path}"
         );
     }
+
     for path in ACTIONS {
         assert_eq!(status(&client, &format!("POST {path}"), &[]), 401, "{path}");
     }
@@ -209,6 +211,7 @@ async fn token_guards_every_route_also_on_loopback_but_not_the_health_checks() {
             "{authorization}"
         );
     }
+
     assert!(!app.console_url().unwrap().contains(TOKEN));
     assert!(!is_paused(&app));
     assert_eq!(status(&client, PAUSE, &[BEARER, PROXIED_ORIGIN]), 204);
@@ -236,6 +239,7 @@ async fn wrong_tokens_are_logged_without_flooding_the_log() {
             401
         );
     }
+
     let lines = |text: &str| log.lines_containing(&["WARN", "wrong token", text]).len();
     assert_eq!(
         [

@@ -100,6 +100,7 @@ async fn json_is_sent_only_to_a_destination_of_a_listener() {
         { "destination": "topic://ledger", "reaches_others": true },
     ]);
     assert_eq!(client.get("send"), offered);
+
     for destination in ["receipts", "payments,receipts", "*", "topic://payments"] {
         let request = json!({ "destination": destination, "payload": 1 }).to_string();
         assert_eq!(client.call("POST send", &request).0, 404, "{destination}");
@@ -113,6 +114,7 @@ async fn json_is_sent_only_to_a_destination_of_a_listener() {
             "{name}"
         );
     }
+
     let payload = r#"{"id":7,"amount":0.123456789012345678}"#;
     let request = format!(
         r#"{{"destination": "payments", "payload": {payload}, "group": "ada", "properties": {{"region": "eu"}}}}"#

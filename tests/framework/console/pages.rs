@@ -216,6 +216,7 @@ async fn backlog_on_a_remote_broker_is_counted_up_to_a_limit() {
             .await
             .unwrap();
     }
+
     let builder = Application::without_config().url(broker.listen_urls().remove(0));
     let (_app, client) = start(builder.listeners([stopped("short"), stopped("long")])).await;
     let backlog = |name: &str| client.get(&format!("listeners/{name}"))["backlog"].clone();

@@ -231,6 +231,7 @@ fn database_url_that_does_not_get_the_queues_is_named_with_the_reason() {
             "{notices}"
         );
     }
+
     assert_eq!(
         notices(
             "broker.data_directory = 'data'\nbroker.persistent = true",

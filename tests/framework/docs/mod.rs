@@ -69,6 +69,7 @@ fn every_test_in_the_table_of_activemq_features_exists() {
         .filter(|line| line.starts_with('|') && !is_heading(line))
         .collect();
     assert!(!rows.is_empty(), "no table found");
+
     for row in rows {
         let cells: Vec<_> = row
             .split('|')

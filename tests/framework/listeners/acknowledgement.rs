@@ -346,6 +346,7 @@ async fn pausing_a_topic_listener_sends_its_batched_acks_to_the_broker() {
             .await
             .unwrap();
     }
+
     fixture.log.wait_for(1).await;
     container.pause().unwrap();
     fixture.log.gate.add_permits(1);

@@ -45,6 +45,7 @@ async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_requ
     );
     let app = app.listeners(ask.clone()).start().await;
     let container = app.application().listener_registry().get("ask").unwrap();
+
     // A handler may use twice the limit, so the first request fits and the second is blocked.
     app.send("questions", &0).await;
     for number in 1..=2 {
@@ -56,6 +57,7 @@ async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_requ
         })
         .await;
     }
+
     let stats = app.settled(ask).await;
     stats.dead_lettered().times(1).delayed().times(1);
     assert!(

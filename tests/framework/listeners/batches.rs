@@ -128,6 +128,7 @@ async fn idempotent_consumer_removes_duplicates_from_a_batch(app: TestApp) {
         message.headers_mut().correlation_id = Some(key.into());
         app.send_message("in", &message).await;
     }
+
     app.application()
         .listener_registry()
         .start("bulk")

@@ -111,17 +111,20 @@ async fn container_does_not_reconnect_after_a_handler_error_or_an_observer_panic
             fixture.advance_until_reports(failures * 8 + 8).await;
         }
     }
+
     fixture.send("a", "good").await;
     assert_eq!(
         fixture.reports.wait_for(24).await[23].outcome,
         DeliveryOutcome::Settled
     );
+
     fixture.wait_until_empty("a").await;
     assert_eq!(
         CONNECTIONS.load(Ordering::SeqCst),
         1,
         "container should not reconnect"
     );
+
     let status = container.status();
     assert_eq!((status.failed, status.connection_error), (21, None));
     assert_eq!(

@@ -46,11 +46,13 @@ async fn listener_error_handler_overrides_the_application_error_handler(app: Tes
     for queue in ["a", "b", "c"] {
         app.send(queue, &1).await;
     }
+
     app.idle().await.assert_empty("a").assert_empty("DLQ.a");
     assert_eq!(
         app.bean_by_type::<Bean<Log>>().all(),
         ["inherits: false", "inherits: true"]
     );
+
     app.settled(panicking::OVERRIDES)
         .await
         .dead_lettered()
@@ -99,6 +101,7 @@ async fn listener_failure_is_logged_once_per_delivery_attempt(app: TestApp) {
         "dlqDeliveryFailureCause",
     );
     assert!(cause.contains("cannot export: disk\nfull"), "{cause}");
+
     let lines =
         lines.lines_containing(&["listener failed", "exporting", r"cannot export: disk\nfull"]);
     assert_eq!(lines.len(), 3);
@@ -167,6 +170,7 @@ async fn connection_loss_is_reported_and_the_in_flight_message_is_redelivered(ap
     log.gate.add_permits(2);
     app.idle().await.advance(secs(1));
     assert_eq!(app.take_one::<String>("out").await, "text");
+
     app.idle().await.assert_empty("out");
     assert_eq!(
         log.all(),

@@ -230,12 +230,14 @@ async fn unconvertible_message_is_dead_lettered_without_affecting_other_messages
         .await;
     fixture.reports.wait_for(4).await;
     assert_eq!(fixture.log.all(), ["1", "4"]);
+
     use DeliveryOutcome::{DeadLettered, Settled};
     assert_eq!(
         fixture.reports.outcomes(),
         [Settled, DeadLettered, DeadLettered, Settled]
     );
     assert_eq!(fixture.counts("numbers").redelivered, 0);
+
     let dead = fixture.drain("DLQ.numbers").await;
     assert_eq!(dead.len(), 2);
     assert_eq!(
@@ -264,6 +266,7 @@ async fn message_with_a_missing_or_invalid_header_is_dead_lettered_immediately()
     fixture.send_message("headers", &message).await;
     fixture.reports.wait_for(4).await;
     assert_eq!(fixture.log.all(), ["acme None", "acme Some(3)"]);
+
     let dead = fixture.drain("DLQ.headers").await;
     let causes: Vec<_> = dead
         .iter()

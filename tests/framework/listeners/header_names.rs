@@ -33,6 +33,7 @@ async fn dead_letter_cause_includes_the_name_of_an_invalid_reply_property() {
     for name in ILLEGAL {
         fixture.send("requests", name).await;
     }
+
     for name in ["ok_1", "_a", "$b", "日本"] {
         fixture.send("requests", name).await;
     }
@@ -42,11 +43,13 @@ async fn dead_letter_cause_includes_the_name_of_an_invalid_reply_property() {
             .iter()
             .all(|outcome| *outcome == DeliveryOutcome::DeadLettered)
     );
+
     let causes = fixture.drain("DLQ.requests").await;
     for (name, dead) in ILLEGAL.iter().zip(&causes) {
         let cause = text_property(dead.properties(), "dlqDeliveryFailureCause");
         assert!(cause.contains(&format!("`{name}`")), "{cause}");
     }
+
     let replies = fixture.drain("answers").await;
     for (name, reply) in ["ok_1", "_a", "$b", "日本"].iter().zip(&replies) {
         assert_eq!(

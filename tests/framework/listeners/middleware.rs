@@ -148,6 +148,7 @@ async fn send_from_a_timed_out_blocking_handler_does_not_join_the_next_transacti
         .bean(Log::default())
         .start()
         .await;
+
     // On a loaded machine, any call can time out, even before it starts. Each step is repeated in
     // that case.
     let mut late_messages = 0;
@@ -157,6 +158,7 @@ async fn send_from_a_timed_out_blocking_handler_does_not_join_the_next_transacti
         late_messages += 1;
         assert!(late_messages < 100, "the handler never started");
     }
+
     log(&app).gate.add_permits(late_messages);
     wait_until("the late send returns", || {
         log(&app).all().iter().any(|line| line != "started")
@@ -239,6 +241,7 @@ async fn paused_topic_listener_subscribes_again_after_a_connection_loss(app: Tes
     })
     .await;
     app.drop_connections();
+
     // The error handler logs the connection loss after the worker has closed its consumer.
     log(&app).wait_for(1).await;
     wait_until("the paused listener subscribes again", || {
@@ -295,6 +298,7 @@ async fn open_circuit_breaker_pauses_the_listener_without_using_up_delivery_atte
     for _ in 0..3 {
         app.send("in", "text").await;
     }
+
     for failures in 2..12 {
         app.settled(guarded::DEF).await.failed().times(failures);
         assert_eq!(
@@ -305,6 +309,7 @@ async fn open_circuit_breaker_pauses_the_listener_without_using_up_delivery_atte
             .store(failures < 11, Ordering::Relaxed);
         app.advance(secs(100));
     }
+
     app.settled(guarded::DEF)
         .await
         .acked()

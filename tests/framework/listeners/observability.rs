@@ -39,6 +39,7 @@ async fn tracing_span_records_the_outcome_of_each_delivery() {
     let [good, bad, panicked] = &closed()[..] else {
         unreachable!()
     };
+
     for expected in [
         "messaging.system=\"corriere\"",
         "messaging.operation.type=\"process\"",
@@ -50,6 +51,7 @@ async fn tracing_span_records_the_outcome_of_each_delivery() {
     ] {
         assert!(good.contains(expected), "{expected} is missing in {good}");
     }
+
     assert!(!good.contains("ERROR"), "{good}");
     for (span, error_type, outcome) in [
         (bad, "listener_error", "DeadLettered"),

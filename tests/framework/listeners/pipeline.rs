@@ -96,6 +96,7 @@ impl Interceptor for SlowLink {
             Command::Commit { .. } => LINK.with_borrow_mut(|link| link.commits += 1),
             _ => return broker.submit(command),
         }
+
         let (response, (confirmer, receipt)) = (broker.submit(command), Receipt::pending());
         let mut is_withholding = LINK.with_borrow(|link| link.is_withholding.subscribe());
         tokio::spawn(async move {
@@ -362,6 +363,7 @@ async fn later_handlers_do_not_run_again_if_the_rejected_input_is_dead_lettered(
     for text in ["a", "b", "c", "d", "e"] {
         app.send_message("in", &json(text)).await;
     }
+
     container.resume().unwrap();
     app.settled(misroute::DEF)
         .await
@@ -372,6 +374,7 @@ async fn later_handlers_do_not_run_again_if_the_rejected_input_is_dead_lettered(
     for text in ["a", "b", "d", "e"] {
         assert_eq!(app.take_one::<String>("out").await, text);
     }
+
     assert_eq!(
         app.bean_by_type::<Bean<Log>>().all(),
         ["a", "b", "c", "d", "e"]

@@ -61,6 +61,7 @@ async fn postponing_tenants_delay_neither_a_healthy_one_nor_each_other() {
             .unwrap();
         fixture.send_message("in", &message).await;
     }
+
     let container = fixture
         .start_with(calls_service::DEF, with_workers("16-16"))
         .await;

@@ -33,12 +33,14 @@ async fn failing_message_does_not_affect_the_prefetched_messages_behind_it() {
         with_timeout("the stop", container.stop()).await;
         fixture.clock.advance(secs(2));
     }
+
     let container = fixture.start(fails_first_message::DEF).await;
     fixture.reports.wait_for(26).await;
     with_timeout("the stop", container.stop()).await;
     let seen = fixture.log.all();
     let expected: Vec<_> = (1..=7).map(|count| format!("m1 {count}")).collect();
     assert_eq!(seen[..7], expected);
+
     let expected: Vec<_> = (2..=20).map(|number| format!("m{number} 1")).collect();
     assert_eq!(
         seen[7..],
@@ -136,6 +138,7 @@ async fn listener_returns_prefetched_messages_to_the_queue_when_its_handler_slow
         fixture.log.gate.add_permits(1);
         fixture.log.wait_for(201 + finished).await;
     }
+
     wait_until("the listener holds only its current job", || {
         fixture.counts("c").in_flight == 1
     })

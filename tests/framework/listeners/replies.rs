@@ -133,6 +133,7 @@ async fn transacted_sends_become_visible_when_the_handler_succeeds() {
         );
         fixture.clock.advance(secs(2));
     }
+
     fixture.reports.wait_for(3).await;
     assert_eq!(fixture.reports.outcomes()[2], DeliveryOutcome::Settled);
     assert_eq!(
@@ -312,6 +313,7 @@ async fn delivery_fails_if_the_handler_returns_a_nested_result() {
         assert!(failure.contains("nested `Result`"), "{failure}");
         fixture.advance_until_reports(number * 7 + 7).await;
     }
+
     fixture.wait_until_empty("q").await;
     assert_eq!(
         (

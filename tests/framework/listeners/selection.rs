@@ -21,6 +21,7 @@ async fn selectors_filter_messages_in_listeners_templates_and_admin_operations(a
             .await
             .unwrap();
     }
+
     app.settled(european::DEF).await.acked().times(1);
     let received = app
         .template()
@@ -28,6 +29,7 @@ async fn selectors_filter_messages_in_listeners_templates_and_admin_operations(a
         .selector("JMSXGroupID = 'us' AND JMSXGroupSeq < 0")
         .receive_and_convert();
     assert_eq!(received.await.unwrap(), Some("us".to_owned()));
+
     let selector = Selector::parse("region = 'uk'").unwrap();
     assert_eq!(
         app.broker()
@@ -72,11 +74,13 @@ async fn message_groups_stay_in_order_while_the_worker_count_changes() {
             .unwrap();
         fixture.send_message("work", &message).await;
     }
+
     let container = fixture.start(grouped::DEF).await;
     for (logged, concurrency) in [(20, "4-4"), (200, "2-2"), (300, "3-3")] {
         fixture.log.wait_for(logged).await;
         container.resize(concurrency.parse().unwrap()).unwrap();
     }
+
     let log: Vec<usize> = fixture
         .log
         .wait_for(2 * MESSAGES)
@@ -85,6 +89,7 @@ async fn message_groups_stay_in_order_while_the_worker_count_changes() {
         .map(|it| it.parse().unwrap())
         .collect();
     assert_eq!(log.iter().collect::<BTreeSet<_>>().len(), MESSAGES);
+
     for group in 0..GROUPS {
         assert!(
             log.iter()
@@ -93,6 +98,7 @@ async fn message_groups_stay_in_order_while_the_worker_count_changes() {
             "{log:?}"
         );
     }
+
     assert!(
         log[..200].chunks(2).any(|pair| pair[0] != pair[1]),
         "new workers received no groups"

@@ -105,6 +105,7 @@ async fn stop_requeues_prefetched_messages_without_waiting_for_the_running_handl
     for text in ["one", "two", "three"] {
         fixture.send("a", text).await;
     }
+
     fixture.log.wait_for(1).await;
     let stop = tokio::spawn({
         let container = container.clone();
@@ -149,11 +150,13 @@ async fn message_is_redelivered_if_its_blocking_handler_exceeds_the_shutdown_tim
     let [abandoned] = &report.abandoned[..] else {
         panic!("{report:?}")
     };
+
     assert!(abandoned.still_running, "{abandoned}");
     fixture.clock.advance(secs(2));
     assert_eq!(fixture.drain_texts("a").await, [("one".to_owned(), 2)]);
     fixture.log.gate.add_permits(1);
     assert_eq!(fixture.log.wait_for(2).await, ["one", "done"]);
+
     wait_until("the container's connection is closed", || {
         fixture.counts("a").in_flight == 0
     })
@@ -228,6 +231,7 @@ async fn shutdown_reports_that_an_aborted_handler_already_acknowledged_its_messa
     let [abandoned] = &report.abandoned[..] else {
         panic!("{report:?}")
     };
+
     assert_eq!(abandoned.outcome, DeliveryOutcome::FailedAfterSettling);
     assert!(
         abandoned

@@ -143,6 +143,7 @@ async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(
             .property(MESSAGE_KEY, r"'); \' ? {now} corriere_inbox é");
         send.convert_and_send(&id).await.unwrap();
     }
+
     let busy = || {
         fixture
             .app
@@ -166,6 +167,7 @@ async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(
             .unwrap(),
         4
     );
+
     gate.open();
     fixture.wait_until_consumed("orders").await;
     assert_eq!(

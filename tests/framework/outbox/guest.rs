@@ -301,6 +301,7 @@ async fn transaction_may_be_idle_for_the_timeout_of_its_listener(database: &Data
         .await
         .unwrap();
     assert_eq!(shop.receive("supplied").await, 1);
+
     let letter = shop
         .template
         .from("DLQ.unlimited")

@@ -135,6 +135,7 @@ async fn backlog_stays_within_its_round_trips(database: &Database) {
             .status()
             .handled
     };
+
     // The last two round trips only return the connection to the pool, and the worker does not wait
     // for them. The margin is for preparing statements, and for the ping of a connection that a
     // busy machine has left idle.
@@ -153,6 +154,7 @@ async fn backlog_stays_within_its_round_trips(database: &Database) {
         assert!((3 * BACKLOG..=budget * BACKLOG + BACKLOG / 2).contains(&round_trips));
         assert_eq!(shop.number(KEYS).await.unsigned_abs(), keys);
     }
+
     assert_eq!(
         wiretap.rollbacks.load(Ordering::Relaxed),
         0,

@@ -147,6 +147,7 @@ async fn pause_reaches_all_instances_and_survives_them(service: Deployment) {
             .unwrap()
     );
     assert_eq!(service.calls.most_at_once.load(Ordering::SeqCst), 0);
+
     web.service()
         .listener("work")
         .unwrap()
@@ -330,6 +331,7 @@ async fn only_limited_listeners_wait_for_a_database_that_is_away() {
         })
         .await;
     }
+
     free.run(&unlimited, 1, 500).await;
     for service in [&permits, &rate] {
         assert_eq!(service.calls.most_at_once.load(Ordering::SeqCst), 0);

@@ -371,6 +371,7 @@ async fn demand_is_the_work_that_a_new_worker_could_do(database: &Database) {
             .await
             .unwrap();
     }
+
     assert_eq!(
         [
             "'hooks'",
@@ -380,6 +381,7 @@ async fn demand_is_the_work_that_a_new_worker_could_do(database: &Database) {
         .map(demand),
         ["20", "40", "20"]
     );
+
     for listener in ["hooks", "mail"] {
         web.service()
             .listener(listener)
@@ -388,6 +390,7 @@ async fn demand_is_the_work_that_a_new_worker_could_do(database: &Database) {
             .await
             .unwrap();
     }
+
     assert_eq!(["'hooks'", "'topic://events'"].map(demand), ["0", "20"]);
     web.stop().await;
     // With a second listener on the queue, the pause matches neither of the two, and must not

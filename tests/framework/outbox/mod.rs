@@ -103,6 +103,7 @@ async fn own_connections_commit_whatever_the_default_of_the_server(database: &Da
             .await
             .unwrap();
     }
+
     assert_eq!(
         database.execute("db_autocommit", "SELECT COUNT(*) FROM marks"),
         "2"

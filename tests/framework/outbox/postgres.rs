@@ -237,6 +237,7 @@ async fn job_and_saga_timeout_fire(url: &str) {
     let builder = builder.set("data_sources.database.url", url);
     let shop = Shop::start(builder.set("data_sources.database.outbox_poll_interval", "1h")).await;
     assert_eq!(shop.receive("ticks").await, 7);
+
     for meter in ["a", "b"] {
         // The coin is early, so the instance stores it and sends it again.
         shop.template
@@ -280,6 +281,7 @@ async fn event_does_not_overtake_one_that_waits_in_the_outbox(url: &str) {
             .await
             .unwrap();
     }
+
     let rows = sqlx::query_scalar("SELECT COUNT(*) FROM corriere_queues.corriere_outbox")
         .fetch_one(&mut *transaction);
     let rows: i64 = rows.await.unwrap();
@@ -303,6 +305,7 @@ async fn existing_pool_is_a_data_source(url: &str) {
     let builder = Application::without_config().listeners(echo.set("send_to", "booked"));
     let shop = Shop::start(builder.data_source("database", pool)).await;
     assert_eq!(shop.pool.options().get_max_connections(), 3);
+
     shop.order(1).await.unwrap();
     assert_eq!(shop.receive("booked").await, 1);
     shop.template
@@ -404,6 +407,7 @@ async fn idle_application_costs_at_most_five_statements_a_second() {
     for id in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"] {
         builder = builder.add_listener(ListenerDef::new(id, book).queue(id));
     }
+
     let shop = Shop::start(builder).await;
     for container in shop.app.listener_registry().all() {
         or_timeout(container.ready()).await;
@@ -411,6 +415,7 @@ async fn idle_application_costs_at_most_five_statements_a_second() {
     // The sagas begin to poll after two seconds.
     tokio::time::sleep(secs(3)).await;
     let (before, start) = (statements(), Instant::now());
+
     // In a shorter time, the result would depend on the phases of the slower timers.
     tokio::time::sleep(secs(30)).await;
     assert_eq!(shop.app.health().readiness().await.status, HealthStatus::Up);

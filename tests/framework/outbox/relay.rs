@@ -175,6 +175,7 @@ pub(crate) async fn relay_continues_after_the_database_clock_is_set_back(url: &s
         .convert_and_send_in(&mut transaction, &1)
         .await
         .unwrap();
+
     // These times were written while the clock was a day ahead.
     transaction
         .execute("UPDATE corriere_outbox SET retry_at = created_at + 86400000")
@@ -196,6 +197,7 @@ pub(crate) async fn several_instances_publish_each_group_once_and_in_order(url: 
             .set("data_sources.db.outbox_poll_interval", "5ms")
             .set("data_sources.db.lease", "10m")
     };
+
     // The instances also create the tables concurrently.
     let mut apps: Vec<_> = join_all([(); 3].map(|()| instance().start()))
         .await
@@ -219,6 +221,7 @@ pub(crate) async fn several_instances_publish_each_group_once_and_in_order(url: 
     .await;
     fixture.wait_for_count("corriere_outbox", 0).await;
     let mut received = fixture.drain("orders").await;
+
     // The sort is stable, so it preserves the order within each group.
     received.sort_by_key(|number| number % 4);
     assert_eq!(
@@ -296,6 +299,7 @@ pub(crate) async fn open_transaction_does_not_block_the_relay(url: &str) {
             .await
             .unwrap();
     }
+
     fast.commit().await.unwrap();
     fixture.wait_for_count("corriere_outbox", 0).await;
     slow.commit().await.unwrap();
@@ -475,6 +479,7 @@ pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) 
             .await
             .unwrap();
     }
+
     fixture
         .template
         .to("orders")
@@ -484,6 +489,7 @@ pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) 
     transaction.commit().await.unwrap();
     fixture.wait_for_count("corriere_outbox", 1_001).await;
     assert_eq!(fixture.drain("orders").await, [1]);
+
     fixture.app.bean::<Bean<Outbox>>("db").unwrap().stop().await;
     // The second batch skipped the rest of the rejecting destination.
     fixture

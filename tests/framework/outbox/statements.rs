@@ -94,6 +94,7 @@ pub(crate) async fn statement_stores_the_same_rows_as_single_sends(url: &str) {
         }
         send
     };
+
     // Only the first series is stored by a single `INSERT`.
     for series in [0..4, 0..8, 8..12, 16..20, 0..32] {
         let mut send = SendStatement::new(&shop.template, Dialect::Postgres);

@@ -75,17 +75,20 @@ pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_nev
         .set("data_sources.db.lease", LONG_LEASE)
         .set("data_sources.db.url", url);
     let other = other.start().await.unwrap();
+
     // The start races with the first entries.
     for number in 1..=20 {
         app.send(if number == 5 { OPENINGS } else { ENTRIES }, &entry("a", 1))
             .await;
     }
+
     let mut totals = Vec::new();
     for _ in 1..=20 {
         totals.push(app.take_one(TOTALS).await);
     }
     totals.sort_unstable();
     assert_eq!(totals, Vec::from_iter(1..=20));
+
     for container in other
         .listener_registry()
         .all()
@@ -201,6 +204,7 @@ pub(super) async fn timeout_fires_once_unless_it_is_cancelled_or_restarted(url: 
         app.send(OPENINGS, &action(id, Action::SetAlarm(MONTH)))
             .await;
     }
+
     app.send(OPENINGS, &action("never", Action::SetAlarm(u64::MAX)))
         .await;
     app.idle().await.advance(secs(MONTH - 1));

@@ -296,6 +296,7 @@ pub(super) async fn timeout_has_its_payload_and_headers_and_waits_for_earlier_me
             .assert_empty(REMINDERS)
             .advance(secs(delay));
     }
+
     assert_eq!(
         app.take_one(REMINDERS).await,
         "acme: cart 1 had 1, and has 2"

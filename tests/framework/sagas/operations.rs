@@ -169,6 +169,7 @@ pub(super) async fn only_large_counts_are_reused(url: &str) {
         );
         execute(&app, &double).await;
     }
+
     let store = app.bean::<Bean<SagaStore>>("db");
     let counts = async || -> Vec<u64> {
         store
@@ -180,6 +181,7 @@ pub(super) async fn only_large_counts_are_reused(url: &str) {
             .collect()
     };
     assert_eq!(counts().await, [16_384]);
+
     execute(
         &app,
         "UPDATE corriere_saga SET status = 'failing' WHERE instance_key = '0'",
@@ -206,6 +208,7 @@ async fn flow_shows_a_saga_as_one_node_without_its_private_queues() {
         directory.path().join("sagas.db").exists(),
         "the default database is in the data directory"
     );
+
     let flow = AdminClient::console(&app).get("flow");
     let nodes = flow["nodes"].as_array().unwrap();
     let names = |kind: &str| -> Vec<_> {
@@ -216,6 +219,7 @@ async fn flow_shows_a_saga_as_one_node_without_its_private_queues() {
             .collect()
     };
     assert_eq!((names("saga"), names("listener")), (vec!["tally"], vec![]));
+
     let queues = names("queue");
     assert!(
         ["openings", "entries", "totals"]

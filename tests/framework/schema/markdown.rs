@@ -60,6 +60,7 @@ fn key_table(name: &str) -> String {
         "| Key | Type | Default | `activemq` preset | Spring Boot, ActiveMQ | Description |\n"
             .to_owned();
     text.push_str("| --- | --- | --- | --- | --- | --- |\n");
+
     // `[listeners.ID]` ends with the keys of its container, which are documented there.
     for key in keys
         .iter()

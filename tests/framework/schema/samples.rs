@@ -162,6 +162,7 @@ fn with_key(table: &TableSchema, inner: Option<&str>, key: &KeySchema, value: &s
     for other in required {
         text.push_str(&format!("{} = \"x\"\n", other.name));
     }
+
     if let Some(inner) = inner {
         text.push_str(&format!("[{header}.{inner}]\n"));
     }
@@ -172,6 +173,7 @@ fn with_key(table: &TableSchema, inner: Option<&str>, key: &KeySchema, value: &s
     {
         text.push_str("queue = \"orders.>\"\n");
     }
+
     if inner.is_some_and(|inner| inner.starts_with("forwards.")) {
         if !matches!(key.name, "queue" | "topic") {
             text.push_str("queue = \"orders\"\n");
@@ -180,12 +182,14 @@ fn with_key(table: &TableSchema, inner: Option<&str>, key: &KeySchema, value: &s
             text.push_str("to = [\"audit\"]\n");
         }
     }
+
     if inner.is_some_and(|inner| inner.starts_with("virtual_topics.")) && key.name != "topic" {
         text.push_str("topic = \"events.>\"\n");
     }
     if inner.is_some_and(|inner| inner.starts_with("bridges.")) && key.name != "url" {
         text.push_str("url = \"tcp://127.0.0.1:61616\"\n");
     }
+
     if key.name == "store_limit" {
         text.push_str("max_file_length = \"16KiB\"\n");
     }

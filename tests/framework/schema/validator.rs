@@ -116,6 +116,7 @@ fn json_schema_rejects_unknown_keys_except_in_bean_tables() {
     ] {
         assert!(is_accepted(valid), "{valid}");
     }
+
     for invalid in [
         "[brokr]",
         "broker = 1",

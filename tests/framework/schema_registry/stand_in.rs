@@ -96,12 +96,14 @@ impl State {
         if let Some(status) = self.proxy_status {
             return Some((status, json!({ "error_code": status })));
         }
+
         if self
             .required_login
             .is_some_and(|login| login != request.authorization)
         {
             return Some((401, json!({ "error_code": 40_101 })));
         }
+
         let body: Value = serde_json::from_str(&request.body).unwrap_or_default();
         let by_number = |number: &str| {
             self.schemas

@@ -124,12 +124,14 @@ async fn cancelled_send_does_not_affect_next_send() {
     wait_until("the send reaches the store", || store.held() == 1).await;
     dropped.abort();
     assert!(dropped.await.unwrap_err().is_cancelled());
+
     store.resume_writes();
     or_timeout(template.convert_and_send("next")).await.unwrap();
     let mut received = Vec::new();
     while let Some(text) = template.receive_and_convert::<String>().await.unwrap() {
         received.push(text);
     }
+
     // The cancelled send may or may not arrive. The next one must arrive exactly once.
     assert!(
         received == ["dropped", "next"] || received == ["next"],
@@ -194,6 +196,7 @@ async fn cancelling_a_template_execute_call_rolls_back_the_transaction() {
     or_timeout(reached.notified()).await;
     task.abort();
     assert!(task.await.unwrap_err().is_cancelled());
+
     or_timeout(template.convert_and_send("next")).await.unwrap();
     assert_eq!(
         template

@@ -124,6 +124,7 @@ async fn template_reconnects_after_connection_loss() {
         .await
         .unwrap_err();
     assert!(matches!(error, TemplateError::Client(_)), "{error}");
+
     let _broker = Broker::start(
         &name,
         broker_config(),
@@ -192,6 +193,7 @@ async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
         "{rejected}"
     );
     assert!(rejected.to_string().contains("billing"), "{rejected}");
+
     store.resume_writes();
     or_timeout(sends.join_all()).await;
     drop(template);

@@ -22,6 +22,7 @@ async fn typed_queue_is_rejected_if_its_name_refers_to_a_topic() {
         template.receive_and_convert_from(NUMBERS).await.unwrap(),
         Some(2)
     );
+
     let error = template
         .convert_and_send_to(Queue::<u8>::new("topic://numbers"), &3)
         .await

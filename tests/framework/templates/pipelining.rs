@@ -33,6 +33,7 @@ async fn batch_sends_are_pipelined_in_order() {
     store.resume_writes();
     let ids = or_timeout(batch).await.unwrap().unwrap();
     assert_eq!(ids.len(), 1_200);
+
     let mut browser = fixture.template().browse("orders").await.unwrap();
     for (number, id) in ids.into_iter().enumerate() {
         let message = or_timeout(browser.next()).await.unwrap().unwrap();

@@ -117,6 +117,7 @@ async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
     for (number, call) in calls.into_iter().enumerate() {
         assert_eq!(result(call).await.unwrap(), number);
     }
+
     assert_eq!(
         (
             fixture.stats("replies").enqueued,

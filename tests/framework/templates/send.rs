@@ -95,6 +95,7 @@ async fn send_fails_if_an_option_is_invalid_or_the_post_processor_fails() {
         ),
         "{error}"
     );
+
     let error = template
         .send_builder()
         .property("not a name", 1)
@@ -105,6 +106,7 @@ async fn send_fails_if_an_option_is_invalid_or_the_post_processor_fails() {
         matches!(error, TemplateError::Message(MessageError::Name { .. })),
         "{error}"
     );
+
     let error = template
         .send_builder()
         .post_process(|_| Err(TemplateError::callback("no")))
@@ -132,6 +134,7 @@ async fn call_without_a_destination_fails_if_the_template_has_no_default() {
         ),
         "{error}"
     );
+
     let error = template.receive().await.unwrap_err();
     assert!(
         matches!(
@@ -280,6 +283,7 @@ async fn send_fails_if_a_property_name_is_invalid() {
         let prefix: String = name.chars().take(20).collect();
         assert!(error.to_string().contains(&format!("`{prefix}")), "{error}");
     }
+
     let error = template
         .send_builder()
         .property("JMSXGroupID", 7)
@@ -288,6 +292,7 @@ async fn send_fails_if_a_property_name_is_invalid() {
         .unwrap_err();
     assert!(error.to_string().contains("JMSXGroupID"), "{error}");
     assert_eq!(fixture.stats("orders").enqueued, 0);
+
     for name in ["ok_1", "_a", "$b", "日本"] {
         template
             .send_builder()

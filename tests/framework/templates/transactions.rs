@@ -96,6 +96,7 @@ async fn messages_sent_by_a_template_are_part_of_the_handler_transaction() {
         );
         assert_eq!(sent_counts(&fixture), (0, 0));
     }
+
     assert!(
         listener
             .handle(async |order| send_then_fail(&template, order, 3).await)
@@ -295,6 +296,7 @@ async fn transacted_template_commits_all_messages_sent_in_an_execute_callback_at
         Err(TemplateError::Callback(_))
     ));
     assert_eq!(fixture.stats("orders").enqueued, 0);
+
     // This call must not commit the sends of the failed call.
     assert_eq!(or_timeout(send(3, false)).await.unwrap(), 3);
     assert_eq!(fixture.stats("orders").enqueued, 3);
@@ -336,6 +338,7 @@ async fn transaction_can_commit_after_an_indefinite_receive_is_cancelled() {
         ),
         (1, 1)
     );
+
     template
         .convert_and_send_to("stock", "an item")
         .await

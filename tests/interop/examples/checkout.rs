@@ -388,6 +388,7 @@ async fn check_books(pool: &PgPool, orders: &[Order]) {
     let ledger: Vec<(i64, String, i64, String)> =
         sqlx::query_as(select).fetch_all(pool).await.unwrap();
     assert_eq!(ledger.len(), orders.len());
+
     let compensated = BTreeSet::from([
         "mail",
         "mail release reserve",
@@ -414,6 +415,7 @@ async fn check_books(pool: &PgPool, orders: &[Order]) {
             assert_eq!(*cents, 0, "order {id}");
         }
     }
+
     println!("{} orders: {endings:#?}", orders.len());
     let stock: Vec<(String, i64)> = sqlx::query_as("SELECT * FROM stock")
         .fetch_all(pool)

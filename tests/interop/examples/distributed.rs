@@ -40,6 +40,7 @@ impl DistributedRun {
             expected_files.insert(format!("order-{id}.eml"));
             expected_files.extend((2..=repeat).map(|round| format!("order-{id}.{round}.eml")));
         }
+
         let outbox = tempfile::tempdir().unwrap();
         let arguments = [
             "--url",
@@ -52,6 +53,7 @@ impl DistributedRun {
         for worker in &mut workers {
             worker.wait_for_line("Processing orders until");
         }
+
         on_ready();
         let input = [
             format!("--orders={}", folder.join("orders.csv").display()),
@@ -100,6 +102,7 @@ impl DistributedRun {
             workers.iter().chain([&output]).all(|it| it.code == Some(0)),
             "{output:?}\n{workers:?}"
         );
+
         let summary = output.json();
         println!("{summary:?}");
         assert_eq!(summary.emails, self.expected_files.len() as u64);

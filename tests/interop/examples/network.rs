@@ -75,6 +75,7 @@ impl Network {
             )
             .unwrap();
         }
+
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("broker.toml"), config).unwrap();
         let arguments = [

@@ -214,6 +214,7 @@ fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
     ] {
         shop.wait_for_metric(sample);
     }
+
     assert!(
         get(&shop.address, "/asyncapi.json")
             .1

@@ -32,6 +32,7 @@ impl Harness {
                 messages.push((location, message));
             }
         }
+
         if matches!(action, AdminAction::Copy(_)) && self.supports_paging {
             // With several copies, the model could not tell which ones fit in memory.
             messages.truncate(1);

@@ -149,6 +149,7 @@ impl Harness {
             });
             self.failed_transactions.extend(transactions);
         }
+
         self.rejects_sends |= is_send && !succeeds && is_full;
         let outcome = match (succeeds, is_full) {
             (true, _) => Ok(()),

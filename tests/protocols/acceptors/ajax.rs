@@ -62,6 +62,7 @@ async fn only_a_command_starts_a_session() {
         (first.header("content-type"), first.get("set-cookie")),
         ("text/xml; charset=utf-8", None)
     );
+
     let listening = page
         .http("POST /amq", &[FORM], LISTEN)
         .await
@@ -127,6 +128,7 @@ async fn waiting_poll_gets_the_matching_messages_of_a_later_listener() {
         elements(&response),
         "<response id='a' destination='topic://t'>2</response>"
     );
+
     poll(url, &[], "timeout=0&clientId=other")
         .await
         .expect("200", "listeners='0'");
@@ -314,6 +316,7 @@ async fn invalid_and_cross_site_requests_have_no_effect() {
     ] {
         post(url, &[], &form).await.expect("400", expected);
     }
+
     post(url, &["origin: https://evil.example"], send)
         .await
         .expect("403", "not allowed");
@@ -353,6 +356,7 @@ async fn sessions_belong_to_their_user_and_permissions_apply() {
             post(url, &[credentials], form).await.expect(status, "");
         }
     }
+
     poll(url, &[BOB], "timeout=0")
         .await
         .expect("200", "listeners='0'></ajax-response>");

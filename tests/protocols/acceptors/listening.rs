@@ -136,6 +136,7 @@ async fn invalid_listen_url_fails_startup() {
             .unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
+
     let protocols = Protocols::default();
     assert!(
         protocols.validate("stomp+ssl://h:1", &Network::default())[0]

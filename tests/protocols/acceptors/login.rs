@@ -97,6 +97,7 @@ impl Provider {
             .await
             .is_ok_and(|length| length > 2)
         {}
+
         let body = if request.starts_with("GET /.well-known/openid-configuration ") {
             json!({ "issuer": self.issuer, "jwks_uri": format!("{}/keys", self.issuer) })
         } else {
@@ -208,6 +209,7 @@ async fn passes_sasl(mut peer: Peer, mechanism: &str, response: &str) -> bool {
         .await;
     or_timeout(peer.stream.read_u64()).await.unwrap();
     let mut frame = Vec::new();
+
     // The outcome follows the list of mechanisms.
     for _ in 0..2 {
         frame = vec![0; or_timeout(peer.stream.read_u32()).await.unwrap() as usize - 4];
@@ -644,6 +646,7 @@ async fn directory_outage_is_not_a_failed_login_and_does_not_affect_local_users(
             .await
             .expect("ERROR", "cannot query the LDAP directory");
     }
+
     // These never reach the directory.
     for headers in [
         "login:bob",
@@ -699,6 +702,7 @@ fn unsafe_or_incomplete_login_settings_fail_validation() {
         let error = check(keys).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+
     // External users are enough to listen on any address and to have rules.
     let keys = format!(
         "listen = ['tcp://0.0.0.0:0']\npermissions.all.queue = '>'\n{ldap}

@@ -53,6 +53,7 @@ async fn activemq_style_form_post_sets_the_body_headers_and_properties() {
         (received.text(), received.header("id")),
         ("a ü", sent.header("messageid"))
     );
+
     let names = [
         "correlation-id",
         "reply-to",
@@ -78,6 +79,7 @@ async fn activemq_style_form_post_sets_the_body_headers_and_properties() {
         ["set-cookie", "refresh", "jmsxuserid"].map(|name| received.get(name)),
         [None; 3]
     );
+
     let properties: Value = serde_json::from_str(received.header("properties")).unwrap();
     assert_eq!(
         properties,
@@ -310,6 +312,7 @@ async fn send_to_a_full_queue_fails_immediately_if_too_many_sends_are_already_bl
         "x".repeat(10_000),
     );
     let sends: FuturesUnordered<_> = (0..30).map(|_| server.http(&line, &[], &body)).collect();
+
     // The clock does not advance, so the send timeout cannot cause this response.
     assert!(
         sends
@@ -350,6 +353,7 @@ async fn openapi_document_describes_every_operation() {
         paths["/api/message/{name}"]["get"]["operationId"],
         "receive"
     );
+
     for path in [
         "message/{name}",
         "lease/{id}/ack",

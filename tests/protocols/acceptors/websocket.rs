@@ -158,11 +158,13 @@ async fn handshake_rejects_a_disallowed_origin_or_an_unsupported_subprotocol() {
     ] {
         upgrade(headers).await.expect(status, "");
     }
+
     upgrade("sec-websocket-protocol: wamp")
         .await
         .expect("400", "");
     let response = upgrade("sec-websocket-protocol: v10.stomp, v12.stomp").await;
     assert_eq!(response.header("sec-websocket-protocol"), "v12.stomp");
+
     Peer::open(server.url())
         .await
         .http("GET /", &[], "")

@@ -180,6 +180,7 @@ async fn redirect_counts_as_a_failed_push_and_is_not_followed() {
             .write(format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n"))
             .await;
     }
+
     client
         .call(&subscription, "<Unsubscribe/>")
         .await

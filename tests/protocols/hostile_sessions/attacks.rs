@@ -277,6 +277,7 @@ impl Attack {
                 .find(|it| it.0 == name)
                 .expect("CORRIERE_ATTACK names an attack");
         }
+
         let &(name, connections, count, action) = recipe;
         // Temporary destinations are all that `guest` may use, but forbidden requests must be cheap
         // too.

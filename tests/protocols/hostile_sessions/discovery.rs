@@ -72,6 +72,7 @@ async fn forged_announcements_cannot_exhaust_the_broker_or_stall_a_bystander() {
     );
     let app = Box::pin(admin_application(&config).start()).await.unwrap();
     let bystander = or_timeout(Box::pin(Bystander::start(&app))).await;
+
     // The forged brokers accept connections and never answer.
     let tarpit = TcpListener::bind("0.0.0.0:0").unwrap();
     let port = tarpit.local_addr().unwrap().port();
@@ -79,6 +80,7 @@ async fn forged_announcements_cannot_exhaust_the_broker_or_stall_a_bystander() {
         let attack = or_timeout(Box::pin(flood(&app, generation, port, baseline)));
         tokio::join!(attack, Box::pin(bystander.work(&app, PROTOCOLS[0])));
     }
+
     Box::pin(bystander.work(&app, PROTOCOLS[0])).await;
     drop(bystander);
     _ = or_timeout(Box::pin(app.stop())).await;

@@ -118,6 +118,7 @@ impl Protocol for Rest {
             output.extend_from_slice(request.as_bytes());
             return;
         }
+
         let path = |to: &Place| {
             format!(
                 "/api/message?destination={}://{}",

@@ -170,6 +170,7 @@ impl Client {
                 .unwrap();
             address = udp_proxy::start(broker, None).await.to_string();
         }
+
         let mut socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         let mut protocol = (kind.new)(Identity {
@@ -188,6 +189,7 @@ impl Client {
                 }
             }
         }
+
         let (mut reader, writer) = socket.into_split();
         let mut reading = JoinSet::new();
         if !reads {
@@ -198,6 +200,7 @@ impl Client {
                 _reading: reading,
             });
         }
+
         reading.spawn(async move { drop(io::copy(&mut reader, &mut io::sink()).await) });
         Ok(Self {
             protocol,
@@ -379,6 +382,7 @@ async fn calibrate(app: &Application, kind: ProtocolKind) {
         }
         return;
     }
+
     if kind.name == "xmpp" {
         // XMPP has neither queues nor selectors.
         let topic = Destination::topic(&name).unwrap();
@@ -396,6 +400,7 @@ async fn calibrate(app: &Application, kind: ProtocolKind) {
         .await;
         return;
     }
+
     let stats = || broker.counts(&queue(&name)).unwrap_or_default();
     client.pipeline([send("a"), send("b")]).await.unwrap();
     wait_until(&format!("{} has sent", kind.name), || stats().pending == 2).await;
@@ -429,6 +434,7 @@ async fn calibrate(app: &Application, kind: ProtocolKind) {
         })
         .await;
     }
+
     if kind.has_temporary_destinations {
         let temporary = Place {
             is_topic: true,
@@ -505,6 +511,7 @@ fn attack_new_broker(seed: u64, duration: Duration, calibrates: bool) {
     );
     MEMORY.reset_peak_usage();
     let (baseline, directory) = (MEMORY.current_usage(), tempfile::tempdir().unwrap());
+
     // The clients have a runtime of their own, so that their timeouts fire even if the broker's
     // threads are stuck.
     let server = Builder::new_multi_thread()

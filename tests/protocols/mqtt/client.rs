@@ -198,6 +198,7 @@ impl Device {
         let Packet::SubscribeAck(ack) = self.next().await else {
             panic!("expected SUBACK")
         };
+
         assert_eq!(
             ack.status,
             vec![SubscribeAckReason::GrantedQos0; filters.len()]

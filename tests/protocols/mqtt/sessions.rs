@@ -95,6 +95,7 @@ async fn at_most_once_message_waits_for_the_write_of_an_earlier_one_on_its_topic
     let Packet::Publish(first) = lamp.next().await else {
         panic!("expected PUBLISH")
     };
+
     // The wait has a limit, which a slow disk can reach.
     assert!(first.payload == "on" || started.elapsed() >= Duration::from_secs(1));
     drop((lamp, switch));
@@ -233,6 +234,7 @@ async fn message_gets_the_ids_of_exactly_the_filters_that_match_among_many() {
     for (id, filter) in (1..).zip(filters) {
         device.subscribe_with_id(&[filter.to_owned()], id).await;
     }
+
     for batch in 0..20 {
         device
             .subscribe_with_id(
@@ -241,6 +243,7 @@ async fn message_gets_the_ids_of_exactly_the_filters_that_match_among_many() {
             )
             .await;
     }
+
     for (topic, expected) in [
         ("a", &[1, 2, 10][..]),
         ("a/b", &[1, 2, 3, 4, 5, 12]),

@@ -81,6 +81,7 @@ async fn ack_of_type_delivered_extends_the_prefetch_window() {
     peer.consumer((1, 1), &orders, 2).await;
     let dispatches = peer.dispatches(&["one", "two"]).await;
     assert!(peer.is_idle().await, "the window is full");
+
     peer.send_oneway(Peer::ack(
         AckType::Delivered,
         &dispatches[0],
@@ -90,6 +91,7 @@ async fn ack_of_type_delivered_extends_the_prefetch_window() {
     .await;
     peer.dispatches(&["three"]).await;
     assert!(peer.is_idle().await);
+
     peer.send_oneway(Peer::ack(
         AckType::Standard,
         &dispatches[0],
@@ -158,6 +160,7 @@ async fn unmatched_ack_removes_a_message_and_premature_expired_ack_requeues_it()
         None,
     ))
     .await;
+
     // The message has no expiration, so it is requeued immediately without counting an attempt.
     peer.request(Peer::ack(
         AckType::Expired,
@@ -172,6 +175,7 @@ async fn unmatched_ack_removes_a_message_and_premature_expired_ack_requeues_it()
         id_of(&redelivered).to_string(),
         id_of(&dispatches[1]).to_string()
     );
+
     // The id now refers to the new delivery.
     peer.settle(&redelivered).await;
     drop(peer);

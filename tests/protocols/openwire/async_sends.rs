@@ -149,6 +149,7 @@ async fn blocked_sends_do_not_prevent_a_closing_connection_from_requeuing_messag
     let closing = peer
         .send_request(Peer::remove_info(peer.connection.clone(), -1))
         .await;
+
     // Both the uncommitted and the unacknowledged message are requeued.
     server.wait_for_pending(&prices, 2).await;
     other.settle(&dispatch).await;
@@ -192,6 +193,7 @@ async fn blocked_sends_of_disconnected_clients_are_discarded_if_they_use_too_muc
     for peer in [&mut one, &mut another] {
         peer.open_and_send(&queue("prices"), &[]).await;
     }
+
     send_two_blocked(&mut one).await;
     send_two_blocked(&mut another).await;
     let address = another.stream.local_addr().unwrap();

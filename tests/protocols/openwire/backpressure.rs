@@ -72,6 +72,7 @@ async fn acceptor_stops_reading_while_too_many_async_sends_are_blocked() {
     send_async(&mut peer, 2).await;
     let flush = peer.send_request(FlushCommand::default()).await;
     assert!(peer.is_stalled(&server).await);
+
     // The producer is slowed for as long as necessary, without losing messages or its connection.
     server.clock.advance(10 * SEND_TIMEOUT);
     assert!(peer.is_stalled(&server).await);
@@ -81,6 +82,7 @@ async fn acceptor_stops_reading_while_too_many_async_sends_are_blocked() {
         let dispatch = other.dispatch().await;
         other.settle(&dispatch).await;
     }
+
     assert!(matches!(peer.response(flush).await, Structure::Response(_)));
     server
         .wait_until("all messages", |_| {
@@ -100,6 +102,7 @@ async fn connection_is_closed_if_its_acks_are_stuck_behind_a_blocked_send() {
         .await;
     assert!(peer.is_stalled(&server).await);
     assert_eq!(server.stats(&queue("orders")).acknowledged, 0);
+
     let advance_clock = async {
         loop {
             server.clock.advance(SEND_TIMEOUT);
@@ -113,6 +116,7 @@ async fn connection_is_closed_if_its_acks_are_stuck_behind_a_blocked_send() {
     let Some(Structure::ConnectionError(error)) = rest.first() else {
         panic!("expected ConnectionError, got {rest:?}")
     };
+
     let (class, message) = class_and_message(error.exception.clone());
     assert_eq!(class, "javax.jms.ResourceAllocationException");
     assert!(
@@ -174,6 +178,7 @@ async fn acceptor_stops_reading_if_the_client_does_not_read_its_responses() {
     peer.format.encode(&request.into(), &mut flush).unwrap();
     let many = flush.repeat(1_000);
     let mut sent_bytes = 0;
+
     // Write until the socket buffers stay full, which takes a few megabytes.
     loop {
         while let Ok(written) = peer.stream.try_write(&many[sent_bytes % many.len()..]) {
@@ -194,6 +199,7 @@ async fn acceptor_stops_reading_if_the_client_does_not_read_its_responses() {
             break;
         }
     }
+
     let mut other = server.client().await;
     other
         .open_and_send(&queue("orders"), &["others are not disturbed"])
@@ -216,6 +222,7 @@ async fn broker_limits_dispatch_to_a_pull_consumer_that_never_reads_from_its_soc
         let message = sender.text(&orders, &text, false);
         sender.send_oneway(message).await;
     }
+
     sender.request(FlushCommand::default()).await;
     let mut peer = server.client().await;
     peer.session(1).await;
@@ -228,6 +235,7 @@ async fn broker_limits_dispatch_to_a_pull_consumer_that_never_reads_from_its_soc
         };
         peer.format.encode(&pull.into(), &mut pulls).unwrap();
     }
+
     // The socket buffers can hold all the pulls, but only some of the dispatches.
     peer.stream.write_all(&pulls).await.unwrap();
     let in_flight = server
@@ -237,6 +245,7 @@ async fn broker_limits_dispatch_to_a_pull_consumer_that_never_reads_from_its_soc
         in_flight < COUNT as u64,
         "{in_flight} messages in flight to a client that is not reading"
     );
+
     // Overlapping pulls are merged, as in ActiveMQ, so there may be fewer dispatches than pulls.
     for _ in 0..in_flight {
         peer.dispatch().await;
@@ -259,6 +268,7 @@ async fn broker_limits_dispatch_to_a_client_that_grants_credit_but_never_reads_i
         let message = sender.text(&orders, &text, false);
         sender.send_oneway(message).await;
     }
+
     sender.request(FlushCommand::default()).await;
     let mut peer = corriere_client(&server).await;
     peer.session(1).await;
@@ -275,6 +285,7 @@ async fn broker_limits_dispatch_to_a_client_that_grants_credit_but_never_reads_i
     for _ in 0..COUNT {
         peer.send_oneway(pull(&other, 10)).await;
     }
+
     peer.send_oneway(pull(&one, -1)).await;
     let in_flight = server
         .wait_until_stable(|| server.stats(&orders).in_flight)
@@ -283,6 +294,7 @@ async fn broker_limits_dispatch_to_a_client_that_grants_credit_but_never_reads_i
         in_flight < COUNT,
         "{in_flight} messages in flight to a client that is not reading"
     );
+
     // Once the client reads, all messages arrive and the drain completes.
     let (mut messages, mut empty_dispatches) = (0, 0);
     while messages < COUNT || empty_dispatches < 1 {
@@ -295,6 +307,7 @@ async fn broker_limits_dispatch_to_a_client_that_grants_credit_but_never_reads_i
             }
         }
     }
+
     assert_eq!((messages, empty_dispatches), (COUNT, 1));
     // Only the drained consumer lost its unused credit.
     sender.send(&orders, &["last"]).await;

@@ -23,6 +23,7 @@ async fn browser_lists_messages_without_consuming() {
     let seen = peer.dispatches(&["one", "two", "three"]).await;
     assert!(seen.iter().all(|dispatch| dispatch.redelivery_counter == 0));
     assert_eq!(peer.dispatch().await.message, None);
+
     peer.request(Peer::remove_info(id, -1)).await;
     assert_eq!(server.stats(&orders).pending, 3);
     peer.settle(&held).await;
@@ -56,6 +57,7 @@ async fn browser_receives_more_messages_as_it_acknowledges_earlier_ones() {
                 .await;
         }
     }
+
     assert_eq!(peer.dispatch().await.message, None);
     assert!(peer.is_idle().await);
     let stats = server.stats(&orders);

@@ -41,6 +41,7 @@ async fn repeatedly_released_message_is_dead_lettered_at_the_redelivery_limit() 
     let mut peer = corriere_client(&server).await;
     peer.open_and_send(&orders, &["one", "two"]).await;
     peer.consumer((1, 1), &orders, 10).await;
+
     // The broker's limit is two redeliveries.
     for round in 0..3 {
         let dispatches = peer.dispatches(&["one", "two"]).await;
@@ -60,6 +61,7 @@ async fn repeatedly_released_message_is_dead_lettered_at_the_redelivery_limit() 
         );
         peer.send_oneway(release(&dispatches[0], None)).await;
     }
+
     peer.dispatches(&["two"]).await;
     peer.consumer((1, 2), &queue("DLQ.orders"), 10).await;
     let dead = peer
@@ -166,12 +168,14 @@ async fn pull_request_grants_credit_and_drain_request_revokes_unused_credit() {
     peer.send_oneway(pull(2)).await;
     peer.dispatches(&["one", "two"]).await;
     assert!(peer.is_idle().await);
+
     peer.send_oneway(pull(-1)).await;
     assert_eq!(
         peer.dispatch().await.message,
         None,
         "drain should complete even with no credit left"
     );
+
     peer.send_oneway(pull(2)).await;
     peer.dispatches(&["three"]).await;
     peer.send_oneway(pull(-1)).await;
@@ -239,6 +243,7 @@ async fn disconnect_increments_the_delivery_count_only_for_messages_marked_as_de
         ),
         (1, 1)
     );
+
     other
         .request(Peer::ack(
             AckType::Delivered,
@@ -270,6 +275,7 @@ async fn undeliverable_message_is_dead_lettered_without_affecting_other_messages
         ..unreadable
     })
     .await;
+
     // The application saw only the first message. Releasing it makes the broker dispatch the other
     // prefetched messages again too.
     peer.send_oneway(release(&dispatches[0], None)).await;
@@ -279,6 +285,7 @@ async fn undeliverable_message_is_dead_lettered_without_affecting_other_messages
         .map(|dispatch| dispatch.redelivery_counter)
         .collect();
     assert_eq!(counters, [1, 0, 0]);
+
     peer.consumer((1, 2), &queue("DLQ.orders"), 10).await;
     let dead = peer
         .dispatches(&["three"])
@@ -340,6 +347,7 @@ async fn id_of_a_closed_consumer_can_be_reused_once_its_messages_are_acknowledge
     .await;
     peer.request(peer.transaction(1, TransactionOperation::CommitOnePhase))
         .await;
+
     // If the old consumer were still tracked, this would not open a new one.
     peer.consumer((1, 1), &orders, 10).await;
     peer.send(&orders, &["three"]).await;

@@ -37,6 +37,7 @@ async fn client_id_is_exclusive_until_connection_closes() {
         !message.contains(&*first.connection.value),
         "connection id disclosed: {message}"
     );
+
     first
         .request(Peer::remove_info(first.connection.clone(), -1))
         .await;
@@ -64,6 +65,7 @@ async fn commands_are_rejected_unless_the_connection_is_open() {
         message.ends_with("ConnectionInfo must be the first command"),
         "{message}"
     );
+
     peer.open_connection().await;
     peer.open_connection().await;
     peer.request(Peer::remove_info(peer.connection.clone(), -1))

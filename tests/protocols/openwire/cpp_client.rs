@@ -27,6 +27,7 @@ async fn each_client_receives_strings_and_chars_in_its_own_encoding() {
     java.session(1).await;
     java.consumer((1, 1), &news, 10).await;
     cpp.consumer((1, 1), &news, 10).await;
+
     // Each body has the string U+1F600. The stream starts with a char.
     let cpp_map: &[u8] = b"\0\0\0\x01\0\x01k\x09\0\x04\xf0\x9f\x98\x80";
     let java_map: &[u8] = b"\0\0\0\x01\0\x01k\x09\0\x06\xed\xa0\xbd\xed\xb8\x80";

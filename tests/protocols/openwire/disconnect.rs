@@ -87,6 +87,7 @@ async fn broker_logs_the_client_id_and_number_of_requeued_messages_when_a_connec
     peer.consumer((1, 1), &orders, 10).await;
     let dispatches = peer.dispatches(&["one", "two", "three", "four"]).await;
     peer.settle(&dispatches[0]).await;
+
     // A message acknowledged in an uncommitted transaction is requeued too.
     peer.request(peer.transaction(1, TransactionOperation::Begin))
         .await;
@@ -272,6 +273,7 @@ async fn removing_an_unknown_consumer_producer_or_session_fails() {
         let (class, _) = peer.expect_rejection(removal).await;
         assert_eq!(class, "javax.jms.IllegalStateException");
     }
+
     let producer = peer.producer(1, 1).await;
     peer.request(Peer::remove_info(producer.clone(), -1)).await;
     let message = peer.text(&queue("orders"), "x", true);
@@ -290,6 +292,7 @@ async fn client_side_redeliveries_are_not_double_counted_when_a_message_is_dead_
         peer.request(Peer::ack(kind, &dispatches[0], &dispatches[0], None))
             .await;
     }
+
     peer.consumer((1, 2), &queue("DLQ.orders"), 10).await;
     let letter = peer
         .dispatch()
@@ -302,6 +305,7 @@ async fn client_side_redeliveries_are_not_double_counted_when_a_message_is_dead_
         letter.property::<i32>("JMSXDeliveryCount").unwrap(),
         Some(3)
     );
+
     let id = letter.headers().message_id.as_ref().unwrap().to_string();
     assert!(
         crate::openwire::log::logged()

@@ -61,6 +61,7 @@ async fn subscribe_and_unsubscribe_commands_are_forwarded_to_the_provider() {
         ),
         (Some("audit"), true)
     );
+
     // Some clients send an empty name for a non-durable consumer.
     peer.request(durable(&peer, 2, "")).await;
     assert_eq!(mock.last_opened().kind.name(), None);
@@ -91,12 +92,14 @@ async fn provider_errors_are_mapped_to_the_same_exceptions_as_in_activemq() {
         (class.as_str(), message.as_str()),
         ("javax.jms.JMSException", in_use_message)
     );
+
     mock.fail_next(in_use);
     let (class, message) = peer.expect_rejection(unsubscribe("audit", None)).await;
     assert_eq!(
         (class.as_str(), message.as_str()),
         ("javax.jms.JMSException", in_use_message)
     );
+
     mock.fail_next(ProviderError::UnknownSubscription {
         name,
         client_id,
@@ -110,6 +113,7 @@ async fn provider_errors_are_mapped_to_the_same_exceptions_as_in_activemq() {
             "No durable subscription exists for clientID: billing and subscriptionName: audit"
         )
     );
+
     mock.fail_next(ProviderError::NoClientId {
         name: "audit".to_owned(),
     });
@@ -185,6 +189,7 @@ async fn closing_a_session_reports_the_last_delivered_message_of_each_consumer()
     for (subscription, number) in [(audit, 1), (audit, 2), (plain, 1), (audit, 3)] {
         mock.deliver(dispatch(subscription, number));
     }
+
     let dispatches = peer.dispatches(&["x", "x", "x", "x"]).await;
     mock.take_commands();
     peer.request(Peer::remove_info(
@@ -315,6 +320,7 @@ async fn durable_subscriber_can_switch_from_pull_to_prefetch_without_losing_mess
     let consumer_id = Some(info.consumer_id.clone());
     peer.request(info).await;
     assert!(peer.is_idle().await);
+
     peer.send_oneway(ConsumerControl {
         consumer_id,
         prefetch: 10,
@@ -332,6 +338,7 @@ async fn unsubscribe_fails_if_the_subscription_is_unknown_or_active() {
         .expect_rejection(unsubscribe("audit", Some("billing")))
         .await;
     assert_eq!(class, "javax.jms.JMSException");
+
     let expected = "Durable consumer is in use for client: billing and subscriptionName: audit";
     assert!(message.starts_with(expected), "{message}");
     assert!(
@@ -340,6 +347,7 @@ async fn unsubscribe_fails_if_the_subscription_is_unknown_or_active() {
             .1
             .starts_with(expected)
     );
+
     let consumer = durable(&peer, 1, "audit").consumer_id;
     peer.request(Peer::remove_info(consumer, -1)).await;
     let (_, message) = peer.expect_rejection(unsubscribe("audits", None)).await;
@@ -347,6 +355,7 @@ async fn unsubscribe_fails_if_the_subscription_is_unknown_or_active() {
         message.ends_with("subscriptionName: audits; did you mean `audit`?"),
         "{message}"
     );
+
     peer.request(unsubscribe("audit", Some("billing"))).await;
     assert_eq!(
         peer.expect_rejection(unsubscribe("audit", None)).await.0,

@@ -133,6 +133,7 @@ async fn creating_a_consumer_fails_if_its_options_are_invalid_or_unsupported() {
         assert_eq!(class, expected, "{message}");
         assert!(message.ends_with(reason), "{message}");
     }
+
     // The consumer id is still free.
     peer.request(ConsumerInfo {
         selector: Some("".into()),
@@ -175,6 +176,7 @@ async fn only_the_first_rejected_consumer_of_a_connection_is_logged() {
         peer.expect_rejection(peer.consumer_info((1, value), &not_owned, 10))
             .await;
     }
+
     let logged = logged_for(address);
     let [line] = logged.as_slice() else {
         panic!("{logged:?}")
@@ -208,6 +210,7 @@ async fn rejected_durable_subscriber_is_logged_with_its_subscription_name() {
     let [line] = logged.as_slice() else {
         panic!("{logged:?}")
     };
+
     for part in [
         "client_id=\"none\"",
         "destination=topic://prices",
@@ -244,6 +247,7 @@ async fn rejected_commands_are_logged_once_per_command_type() {
         };
         peer.expect_rejection(removal).await;
     }
+
     let logged = logged_for(address);
     let [begin, removal] = logged.as_slice() else {
         panic!("{logged:?}")
@@ -292,6 +296,7 @@ async fn broker_ignores_control_commands_and_rejects_invalid_client_commands() {
         ..Default::default()
     };
     peer.request(create).await;
+
     // A Java client sends this after a failover. An error would reach its `ExceptionListener`.
     peer.send_oneway(Response::default()).await;
     peer.send_oneway(JournalTrace::default()).await;
@@ -333,6 +338,7 @@ async fn oversized_message_is_dead_lettered_and_dispatch_continues() {
         None,
     ))
     .await;
+
     // The oversized message is on the DLQ.
     sender.consumer((1, 1), &queue("DLQ.orders"), 10).await;
     let dead = sender.dispatches(&[&large]).await.remove(0);
@@ -383,6 +389,7 @@ async fn pull_skips_undeliverable_message() {
     peer.send_oneway(pull(0)).await;
     let small = peer.dispatches(&["small"]).await.remove(0);
     peer.settle(&small).await;
+
     // Both pulls must end with an empty dispatch.
     for timeout in [-1, 1] {
         peer.send_oneway(pull(timeout)).await;
@@ -414,6 +421,7 @@ async fn message_is_dead_lettered_if_a_header_is_too_long_to_encode() {
             server.stats(&queue("DLQ.orders")).pending == 1
         })
         .await;
+
     // The connection is still usable.
     peer.producer(1, 1).await;
     peer.send(&queue("orders"), &["next"]).await;
@@ -431,18 +439,21 @@ async fn undeliverable_message_stays_in_the_dlq_until_another_consumer_receives_
     let mut peer = small_frame_client(&server).await;
     let consumer = peer.consumer((1, 1), &dead, 10).await;
     assert!(peer.is_idle().await);
+
     // The message is retried only after a delay, and logged only once.
     for _ in 0..3 {
         server.wait_for_pending(&dead, 1).await;
         server.clock.advance(Duration::from_secs(60));
         assert!(peer.is_idle().await);
     }
+
     server.wait_for_pending(&dead, 1).await;
     let logged = logged_for(peer.stream.local_addr().unwrap());
     assert!(
         matches!(logged.as_slice(), [line] if line.contains("cannot encode message")),
         "{logged:?}"
     );
+
     peer.request(Peer::remove_info(consumer, -1)).await;
     server.clock.advance(Duration::from_secs(60));
     sender.consumer((1, 1), &dead, 10).await;
@@ -467,6 +478,7 @@ async fn destination_can_be_deleted_only_if_it_has_no_consumers() {
         message.contains("queue://orders: it still has consumers"),
         "{message}"
     );
+
     peer.request(Peer::remove_info(consumer, -1)).await;
     peer.request(destroy).await;
     assert_eq!(

@@ -206,6 +206,7 @@ async fn partial_frames_of_other_connections_do_not_block_a_frame_within_the_fai
             .wait_until("the partial frame", |_| held() >= parked.len() * 3 * MIB)
             .await;
     }
+
     server
         .client()
         .await
@@ -282,6 +283,7 @@ async fn large_compressed_send_keeps_its_place_and_its_errors_are_reported() {
         peer.expect_rejection(truncated).await.0,
         "javax.jms.MessageFormatException"
     );
+
     let mut bytes = Vec::new();
     for message in [
         compressed_message(&mut peer, &content),
@@ -289,6 +291,7 @@ async fn large_compressed_send_keeps_its_place_and_its_errors_are_reported() {
     ] {
         peer.format.encode(&message.into(), &mut bytes).unwrap();
     }
+
     peer.stream.write_all(&bytes).await.unwrap();
     peer.consumer((1, 1), &orders, 10).await;
     assert_eq!(

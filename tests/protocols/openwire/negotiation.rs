@@ -228,6 +228,7 @@ async fn tcp_health_check_logs_no_warning() {
         .unwrap();
     let address = probe.local_addr().unwrap();
     probe.readable().await.unwrap();
+
     // Closing with the `WireFormatInfo` unread resets the connection.
     drop(probe);
     // Once a new connection is accepted, the probe's connection has closed and all its log lines
@@ -296,6 +297,7 @@ async fn exhaust_file_descriptors() {
         files.len() < 1_000,
         "file descriptor limit is not in effect"
     );
+
     let has_retried = || {
         logged()
             .matches("still failing to accept connections")

@@ -39,12 +39,14 @@ async fn prefetch_can_be_raised_or_lowered_without_requeuing_dispatched_messages
     let consumer = peer.consumer((1, 1), &orders, 1).await;
     peer.dispatches(&["one"]).await;
     assert!(peer.is_idle().await);
+
     peer.send_oneway(control(&consumer, 3)).await;
     let dispatches = peer.dispatches(&["two", "three"]).await;
     assert!(peer.is_idle().await);
     peer.request(control(&consumer, 1)).await;
     peer.settle(&dispatches[0]).await;
     assert!(peer.is_idle().await, "window should still be full");
+
     peer.settle(&dispatches[1]).await;
     peer.request(Peer::ack(
         AckType::Standard,
@@ -98,6 +100,7 @@ async fn changing_the_prefetch_of_a_consumer_to_zero_is_rejected() {
             "{message}"
         );
     }
+
     peer.settle(&one).await;
     peer.dispatches(&["two"]).await;
     // Unknown consumers and stop or close requests are ignored.
@@ -167,6 +170,7 @@ async fn slow_consumer_is_logged() {
         peer.is_idle().await,
         "third-party clients should not be notified"
     );
+
     let logged = logged_for(address);
     let [line] = logged.as_slice() else {
         panic!("{logged:?}")

@@ -62,6 +62,7 @@ async fn client_can_still_remove_a_consumer_that_the_provider_has_closed() {
         let (_, reason) = peer.expect_rejection(Peer::remove_info(consumer, -1)).await;
         assert!(reason.starts_with("unknown consumer"), "{reason}");
     }
+
     assert_eq!(mock.opened.lock().unwrap().len(), 3);
     assert!(
         mock.closed.lock().unwrap().is_empty(),
@@ -88,6 +89,7 @@ async fn consumer_id_can_be_reused_after_the_provider_closes_the_consumer() {
         mock.deliver(dispatch(subscription));
         assert!(peer.is_idle().await);
     }
+
     peer.request(Peer::remove_info(peer.session_id(1), -1))
         .await;
     peer.request(RemoveInfo {

@@ -99,6 +99,7 @@ async fn pull_gets_exactly_one_dispatch_even_if_it_races_with_a_send() {
             None => empty_dispatches += 1,
         }
     }
+
     assert_eq!(messages + empty_dispatches, 200);
     for _ in 0..empty_dispatches {
         peer.send_oneway(pull(&consumer, 0)).await;

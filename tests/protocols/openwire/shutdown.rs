@@ -95,6 +95,7 @@ async fn acceptor_processes_only_oneway_sends_and_acks_during_shutdown() {
     };
     tokio::join!(server.acceptor.stop(), client_side);
     assert_eq!(server.stats(&queue("late")).enqueued, 1);
+
     // The ack freed a prefetch slot, but no further message was dispatched.
     let stats = server.stats(&orders);
     assert_eq!((stats.acknowledged, stats.redelivered), (1, 0), "{stats:?}");

@@ -91,12 +91,14 @@ async fn only_the_owner_can_create_delete_or_consume_from_a_temporary_queue() {
         assert_eq!(class, "javax.jms.IllegalStateException");
         assert!(message.contains(&*owner.connection.value), "{message}");
     }
+
     let consumer = other.consumer_info((1, 1), &replies, 10);
     let (class, _) = other.expect_rejection(consumer.clone()).await;
     assert_eq!(
         class, "javax.jms.InvalidDestinationException",
         "queue does not exist"
     );
+
     owner
         .request(change(&replies, DestinationOperation::Add))
         .await;
@@ -105,6 +107,7 @@ async fn only_the_owner_can_create_delete_or_consume_from_a_temporary_queue() {
         class, "javax.jms.InvalidDestinationException",
         "queue belongs to another connection"
     );
+
     let unowned = wire::Destination::new(DestinationKind::TemporaryQueue, "unowned");
     let (class, _) = other
         .expect_rejection(change(&unowned, DestinationOperation::Add))
@@ -186,6 +189,7 @@ async fn advisories_are_sent_only_to_open_consumers_of_the_matching_advisory_top
         .consumer((-1, 1), &topic("ActiveMQ.Advisory.TempQueue"), 1_000)
         .await;
     assert_eq!(advisory(&mut peer, &queues).await.0, existing);
+
     let topics = peer
         .consumer((-1, 2), &topic("ActiveMQ.Advisory.TempTopic"), 1_000)
         .await;
@@ -193,6 +197,7 @@ async fn advisories_are_sent_only_to_open_consumers_of_the_matching_advisory_top
     // A consumer that is opened later also receives advisories for the existing destinations.
     let both = peer.consumer((-1, 3), &topic(TEMP_ADVISORIES), 1_000).await;
     assert_eq!(advisory(&mut peer, &both).await.0, existing);
+
     peer.request(Peer::remove_info(both, -1)).await;
     let added = temporary(&peer, DestinationKind::TemporaryTopic, 2);
     peer.request(change(&added, DestinationOperation::Add))

@@ -66,6 +66,7 @@ async fn consumer_keeps_its_messages_after_rollback_and_can_acknowledge_them_aga
         peer.request(peer.transaction(number, Rollback)).await;
         assert!(peer.is_idle().await, "redelivery is left to the client");
     }
+
     let transaction = peer.transaction_id(3);
     peer.send_oneway(peer.transaction(3, Begin)).await;
     peer.send_oneway(Peer::ack(
@@ -103,6 +104,7 @@ async fn commit_fails_if_an_async_send_in_the_transaction_failed() {
         peer.expect_error().await.0,
         "javax.jms.InvalidDestinationException"
     );
+
     let (class, message) = peer
         .expect_rejection(peer.transaction(1, CommitOnePhase))
         .await;
@@ -155,6 +157,7 @@ async fn commit_fails_if_the_transaction_acknowledged_an_unknown_message() {
             (0, 2)
         );
     }
+
     let transaction = peer.transaction_id(3);
     peer.send_oneway(peer.transaction(3, Begin)).await;
     peer.send_oneway(Peer::ack(
@@ -220,12 +223,14 @@ async fn command_with_an_unknown_transaction_id_returns_an_error() {
         let (class, _) = peer.expect_rejection(peer.transaction(7, operation)).await;
         assert_eq!(class, "javax.jms.IllegalStateException", "{operation:?}");
     }
+
     let mut message = peer.text(&queue("orders"), "x", true);
     message.transaction_id = Some(peer.transaction_id(7));
     assert_eq!(
         peer.expect_rejection(message).await.0,
         "javax.jms.IllegalStateException"
     );
+
     let without_id = TransactionInfo {
         operation: Begin,
         ..Default::default()
@@ -269,12 +274,14 @@ async fn requests_for_an_unknown_or_invalid_xa_branch_fail_with_an_xa_exception(
             "{message}"
         );
     }
+
     let mut message = peer.text(&queue("orders"), "x", true);
     message.transaction_id = Some(xid);
     assert_eq!(
         peer.expect_rejection(message).await.0,
         "javax.jms.IllegalStateException"
     );
+
     let id = peer
         .send_request(TransactionInfo {
             transaction_id: None,

@@ -130,6 +130,7 @@ async fn client_that_does_not_replay_a_lost_datagram_gets_an_error_and_a_reset()
         String::from_utf8_lossy(&error).contains("UDP datagram 1 was lost"),
         "{error:?}"
     );
+
     socket
         .send(&command(REPLAY, 4, &[number_at(&error, 5) + 1, cookie]))
         .await
@@ -159,12 +160,14 @@ async fn peers_that_never_log_in_leave_connections_for_users() {
         cookie_for(&socket, &command(REPLAY, 2, &[1, cookie])).await;
         strangers.push(socket);
     }
+
     let mut users = Vec::new();
     for address in [tcp, udp_proxy::start(udp, None).await] {
         let mut peer = Peer::handshake(address).await;
         peer.open_connection().await;
         users.push(peer);
     }
+
     early
         .open_and_send(&queue("orders"), &["still connected"])
         .await;

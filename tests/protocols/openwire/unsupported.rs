@@ -69,6 +69,7 @@ async fn broker_rejects_and_logs_sends_that_use_unsupported_features() {
         assert!(logged().contains(feature));
         assert_eq!(server.stats(&destination).pending, 0);
     }
+
     let message = peer.message(&topic("async.*"), &Message::from_text("m"), false);
     peer.send_oneway(message).await;
     assert!(peer.expect_error().await.1.contains("wildcards"));

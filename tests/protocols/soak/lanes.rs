@@ -378,6 +378,7 @@ async fn produce(
         .await
         .context("connect")??;
     drop(login);
+
     // A saga takes several messages and database transactions.
     let cost = if lane.route == Route::Saga {
         6

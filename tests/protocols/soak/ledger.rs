@@ -229,6 +229,7 @@ fn ledger_reports_each_kind_of_violation_and_forgets_old_sends() {
     ] {
         assert!(ledger.process(input).is_empty());
     }
+
     ledger.acknowledge(&whole.texts[0]);
     for (input, expected) in [
         (whole.texts[0].clone(), "after a confirmed acknowledgement"),
@@ -241,6 +242,7 @@ fn ledger_reports_each_kind_of_violation_and_forgets_old_sends() {
             "{expected}"
         );
     }
+
     let violations = ledger.audit(Instant::now() + 3 * STALL_LIMIT, STALL_LIMIT);
     assert_eq!(
         violations,

@@ -81,6 +81,7 @@ impl Samples {
             descriptors.push(open_files);
             disk.push(size_in_bytes(&member.data_directory()) as f64 / (1024.0 * 1024.0));
         }
+
         let (backlog, processed) = (
             run.sum(Ledger::missing),
             run.sum(|ledger| ledger.counts.processed),

@@ -131,11 +131,13 @@ impl Endpoints {
             // Even a short run with a light load reclaims segments of this size.
             return text + "store.max_file_length = '1MiB'";
         }
+
         let members: Vec<_> = members
             .iter()
             .enumerate()
             .map(|(index, port)| format!("m{index}=127.0.0.1:{port}"))
             .collect();
+
         // The members compete with the clients for one machine, which must not cause an election.
         format!(
             "{text}replication = {{ node = 'm{member}', members = {members:?}, election_timeout = '3s' }}"
@@ -215,6 +217,7 @@ impl Server {
         if scratch.exists() {
             fs::remove_dir_all(&scratch).unwrap();
         }
+
         let mut members = Vec::new();
         for index in 0..endpoints.members.len() {
             let (directory, log) = (
@@ -230,6 +233,7 @@ impl Server {
             fs::write(&log, "").unwrap();
             members.push(Member::launch(directory, log));
         }
+
         let mut server = Self {
             members,
             leader: 0,

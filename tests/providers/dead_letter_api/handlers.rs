@@ -121,6 +121,7 @@ async fn failed_occurrence_of_a_job_runs_again_after_later_ones() {
         tally(app.service().dead("report").retry().await.unwrap()),
         [1, 0]
     );
+
     let times = times.lock().unwrap().clone();
     assert_eq!(
         times.iter().filter(|time| **time == times[0]).count(),
@@ -176,6 +177,7 @@ async fn retry_of_its_dead_letter_lets_a_failing_saga_instance_continue() {
         .convert_and_send(&250)
         .await
         .unwrap();
+
     // The last attempt comes through the method's own queue, which has another listener.
     let ids: Vec<_> = app
         .listener_registry()
@@ -201,6 +203,7 @@ async fn retry_of_its_dead_letter_lets_a_failing_saga_instance_continue() {
             .await
     };
     assert_eq!(status().await.unwrap(), "failing");
+
     handler.repair();
     assert_eq!(tally(letters.dead(failed).retry().await.unwrap()), [1, 0]);
     assert_eq!(
@@ -236,11 +239,13 @@ async fn letters_keep_their_order_and_never_run_beside_a_new_message_of_their_gr
         tally(app.service().dead("orders").retry().await.unwrap()),
         [90, 0]
     );
+
     wait_until("the new messages are handled", || {
         handler.handled().len() == 690
     })
     .await;
     assert!(!has_overlapped.load(Ordering::Relaxed));
+
     for group in 0..3 {
         let retried = handler
             .handled()

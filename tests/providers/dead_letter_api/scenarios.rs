@@ -374,6 +374,7 @@ pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
     for (number, mode) in (0..).zip(MODES) {
         setup.send(&app, &input(mode), [number]).await;
     }
+
     for mode in MODES {
         wait_for_count(&letters, mode, 1).await;
     }
@@ -381,6 +382,7 @@ pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
         tally(letters.dead("transacted").retry().await.unwrap()),
         [0, 1]
     );
+
     handler.repair();
     for mode in MODES {
         assert_eq!(
@@ -390,6 +392,7 @@ pub(super) async fn reply_is_sent_once_in_each_ack_mode(setup: Setup) {
         );
         wait_for_count(&letters, mode, 0).await;
     }
+
     wait_until("the replies have arrived", || {
         replies.handled().len() >= MODES.len()
     })

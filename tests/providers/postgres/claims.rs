@@ -58,6 +58,7 @@ async fn groups_keep_their_order_when_two_processes_settle_and_claim_hundreds_at
     for texts in [&mut seen, &mut expected] {
         texts.sort_by_key(|text| text[..3].to_owned());
     }
+
     assert_eq!(seen, expected);
     schema
         .wait_for("SELECT count(*) FROM queue_messages", "0")
@@ -121,6 +122,7 @@ async fn busy_groups_leave_a_turn_to_a_later_one_and_keep_their_order() {
                 .unwrap(),
         );
     }
+
     let mut seen = Vec::new();
     for worker in workers.iter().cycle().take(100) {
         let Some(delivery) = worker.receive_no_wait().await.unwrap() else {

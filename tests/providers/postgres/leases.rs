@@ -151,6 +151,7 @@ async fn dead_process_loses_its_client_id_its_temporary_queue_and_its_plain_subs
     for destination in [&topic, temporary.destination()] {
         send_text(&sender, destination, "left over").await;
     }
+
     assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "2");
     proxy.go_offline();
     let leftovers = "SELECT (SELECT count(*) FROM queue_messages) + (SELECT count(*) FROM queue_subscriptions) \

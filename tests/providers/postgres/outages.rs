@@ -35,6 +35,7 @@ async fn run_jobs_while_sessions_end(database: &str, job: Duration, pause: Durat
         sleep(pause).await;
         server.execute(database, terminate);
     }
+
     calls.wait_for(texts.len()).await;
     wait_until("all jobs are done", || {
         server.execute(database, "SELECT count(*) FROM jobs.queue_messages") == "0"

@@ -109,6 +109,7 @@ async fn message_that_commits_late_still_arrives_before_the_next_one_of_its_send
     insert(&queues, &mut late, message("late")).await;
     send(&peer, ["early", "early"]).await;
     let consumer = consumer(&peer, 0).await;
+
     // A renewal would move the cursor past the open transaction, if it ignored that.
     let renewed = format!(
         "SELECT bool_or(renewed_at > '{}') FROM queue_leases",
@@ -118,6 +119,7 @@ async fn message_that_commits_late_still_arrives_before_the_next_one_of_its_send
     for _ in 0..2 {
         next(&consumer).await.acknowledge().await.unwrap();
     }
+
     late.execute("COMMIT").await.unwrap();
     send(&peer, ["next"]).await;
     assert_eq!(
@@ -569,6 +571,7 @@ async fn only_one_open_transaction_notifies_and_the_others_are_announced() {
         insert(&queues, &mut transaction, message(name)).await;
         senders.push((queues, transaction));
     }
+
     notifications.listen(schema.0).await.unwrap();
     // A transaction's own notification names no process.
     for (is_own, (_, transaction)) in [false, true].into_iter().zip(senders.iter_mut().rev()) {

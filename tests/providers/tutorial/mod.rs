@@ -36,6 +36,7 @@ fn config(broker: &str, url: Option<&str>) -> String {
         );
         config = config.replace(documented, url);
     }
+
     for rest in PAGE
         .split("```toml\n")
         .skip(1)

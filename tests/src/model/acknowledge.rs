@@ -26,6 +26,7 @@ impl Model {
             // A browser has nothing to settle, but its acks are accepted.
             return ExpectedResponse::Done;
         }
+
         let Some(subscription) = self.subscription_mut(&key) else {
             // A failed acknowledgement marks its transaction rollback-only.
             transaction
@@ -33,6 +34,7 @@ impl Model {
                 .for_each(|transaction| self.mark_rollback_only(transaction));
             return ExpectedResponse::NotFound;
         };
+
         // Only these kinds imply that the application has received the messages.
         if matches!(
             ack.kind,
@@ -45,12 +47,14 @@ impl Model {
         ) {
             subscription.mark_delivered(ack.last);
         }
+
         if ack.kind == AckKind::Individual {
             // An individual ack implies nothing about earlier deliveries.
             subscription
                 .individually_delivered
                 .extend(ack.first..=ack.last.min(subscription.last_dispatched));
         }
+
         match &ack.kind {
             AckKind::Delivered => {}
             AckKind::Standard | AckKind::Durable | AckKind::Individual | AckKind::Unmatched => {
@@ -221,6 +225,7 @@ impl Model {
             };
             self.requeue(index, requeue);
         }
+
         // Always requeue the prefetched messages and start a new epoch, because the client discards
         // its prefetch buffer whenever it requests a redelivery.
         if is_open {
@@ -229,6 +234,7 @@ impl Model {
                 subscription.epoch += 1;
             }
         }
+
         // A reserved message must not overtake one that has returned to the queue.
         let leaders = self
             .entries
@@ -263,6 +269,7 @@ impl Model {
         if has_rival || heir.policy.scope == RetryScope::Consumer {
             return;
         }
+
         for entry in self
             .entries
             .iter_mut()

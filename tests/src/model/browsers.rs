@@ -195,6 +195,7 @@ impl Model {
             browser.delivered += 1;
             self.browse_coverage[0] += 1;
         }
+
         let Candidates { certain, possible } = self.candidates(browser, before);
         let is_new = std::mem::take(&mut browser.is_new);
         if ends > 0 {
@@ -227,17 +228,20 @@ impl Model {
                 browser.delivered
             );
         }
+
         let Candidates { certain, possible } = self.candidates(browser, before);
         let is_match = |entry: &&&Entry| entry.id() == id_of(&dispatch.message);
         let Some(entry) = possible.iter().find(is_match) else {
             violation!("{name} does not exist or is outside the browse range");
         };
+
         if let Some(skipped) = certain
             .first()
             .filter(|skipped| skipped.position < entry.position)
         {
             violation!("{name} overtook {}", skipped.id());
         }
+
         if dispatch.delivery_count != entry.delivery_count() {
             violation!(
                 "{name} has delivery count {}, expected {}",
@@ -245,11 +249,13 @@ impl Model {
                 entry.delivery_count()
             );
         }
+
         match &entry.dead_letter {
             Some(dead_letter) => check_dead_letter(&dispatch.message, dead_letter)?,
             None if dispatch.message != entry.message => violation!("{name} was modified"),
             None => {}
         }
+
         let (position, is_available) = (
             entry.position,
             entry.is_queued() && !entry.is_delayed(self.now),

@@ -25,6 +25,7 @@ impl Model {
         if !matches!(input, Input::Tick) && !self.supports_paging {
             self.admit_blocked();
         }
+
         match input {
             Input::Connect {
                 connection,
@@ -105,6 +106,7 @@ impl Model {
                 .expect_now(connection, request_id, ExpectedResponse::AnyError);
             return;
         }
+
         let response = match apply_command {
             Command::OpenSession { session, .. } => {
                 self.sessions.push(Session {
@@ -473,6 +475,7 @@ impl Model {
                 entry.not_before = entry.lasting_delay();
             }
         }
+
         if let QueueKey::Private { topic, .. } = &queue_key {
             // The private queue is deleted with its subscription.
             let before = self.entries.len();
@@ -504,6 +507,7 @@ impl Model {
             &DeadLetterCause::Abandoned,
             &policy,
         );
+
         // Refund the explicit credit that the recalled messages used.
         if let Some(subscription) = self.subscription_mut(key)
             && subscription.credit == Credit::Explicit
@@ -531,6 +535,7 @@ impl Model {
             };
             self.requeue_all(key, |_| true, true, &DeadLetterCause::Abandoned, &policy);
         }
+
         self.browsers.retain(|browser| browser.session != *session);
         // Keep a subscription while a transaction still locks one of its deliveries.
         let entries = &self.entries;
@@ -565,6 +570,7 @@ impl Model {
         for key in open {
             self.roll_back(&key, None);
         }
+
         let sessions: Vec<SessionId> = self
             .sessions
             .iter()
@@ -577,6 +583,7 @@ impl Model {
                 id,
             });
         }
+
         self.remove_temporaries_of(key);
         for connection in self
             .connections

@@ -26,6 +26,7 @@ impl Model {
         if !self.would_be_stored(*connection, message) {
             return false;
         }
+
         let id = id_of(message);
         let is_known = self.stored_ids.contains(&id);
         let is_in_doubt = self.transactions.iter().any(|transaction| {
@@ -46,6 +47,7 @@ impl Model {
             }
             return true;
         }
+
         if is_known {
             self.requests
                 .expect_now(*connection, *request_id, ExpectedResponse::Done);
@@ -55,6 +57,7 @@ impl Model {
         } else {
             return false;
         }
+
         let destination = message
             .headers()
             .destination

@@ -69,6 +69,7 @@ impl Model {
         else {
             violation!("{name} was dispatched to a closed subscription");
         };
+
         if !self.has_credit(subscription) {
             violation!("{name} exceeds the credit of {subscription:?}");
         }
@@ -82,6 +83,7 @@ impl Model {
         let Some(mut index) = self.next_matching(subscription, has_turn) else {
             violation!("{name} was dispatched although no message is ready");
         };
+
         if self.entries[index].id() != id_of(&dispatch.message)
             && let Some(next) = self.next_matching(subscription, |entry| {
                 has_turn(entry) && !self.just_admitted.contains(&entry.instance)
@@ -89,6 +91,7 @@ impl Model {
         {
             index = next;
         }
+
         let entry = &self.entries[index];
         if self.loading.contains(&entry.stored.unwrap_or_default()) {
             violation!("{name} was dispatched while its body was being paged in");
@@ -98,6 +101,7 @@ impl Model {
                 "{name} was dispatched although consumer crashes exhausted its redeliveries"
             );
         }
+
         if entry.id() != id_of(&dispatch.message) {
             violation!(
                 "{name} was dispatched out of order, expected {} at {:?}",
@@ -105,6 +109,7 @@ impl Model {
                 entry.position
             );
         }
+
         if dispatch.number != subscription.last_dispatched + 1 {
             violation!(
                 "{name} has delivery number {}, expected {}",
@@ -112,6 +117,7 @@ impl Model {
                 subscription.last_dispatched + 1
             );
         }
+
         if dispatch.epoch != subscription.epoch {
             violation!(
                 "{name} has epoch {}, expected {}",
@@ -119,6 +125,7 @@ impl Model {
                 subscription.epoch
             );
         }
+
         if dispatch.delivery_count != entry.delivery_count() {
             violation!(
                 "{name} has delivery count {}, expected {}",
@@ -126,12 +133,14 @@ impl Model {
                 entry.delivery_count()
             );
         }
+
         if dispatch.message.headers().destination.as_ref() != Some(entry.queue_key.destination()) {
             violation!(
                 "{name} is not addressed to {}",
                 entry.queue_key.destination()
             );
         }
+
         match &entry.dead_letter {
             Some(dead_letter) => {
                 let result = check_dead_letter(&dispatch.message, dead_letter);
@@ -240,6 +249,7 @@ impl Model {
         if dispatch.delivery_count > 1 {
             self.stats_mut(queue_key.destination()).redelivered += 1;
         }
+
         if let Some(subscription) = self.subscription_mut(key) {
             subscription.last_dispatched = dispatch.number;
             if subscription.credit == Credit::Explicit {
@@ -247,6 +257,7 @@ impl Model {
                 subscription.draining = subscription.draining.saturating_sub(1);
             }
         }
+
         if let QueueKey::Queue(queue) = queue_key
             && !was_reserved
         {

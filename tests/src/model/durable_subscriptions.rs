@@ -156,6 +156,7 @@ impl Model {
                 .requests
                 .expect_now(connection, request_id, ExpectedResponse::AnyError);
         };
+
         let Subscribe {
             destination,
             no_local,
@@ -168,6 +169,7 @@ impl Model {
                 ExpectedResponse::InvalidDestination,
             );
         }
+
         if let Some(durable_sub) = self.find_durable_sub(&name) {
             let is_same = durable_sub.topic == *destination && durable_sub.no_local == *no_local;
             if durable_sub.consumer.is_some() || (!is_same && self.has_unsettled(durable_sub)) {
@@ -182,6 +184,7 @@ impl Model {
                 self.durable_sub_coverage[1] += 1;
             }
         }
+
         if self.find_durable_sub(&name).is_none() {
             self.create_durable_sub(name.clone(), destination.clone(), *no_local, false);
         }
@@ -218,6 +221,7 @@ impl Model {
                 self.durable_subs
             );
         }
+
         for actual in actual {
             let name = SubscriptionName {
                 client_id: Arc::clone(&actual.client_id),

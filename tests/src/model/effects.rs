@@ -35,17 +35,20 @@ impl Model {
                 self.resumes_appends
             );
         }
+
         for corriere_broker::machine::Batch { id, operations, .. } in &effects.store {
             self.batches.push(Batch {
                 id: *id,
                 operations: operations.clone(),
             });
         }
+
         self.record_loads(effects)?;
         // Match dead letters first: their stored size determines how much memory is free for
         // blocked sends.
         self.complete_ready_transactions();
         self.retry_deferred_dead_letters(effects);
+
         // The appends of transactions that the broker went on to reject in this step.
         let mut rejected = Vec::new();
         if self.supports_paging {
@@ -64,6 +67,7 @@ impl Model {
                 }
             }
         }
+
         for corriere_broker::machine::Batch { id, operations, .. } in &effects.store {
             self.record_batch(*id, operations, &rejected)?;
         }
@@ -78,6 +82,7 @@ impl Model {
             self.requests.check_response(*request_id, outcome)?;
             self.complete_browser_drain(*request_id);
         }
+
         self.check_admin_responses(effects)?;
         self.forget_closed_subscriptions();
         self.requests
@@ -121,6 +126,7 @@ impl Model {
                     .push(index);
             }
         }
+
         for (dlq, mut unseen) in by_dlq {
             unseen.sort_by_key(|index| self.entries[*index].position);
             let positions: Vec<_> = unseen
@@ -232,6 +238,7 @@ impl Model {
                 _ => {}
             }
         }
+
         // An acknowledgement must not be confirmed before its writes complete.
         if settles && let Some(request_id) = self.current_ack {
             self.requests.wait_for(request_id, id);
@@ -464,6 +471,7 @@ pub(super) fn check_dead_letter(copy: &Message, dead_letter: &DeadLetter) -> Che
     if id_of(copy) != id || copy.body() != original.body() {
         violation!("dead letter of {id} has a different id or body: {copy:?}");
     }
+
     let (actual, expected) = (copy.headers(), original.headers());
     if actual.priority != expected.priority
         || actual.delivery_mode != expected.delivery_mode
@@ -472,6 +480,7 @@ pub(super) fn check_dead_letter(copy: &Message, dead_letter: &DeadLetter) -> Che
     {
         violation!("dead letter of {id} has different headers: {actual:?}");
     }
+
     if actual.expiration.is_some() {
         violation!("dead letter of {id} has an expiration");
     }
@@ -509,6 +518,7 @@ pub(super) fn check_dead_letter(copy: &Message, dead_letter: &DeadLetter) -> Che
             dead_letter.cause
         );
     }
+
     expect_property(copy, "dlqListener", listener)?;
     let added = ["dlq", "originalExpiration", "JMSXDeliveryCount"];
     for (name, value) in original.properties().iter() {

@@ -41,6 +41,7 @@ impl Model {
             EnqueueReason::Sent => stats.enqueued += 1,
             EnqueueReason::MovedIn | EnqueueReason::Copied => stats.moved_in += 1,
         }
+
         let position = self.next_position(&message);
         self.entries.push(Entry {
             queue_key,
@@ -111,6 +112,7 @@ impl Model {
                 None,
             );
         }
+
         let Some(sender) = sender else { return };
         if !destination.is_topic() {
             for (index, member) in destination.members().enumerate() {
@@ -128,6 +130,7 @@ impl Model {
             }
             return;
         }
+
         for queue_key in self.non_durable_targets(destination, sender) {
             self.enqueue(
                 queue_key,
@@ -182,17 +185,20 @@ impl Model {
         if requeue.is_counted {
             entry.failed_deliveries += 1;
         }
+
         let failed = entry.failed_deliveries;
         if requeue.is_counted && requeue.policy.is_exhausted(failed) {
             self.dead_letter(index, requeue.dlq_cause, failed);
             return;
         }
+
         let entry = &mut self.entries[index];
         entry.not_before = requeue.not_before;
         entry.reserved_for = requeue.reserved_for;
         if self.expire_if_due(index) {
             return;
         }
+
         // The private queue of a closed topic subscription no longer exists.
         if let QueueKey::Private {
             topic,
@@ -220,6 +226,7 @@ impl Model {
             self.expire_if_due(index);
             return;
         }
+
         let mut entry = self.entries.remove(index);
         entry.holder = None;
         entry.pending_dead_letter = Some((cause.clone(), deliveries));
@@ -241,6 +248,7 @@ impl Model {
         if !goes_to_dlq {
             return;
         }
+
         let dead_letter = DeadLetter {
             original: Arc::clone(&entry.message),
             source,
@@ -324,6 +332,7 @@ fn build_dead_letter(dead_letter: &DeadLetter, from: &QueueKey, queue: &Destinat
     for name in ["dlqSubscription", "dlqClientId"] {
         copy.properties_mut_unchecked().remove(name);
     }
+
     if let QueueKey::Durable { name, .. } = from {
         properties.push(("dlqSubscription", Value::String(Arc::clone(&name.name))));
         properties.push(("dlqClientId", Value::String(Arc::clone(&name.client_id))));

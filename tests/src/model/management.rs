@@ -66,11 +66,13 @@ impl Model {
         else {
             unreachable!("the histories contain only operations on the messages of a queue");
         };
+
         let matched = request.messages.len() as u64;
         let mut counts = OperationCounts::default();
         counts.matched = matched;
         self.admin_requests.push((request_id, counts));
         self.requests.expect_eventually(NO_CONNECTION, request_id);
+
         // Removals must be written before the request completes.
         self.current_ack = Some(request_id);
         let mut seen = Vec::new();
@@ -145,6 +147,7 @@ impl Model {
             AdminAction::Move(to) => (2, Some(to.clone())),
             AdminAction::Copy(to) => (3, Some(to.clone())),
         };
+
         // A dead letter from a topic returns only to the durable subscription that has failed on
         // it.
         let is_for_subscription =
@@ -164,6 +167,7 @@ impl Model {
             self.admin_coverage[5] += 1;
             return self.update_admin_result(request_id, |counts| counts.without_destination += 1);
         };
+
         let mut transferred = message.clone();
         transferred.headers_mut().destination = Some(to);
         if matches!(action, AdminAction::Retry) {
@@ -171,6 +175,7 @@ impl Model {
                 transferred.properties_mut_unchecked().remove(name);
             }
         }
+
         self.admin_coverage[counter] += 1;
         if !matches!(action, AdminAction::Copy(_)) {
             let source_entry = self.entries.remove(index);
@@ -183,6 +188,7 @@ impl Model {
                 subscription,
             );
         }
+
         let is_rejected = self.store_is_full
             && is_stored(
                 &transferred,
@@ -191,6 +197,7 @@ impl Model {
         if is_rejected || (!self.supports_paging && !self.fits(message.size())) {
             return self.record_rejected_full(request_id);
         }
+
         if self.supports_paging {
             self.pending_copies.push(PendingCopy {
                 request_id,
@@ -339,6 +346,7 @@ impl Model {
         {
             return;
         }
+
         self.stats_mut(&source).moved_out -= 1;
         self.restored.extend(source_entry.stored);
         let exists = |key| {

@@ -55,6 +55,7 @@ impl Model {
             .iter()
             .filter(|enqueue| pending_filter(&enqueue.queue));
         let enqueue = enqueue.map(|enqueue| (enqueue.instance, &enqueue.message));
+
         // A source entry may have to be restored, so its body stays in memory unless it can be
         // paged in.
         let sources = self
@@ -99,6 +100,7 @@ impl Model {
                     .flat_map(Destination::members),
             );
         }
+
         // Each further destination has its own headers.
         live.values()
             .map(|(size, destinations)| (size + 256 * (destinations.len() - 1)) as u64)
@@ -141,6 +143,7 @@ impl Model {
         if self.handle_duplicate(&pending) {
             return;
         }
+
         self.blocked_sends.push(pending);
         let last = self.blocked_sends.len() - 1;
         self.blocked_sends[last].is_blocked_on_store = self.must_wait_for_store(last);
@@ -150,6 +153,7 @@ impl Model {
             self.requests.expect_pending(connection, request_id);
             return;
         }
+
         let is_next = self.next_admitted() == Some(self.blocked_sends.len() - 1);
         let fits = self.fits(send.message.size());
         self.oversized_overtakes += u64::from(is_next && fits && self.blocked_sends.len() > 1);
@@ -305,6 +309,7 @@ impl Model {
         let Some(next) = self.next_admitted() else {
             return false;
         };
+
         let next = self.blocked_sends.remove(next);
         self.admit(next);
         // A commit or prepare that waited only for this send takes effect before the next
@@ -360,6 +365,7 @@ impl Model {
             self.blocked_sends[index].is_blocked_on_store &=
                 !self.supports_paging || self.must_wait_for_store(index);
         }
+
         while let Some(index) = self
             .blocked_sends
             .iter()
@@ -422,6 +428,7 @@ impl Model {
                 );
             }
         }
+
         let first = self.instances + 1;
         for request_id in accepted {
             let Some(index) = self
@@ -547,6 +554,7 @@ impl Model {
             // The model cannot predict the exact size of a non-persistent dead letter.
             return Ok(());
         }
+
         if !self.supports_paging {
             if used != self.memory_used() {
                 violation!(
@@ -556,6 +564,7 @@ impl Model {
             }
             return Ok(());
         }
+
         let pinned = self.memory_pinned();
         if used > pinned.max(self.config.memory_limit / 2) {
             violation!("{used} bytes are in use, but only {pinned} are pinned");

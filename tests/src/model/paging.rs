@@ -28,6 +28,7 @@ impl Model {
             }
             self.loading.push(*stored);
         }
+
         // The limit allows one queue's read-ahead, one load per consumer and 16 per browser.
         if self.loading.len() > 300 + 16 * self.browsers.len() {
             violation!("too many concurrent loads: {}", self.loading.len());

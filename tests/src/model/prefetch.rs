@@ -71,6 +71,7 @@ impl Model {
         else {
             return false;
         };
+
         let adopted = self
             .prefetch_for(subscription.queue_key.destination())
             .map(|prefetch| prefetch.max(1));
@@ -87,6 +88,7 @@ impl Model {
         if prefetch == adopted {
             return false;
         }
+
         let extension = extension.map(|extension| {
             if extension == 0 {
                 0
@@ -100,6 +102,7 @@ impl Model {
                 extension,
             };
         }
+
         self.expected_events.push((
             key.0,
             Event::PrefetchChanged {
@@ -148,6 +151,7 @@ impl Model {
             }
             reported.push(key);
         }
+
         for subscription in self
             .subscriptions
             .iter()
@@ -162,6 +166,7 @@ impl Model {
                 violation!("{subscription:?} is stalled but was not reported as slow");
             }
         }
+
         for key in reported {
             self.window_coverage[3] += 1;
             if let Some(subscription) = self.subscription_mut(&key) {

@@ -207,6 +207,7 @@ impl PendingRequests {
         else {
             violation!("duplicate or unsolicited response to {request_id:?}: {outcome:?}");
         };
+
         let request = self.0.remove(index);
         match request.state {
             State::Due(response) if !response.matches(outcome) => {

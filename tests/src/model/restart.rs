@@ -32,6 +32,7 @@ impl Model {
         for batch in batches.iter().take(surviving_batches) {
             self.store.apply(&batch.operations);
         }
+
         let recovered = self.store.recover(attempts, marked, now);
         self.now = now;
         self.connections
@@ -65,6 +66,7 @@ impl Model {
             let id = |sequence| corriere_core::MessageId::new(producer.clone(), sequence);
             self.stored_ids.extend(stored.runs().flatten().map(id));
         }
+
         for (_, counts) in &mut self.stats {
             *counts = corriere_broker::DestinationStats::default();
         }
@@ -75,6 +77,7 @@ impl Model {
                 self.recover_entry(queue_key, message);
             }
         }
+
         for subscription in &recovered.subscriptions {
             let (name, topic) = (
                 subscription.subscription.clone(),
@@ -88,6 +91,7 @@ impl Model {
                 self.recover_entry(queue_key, message);
             }
         }
+
         for prepared in &recovered.prepared {
             self.recover_prepared(prepared);
         }
@@ -146,6 +150,7 @@ impl Model {
                 });
             }
         }
+
         let mut sends = Vec::new();
         for (recipient, send) in &prepared.sends {
             let is_durable_targets_only = matches!(recipient, Recipient::Subscription(_));
@@ -170,6 +175,7 @@ impl Model {
                 is_written: true,
             });
         }
+
         let order = self.next_instance();
         self.transactions.push(Transaction {
             key,
@@ -215,6 +221,7 @@ impl Model {
                 violation!("{attempt:?} overcounts the deliveries of {entry:?}");
             }
         }
+
         for entry in self.entries.iter().filter(|entry| entry.is_stored()) {
             let Some(holder) = &entry.holder else {
                 continue;

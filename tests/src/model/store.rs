@@ -164,6 +164,7 @@ impl StoreModel {
                 _ => time.min(now.saturating_add(time.since(row.since))),
             });
         }
+
         let producers = self
             .producers
             .iter()
@@ -194,6 +195,7 @@ impl StoreModel {
                 pages: Vec::new(),
             });
         }
+
         for (subscription, topic, no_local, _) in self.subscriptions.clone() {
             let recipient = Recipient::Subscription(subscription.clone());
             let (totals, messages) = (self.totals(&recipient), self.messages_at(&recipient));
@@ -212,6 +214,7 @@ impl StoreModel {
             };
             recovered.subscriptions.push(found);
         }
+
         let queues = recovered
             .queues
             .iter_mut()
@@ -226,6 +229,7 @@ impl StoreModel {
                 message.sequence = *last;
             }
         }
+
         for xid in prepared {
             let name = StoreTransaction::Xa(xid.clone());
             let mut transaction = PreparedTransaction {
@@ -249,6 +253,7 @@ impl StoreModel {
             recovered.prepared.push(transaction);
             self.prepared.push(xid);
         }
+
         recovered.last_id = self
             .messages
             .iter()
@@ -415,6 +420,7 @@ impl StoreModel {
             }
             self.rows.push((stored, row));
         }
+
         match operation {
             StoreOperation::CreateSubscription {
                 subscription,
@@ -494,6 +500,7 @@ impl Model {
         if !self.batches.is_empty() {
             return Ok(());
         }
+
         for (recipient, expected) in &self.store.totals {
             let found = totals(recipient).unwrap_or_default();
             if found != *expected {
@@ -502,6 +509,7 @@ impl Model {
                 );
             }
         }
+
         // An elapsed delay has no effect, so it need not be stored.
         let pending =
             |not_before: Option<Timestamp>| not_before.filter(|not_before| *not_before > self.now);
@@ -539,6 +547,7 @@ impl Model {
         if let Some(row) = expected.iter().find(|row| !stored.contains(row)) {
             violation!("a crash would lose or change {row:?}; the store has {stored:?}");
         }
+
         if let Some(row) = stored.iter().find(|row| !expected.contains(row)) {
             violation!("a crash would resurrect {row:?}");
         }

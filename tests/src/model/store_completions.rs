@@ -23,6 +23,7 @@ impl Model {
         if is_durable {
             self.store.apply(&batch.operations);
         }
+
         // Positions are assigned in journal order.
         for operation in &batch.operations {
             let (transaction, is_completion) = match operation {
@@ -88,6 +89,7 @@ impl Model {
         }) else {
             return;
         };
+
         let PendingEnqueue {
             message,
             instance,
@@ -120,6 +122,7 @@ impl Model {
                 }
             }
         }
+
         match &origin {
             Origin::Sent(first) if is_durable => {
                 self.record_sequence(&message);

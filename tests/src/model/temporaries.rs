@@ -51,6 +51,7 @@ impl Model {
         if self.temporary(destination).is_some() {
             return ExpectedResponse::AnyError;
         }
+
         self.temporaries.push(Temporary {
             destination: destination.clone(),
             owner,

@@ -159,6 +159,7 @@ impl Model {
                 .requests
                 .expect_now(connection, request_id, ExpectedResponse::AnyError);
         }
+
         transaction.completion = Some((request_id, phase));
         let is_rollback_only = transaction.is_rollback_only;
         // `complete_ready_transactions` sets the response once the machine's store batches are
@@ -215,6 +216,7 @@ impl Model {
         let Some(transaction) = self.transaction_mut(key) else {
             return;
         };
+
         if let Some((request_id, CommitPhase::Prepare)) = transaction.completion {
             let must_commit = has_acks || !transaction.sends.is_empty();
             transaction.completion = None;
@@ -229,6 +231,7 @@ impl Model {
                 .expect_if_connected(request_id, &ExpectedResponse::Prepared(must_commit));
             return;
         }
+
         self.record_sequences(key);
         let Some(transaction) = self.remove_transaction(key) else {
             return;
@@ -237,6 +240,7 @@ impl Model {
             self.requests
                 .expect_if_connected(request_id, &ExpectedResponse::Done);
         }
+
         for send in transaction.sends {
             if self.targets_missing_temporary(&send.message) {
                 self.temporary_coverage[1] += 1;
@@ -269,6 +273,7 @@ impl Model {
                 }
             }
         }
+
         while let Some(index) = self
             .entries
             .iter()
@@ -352,6 +357,7 @@ impl Model {
             self.requests
                 .expect_if_connected(request_id, &ExpectedResponse::RolledBack);
         }
+
         self.fail_blocked_sends(key);
         while let Some(index) = self
             .entries

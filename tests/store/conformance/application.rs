@@ -332,6 +332,7 @@ pub(crate) fn sends_time_out_during_an_outage_unless_the_store_is_journaled(serv
     server.stop();
     let standby = std::thread::spawn(move || start(&standby_name, &standby_url, "standby = true"));
     RUNTIME.block_on(send(&buffered)).unwrap().unwrap();
+
     // A send that reaches the store before it detects the outage is in doubt, and is stored
     // afterwards.
     let mut confirmed = 1;
@@ -348,6 +349,7 @@ pub(crate) fn sends_time_out_during_an_outage_unless_the_store_is_journaled(serv
         !standby.is_finished(),
         "a standby should wait for the database"
     );
+
     server.start();
     RUNTIME.block_on(standby.join().unwrap().unwrap().stop());
     wait_until(|| RUNTIME.block_on(send(&direct)).unwrap().is_ok());

@@ -31,6 +31,7 @@ impl Cluster {
                 });
             }
         }
+
         let start = |member: &Member| {
             let mut journal = JournalOptions::new(directory.join(&member.name));
             journal.max_file_length = 256 << 10;

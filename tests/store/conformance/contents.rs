@@ -62,6 +62,7 @@ fn varied() -> [Arc<Message>; 6] {
             .properties_mut_unchecked()
             .set_unchecked(format!("p{index}"), value);
     }
+
     plain.headers_mut().correlation_id = Some("correlation".into());
     plain.headers_mut().message_type = Some("type".into());
     plain.headers_mut().reply_to = Some(audit());

@@ -70,6 +70,7 @@ fn filled(is_closed: bool) -> SimFileSystem {
     for batch in round(ROUNDS[0]) {
         write(&store, batch);
     }
+
     write(&store, vec![publish(70)]);
     for id in 80..85 {
         write(
@@ -80,6 +81,7 @@ fn filled(is_closed: bool) -> SimFileSystem {
             ],
         );
     }
+
     for _ in 0..3 {
         maintain();
         store.checkpoint().unwrap();
@@ -90,6 +92,7 @@ fn filled(is_closed: bool) -> SimFileSystem {
             .iter()
             .any(|path| path.ends_with("0000000000000000.journal"))
     );
+
     for batch in round(ROUNDS[1]) {
         write(&store, batch);
     }
@@ -154,6 +157,7 @@ impl Contents {
                 contents.trusted.insert(format!("{definition:?}"));
             }
         }
+
         let mut listed = Vec::new();
         for recipient in recipients {
             let (sender, result) = mpsc::channel();
@@ -173,12 +177,14 @@ impl Contents {
                 Err(_) => contents.errors += 1,
             }
         }
+
         for branch in recovered.prepared {
             contents
                 .prepared
                 .push((format!("{:?}", branch.xid), branch.acknowledged));
             listed.extend(branch.sends);
         }
+
         let (sender, result) = mpsc::channel();
         let ids = listed.iter().map(|(_, message)| message.stored).collect();
         store.load(ids, Box::new(move |loaded| _ = sender.send(loaded)));
@@ -194,6 +200,7 @@ impl Contents {
             contents.states.insert(id, listed.state);
             contents.order.push(id);
         }
+
         contents.facts = recovered.facts;
         contents.producers = recovered
             .producers
@@ -246,11 +253,13 @@ impl Contents {
             (&found.prepared, &found.producers),
             (&self.prepared, &self.producers)
         );
+
         let changed = found
             .states
             .iter()
             .filter(|(id, state)| self.states[*id] != **state)
             .count();
+
         // These slots are written without an fsync, so a damaged one counts as torn.
         assert!(
             changed <= usize::from(damage.file.ends_with("attempts")),
@@ -278,6 +287,7 @@ impl Damage {
             4..9 => files.retain(|file| file.to_string_lossy().ends_with("000.journal")),
             _ => {}
         }
+
         let file = random.pick(&files).clone();
         let contents = disk.contents(&file);
         let (blocks, _) = contents.as_chunks::<32>();
@@ -332,6 +342,7 @@ fn flips_in(disk: &SimFileSystem, text: &str) -> Vec<Damage> {
             });
         }
     }
+
     assert!(
         !flips.is_empty(),
         "the checkpoint does not contain {text:?}"
@@ -379,6 +390,7 @@ fn check_repaired(expected: &Contents, found: &Contents, report: &RepairReport, 
         "{:?}",
         found.trusted
     );
+
     let is_noted = |text: &str| {
         report
             .notes
@@ -388,6 +400,7 @@ fn check_repaired(expected: &Contents, found: &Contents, report: &RepairReport, 
     if report.lost.is_empty() && !is_noted("index page") {
         return expected.assert_matches(found, damage);
     }
+
     let missing = expected.missing_from(found);
     if damage.file == Path::new(CHECKPOINT) {
         assert!(
@@ -397,12 +410,14 @@ fn check_repaired(expected: &Contents, found: &Contents, report: &RepairReport, 
         assert!(damage.bytes > 1 || found.subscriptions.is_superset(&expected.subscriptions));
         return;
     }
+
     // One record has up to three recipients.
     assert!(missing.iter().all(|id| id - missing[0] < 3), "{missing:?}");
     assert!(
         missing.is_empty() || !report.lost.is_empty(),
         "the loss of {missing:?} was not reported"
     );
+
     let mut prepared = expected.prepared.clone();
     for (_, acknowledged) in &mut prepared {
         acknowledged.retain(|id| !missing.contains(&id.0));
@@ -411,11 +426,13 @@ fn check_repaired(expected: &Contents, found: &Contents, report: &RepairReport, 
         (&found.subscriptions, &found.prepared),
         (&expected.subscriptions, &prepared)
     );
+
     let facts = expected
         .facts
         .iter()
         .filter(|it| it.message.is_none_or(|id| !missing.contains(&id.0)));
     assert_eq!(found.facts, Vec::from_iter(facts.cloned()));
+
     if !is_noted("index page") {
         let (kept, extra): (Vec<u64>, Vec<u64>) = found
             .order
@@ -455,6 +472,7 @@ fn check_running(store: &JournalStore, disk: &SimFileSystem, expected: &Contents
         found.errors == 0 || scrubbed.is_some(),
         "the scrubber missed the damage"
     );
+
     match back_up(store) {
         Ok(backup) => {
             let target = SimFileSystem::new();
@@ -469,6 +487,7 @@ fn check_running(store: &JournalStore, disk: &SimFileSystem, expected: &Contents
             "the scrubber missed the damage: {error}"
         ),
     }
+
     write(
         store,
         vec![

@@ -69,6 +69,7 @@ pub(crate) fn matches_the_journal(backend: &Backend) {
             expected.load(history.visible.clone())
         );
     }
+
     if backend.url.is_some() {
         store.write((0..TRANSACTIONS).map(|number| StoreOperation::Rollback(transaction(number))));
         store.write(history.visible.into_iter().map(ack));

@@ -136,6 +136,7 @@ fn startup_reads_only_the_messages_of_pages_that_have_delivery_state() {
         state,
     }]);
     store.close();
+
     // Startup would list these rows, or leave them out of the summaries, if it read them.
     backend.query("UPDATE corriere_messages SET failures = 9 WHERE seq NOT BETWEEN 1025 AND 2048");
     let queue = backend.open().opened.recovered.queues.remove(0);

@@ -93,6 +93,7 @@ fn unpack(kind: &str, generation: u32, root: &Path) {
         "{} is missing; run this test with CONFIG_DOCS=overwrite",
         source.display()
     );
+
     GzDecoder::new(File::open(source).unwrap())
         .read_to_end(&mut bytes)
         .unwrap();
@@ -141,6 +142,7 @@ fn write_journal(directory: &Path) {
         journal.step();
     };
     round(ROUNDS[0]).into_iter().for_each(&write);
+
     // These messages leave the first segment sparse, so that compaction relocates its records.
     let filler = Destination::queue("filler").unwrap();
     for id in 70..75 {
@@ -153,6 +155,7 @@ fn write_journal(directory: &Path) {
             transaction: None,
         }]);
     }
+
     write(vec![StoreOperation::RemoveQueue(filler)]);
     maintain();
     journal.checkpoint().unwrap();

@@ -254,11 +254,13 @@ impl SteppedStore for BuggyStore {
                 completion.complete(Ok(()));
             }
         }
+
         let mut state = self.state();
         let is_synced = state.try_operation();
         if is_synced {
             state.synced = state.written.len();
         }
+
         drop(state);
         for completion in awaiting_sync {
             completion.complete(if is_synced {
@@ -306,6 +308,7 @@ impl Disk for BuggyStore {
         if self.bug == StoreBug::LosesLastBatch {
             count = count.saturating_sub(1);
         }
+
         let mut base = state.base.clone();
         for (number, batch) in state.written.iter().take(count).enumerate() {
             let torn = self.bug == StoreBug::TearsBatches
@@ -325,6 +328,7 @@ impl Disk for BuggyStore {
                 &persisted
             });
         }
+
         match self.bug {
             StoreBug::Duplicates => base.duplicate_last(),
             StoreBug::Reorders => base.reverse_queues(),
@@ -332,11 +336,13 @@ impl Disk for BuggyStore {
             StoreBug::ForgetsPrepared => base.forget_prepared(),
             _ => {}
         }
+
         base.restart();
         for attempt in state.attempts.values() {
             let extra = u32::from(self.bug == StoreBug::OvercountsDeliveries);
             base.apply_attempt(attempt.stored, attempt.delivery + extra);
         }
+
         state
             .marks
             .values()

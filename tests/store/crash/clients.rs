@@ -262,6 +262,7 @@ impl Harness {
                 "dispatch to an unknown consumer: {dispatch:?}"
             )));
         };
+
         if dispatch.epoch == consumer.epoch {
             let from = consumer.from.clone();
             if !selection::matches(consumer.selector.as_ref(), &dispatch.message) {
@@ -288,6 +289,7 @@ impl Harness {
         else {
             return Ok(());
         };
+
         let consumers = self.clients.consumers.iter();
         for other in
             consumers.filter(|it| it.from == *from && it.subscription != dispatch.subscription)
@@ -321,6 +323,7 @@ impl Harness {
         if transaction.is_some() || mode == TransactionMode::NonTransacted {
             return Ok(transaction);
         }
+
         let number = self.next_id();
         let transaction = match mode {
             TransactionMode::Xa => TransactionId::Xa(Xid {
@@ -382,6 +385,7 @@ impl Harness {
             &mut message,
             &mut Random::with_stream(spec.size.into(), id.sequence),
         );
+
         // Forwarding rules must give the same guarantees as the composite that they stand for.
         let is_forwarded = to.is_composite() && id.sequence % 2 == 1;
         let address = if is_forwarded {
@@ -402,6 +406,7 @@ impl Harness {
         } else {
             DeliveryMode::NonPersistent
         };
+
         // The broker names the original destination in every forwarded copy, and in no other
         // message.
         let mut expected = message.clone();
@@ -411,6 +416,7 @@ impl Harness {
                 .properties_mut_unchecked()
                 .set_unchecked(FORWARDED_FROM, source);
         }
+
         if !spec.persistent {
             self.clients.non_persistent_bytes +=
                 expected.size() as u64 + HEADER_BYTES * to.members().count() as u64;
@@ -429,6 +435,7 @@ impl Harness {
                 self.clients.client_id(connection),
             );
         }
+
         let send = SendMessage {
             producer,
             message,
@@ -505,6 +512,7 @@ impl Harness {
         if self.clients.consumers[consumer].unacked.is_empty() {
             return Ok(());
         }
+
         let transaction = self.transaction(session)?;
         let state = &mut self.clients.consumers[consumer];
         let count = count.min(state.unacked.len());
@@ -513,6 +521,7 @@ impl Harness {
         if transaction.is_some() {
             state.acknowledged.extend(settled.iter().cloned());
         }
+
         let ack = Ack {
             subscription: state.subscription,
             first: settled[0].number,
@@ -556,6 +565,7 @@ impl Harness {
             .with_kind(kind)
             .with_listener(Some("on_order".into()));
         let state = &mut self.clients.consumers[consumer];
+
         // The broker also requeues the prefetched messages.
         state.buffer.clear();
         state.epoch += 1;

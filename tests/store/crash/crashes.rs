@@ -213,6 +213,7 @@ fn large_transactions() -> Vec<Action> {
         }
         actions.extend([end, Action::Write]);
     }
+
     actions.extend([
         Action::ResolvePrepared {
             prepared: Pick(0),
@@ -244,6 +245,7 @@ fn transactions_larger_than_memory_are_atomic_across_a_crash_at_any_point() {
     };
     let (coverage, operations) = run_with(&[]);
     assert_eq!(coverage.paged_transactions, 2);
+
     for operation in 1..=operations {
         for crash_mode in [CrashMode::Process, CrashMode::PowerCut { seed: operation }] {
             run_with(&[Crash {

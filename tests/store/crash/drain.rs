@@ -31,6 +31,7 @@ pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
         harness.resolve_branch(*branch, connection, number % 3 != 1)?;
         harness.write()?;
     }
+
     // Advance past all redelivery delays and expirations.
     harness.advance(10_000)?;
     // Let two consumers per queue compete for the recovered message groups.
@@ -38,6 +39,7 @@ pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
     for target in [Target::A, Target::A, Target::B, Target::B] {
         harness.subscribe(0, &destination(target), None, 2, &unlimited)?;
     }
+
     run_until_idle(harness)?;
     harness.close(connection, false)?;
     run_until_idle(harness)?;
@@ -56,6 +58,7 @@ pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
             "{name} still holds {remaining:?} after the drain"
         )));
     }
+
     for (id, record, location) in harness
         .oracle
         .known_locations()
@@ -94,6 +97,7 @@ pub(crate) fn check_sends_resume(harness: &mut Harness) -> CheckResult {
         &spec,
     )?;
     run_until_idle(harness)?;
+
     // This broker has no temporary storage and is too small for a reserve. It cannot free the
     // memory of messages that are not in the store, and flow control then rightly waits for whoever
     // holds them.
@@ -102,6 +106,7 @@ pub(crate) fn check_sends_resume(harness: &mut Harness) -> CheckResult {
     {
         run_until_idle(harness)?;
     }
+
     // That leaves the non-persistent messages in queues and durable subscriptions. If they can fill
     // the memory, the send may time out, but not for lack of disk space.
     let may_be_full = harness.clients.non_persistent_bytes + PROBE_BYTES > config().memory_limit;
@@ -109,6 +114,7 @@ pub(crate) fn check_sends_resume(harness: &mut Harness) -> CheckResult {
         harness.advance(1_000)?;
         run_until_idle(harness)?;
     }
+
     match harness.oracle.outcome(RequestId(request_id)) {
         Some(Ok(_)) => Ok(()),
         Some(Err(ProviderError::MemoryFull { .. })) if may_be_full => Ok(()),
@@ -155,6 +161,7 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
     for queue in queues.collect::<Vec<_>>() {
         harness.subscribe(0, &queue, None, 7, &unlimited)?;
     }
+
     let subscriptions = harness.oracle.subscriptions();
     let other = harness.connect()?;
     harness.open_session(other, TransactionMode::NonTransacted)?;
@@ -164,6 +171,7 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
             .expect("both client ids are connected");
         harness.consume_from(session, name.clone(), None, 7, &unlimited)?;
     }
+
     let mut copies: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     let mut consumed: BTreeMap<(MessageId, bool), u64> = BTreeMap::new();
     let mut order = BTreeMap::new();
@@ -195,6 +203,7 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
             break;
         }
     }
+
     for (name, expected) in &subscriptions {
         let received = copies.remove(name).unwrap_or_default();
         if received != *expected {
@@ -203,6 +212,7 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
             )));
         }
     }
+
     harness.coverage.drained += consumed.len() as u64;
     harness.coverage.dead_letters += consumed.keys().filter(|(_, is_dead)| *is_dead).count() as u64;
     for (id, location) in &expected {
@@ -216,6 +226,7 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
             }
         }
     }
+
     let is_topic_message = |id: &MessageId| {
         harness
             .oracle

@@ -100,6 +100,7 @@ fn fail_each(operation: Operation) {
             }
         }
     }
+
     println!("{injected} faults injected, {coverage:?}");
     assert!(
         injected > 0,

@@ -317,6 +317,7 @@ impl Harness {
                 "{batch:?} completed twice: {before:?}, then {outcome:?}"
             )));
         }
+
         // Clients never see errors caused by the crash itself.
         if outcome.is_err() && self.has_crashed() {
             return Ok(());
@@ -357,6 +358,7 @@ impl Harness {
                     .expect("the store has an attempt log")(slot, attempt);
             }
         }
+
         for (slot, mark) in effects.marks {
             if !self.has_crashed() {
                 self.marked.extend(mark.ids());
@@ -366,6 +368,7 @@ impl Harness {
                     .expect("the store has a dispatch log")(&[(slot, mark)]);
             }
         }
+
         self.resumes_appends |= effects.resume_appends;
         for Batch { id, operations, .. } in effects.store {
             if self.has_crashed() {
@@ -387,6 +390,7 @@ impl Harness {
                 Completion::new(move |outcome| push(&inbox, StoreOutput::Stored(id, outcome))),
             );
         }
+
         if !effects.load.is_empty() && !self.has_crashed() {
             self.loading += effects.load.len();
             let inbox = Arc::clone(&self.inbox);
@@ -395,6 +399,7 @@ impl Harness {
                 Box::new(move |results| push(&inbox, StoreOutput::Loaded(results))),
             );
         }
+
         for (page, range) in effects.scan {
             if !self.has_crashed() {
                 self.loading += 1;
@@ -408,18 +413,21 @@ impl Harness {
                 self.shared.scan(range, Box::new(completion));
             }
         }
+
         if let Some((queue, error @ StoreError::Corrupt { .. })) = effects.quarantined_pages.first()
         {
             return Err(Violation(format!(
                 "a page of {queue} does not match the store: {error}"
             )));
         }
+
         for (connection, batch) in effects.deliveries {
             for dispatch in batch {
                 self.log.push(describe::delivery(connection, &dispatch));
                 self.deliver(connection, &dispatch)?;
             }
         }
+
         for (request_id, outcome) in effects.confirmations {
             if let Err(error) = &outcome {
                 self.log.push(format!("    t{}: {error}", request_id.0));

@@ -164,6 +164,7 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
         size,
         ttl_ms,
     };
+
     // Start with a dead letter, a durable subscription recreated with `no_local`, and a delivered
     // message that stays unacknowledged.
     let (session, name, prefetch, maximum_redeliveries) = (Pick(0), 1, 5, 6);
@@ -199,6 +200,7 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
             actions.push(subscribe(&mut random, Pick(session), target, true));
         }
     }
+
     for (session, name) in [(1, 1), (2, 2)] {
         if !random.one_in(3) {
             let session = Pick(session);
@@ -213,12 +215,14 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
             });
         }
     }
+
     // Leave one XA branch prepared.
     actions.extend([
         send(Pick(1), Target::All),
         Action::Prepare { session: Pick(1) },
         Action::Write,
     ]);
+
     // Vary the write frequency and the ratio of sends between histories.
     let write_interval = random.between(2, 9);
     let send_weight = random.between(14, 34);

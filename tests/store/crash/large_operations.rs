@@ -356,6 +356,7 @@ impl History {
                 self.run_until_idle();
             }
         }
+
         if !self.received.is_empty() {
             self.request(self.acknowledge_all(AckKind::Standard, Some(transaction.clone())));
         }
@@ -441,6 +442,7 @@ impl History {
                 self.request(Command::CloseSession { session: SESSION });
             }
         }
+
         self.interleave(faults);
         if operation == Operation::Recover && faults == Faults::default() {
             let count = self.received.len();
@@ -486,6 +488,7 @@ impl History {
             );
             return;
         }
+
         let decision = || {
             if commits {
                 Command::Commit {
@@ -502,6 +505,7 @@ impl History {
         if commits {
             self.ledger.begin(&change);
         }
+
         let request = self.request(decision());
         self.interleave(faults);
         if self.broker.has_prepared_branch() {
@@ -544,6 +548,7 @@ impl History {
             }
             self.observe();
         }
+
         self.run_until_idle();
         while !self.unacknowledged.is_empty() {
             self.bystander_acknowledge();
@@ -669,6 +674,7 @@ fn large_operations_keep_their_guarantees_when_interrupted_between_steps() {
         Operation::Recover,
         Operation::CloseSession,
     ];
+
     // Each pair of histories covers both destinations and all operations.
     for _ in 0..cases.div_ceil(50) {
         random.shuffle(&mut operations);
@@ -677,6 +683,7 @@ fn large_operations_keep_their_guarantees_when_interrupted_between_steps() {
             History::run(random.fork(), destination.clone(), None, operations);
         }
     }
+
     if cases >= 100 {
         random.shuffle(&mut destinations);
         let [destination, _] = destinations;

@@ -277,6 +277,7 @@ impl History {
             self.model.deliver(number, reader, self.broker.now);
             self.held.push((reader, dispatch.number, number));
         }
+
         for (id, result) in take(&mut self.broker.confirmations) {
             match (
                 self.requests
@@ -364,6 +365,7 @@ impl History {
             self.bind(Reader::Mailbox.source(), false);
             return self.bind(Reader::Subscriber.source(), false);
         }
+
         let subscribe = Subscribe {
             subscription: SUBSCRIPTION,
             session: SESSION,
@@ -532,6 +534,7 @@ impl History {
         {
             messages.append(&mut decided);
         }
+
         let (message, transaction) = (
             Arc::new(self.message(number, &sent, self.max_body_bytes)),
             transaction.map(TransactionId::Local),
@@ -585,6 +588,7 @@ impl History {
                 },
             );
         };
+
         let transaction = TransactionId::Local(id);
         if self.random.one_in(4) {
             self.submit(
@@ -660,17 +664,20 @@ impl History {
                 self.toggle_transaction(sender);
             }
         }
+
         self.drain();
         // These sends have no consumer and so no overdraft. They block if a share has leaked.
         self.shorten_store();
         for sender in 0..SENDERS.len() {
             self.send(sender, (EXPIRING, &[Reader::DeadLetters]));
         }
+
         self.drain();
         self.model.assert_all_delivered();
         for reader in Reader::ALL {
             self.broker.assert_empty(&reader.source().parse().unwrap());
         }
+
         for sender in take(&mut self.senders) {
             self.call(sender.connection, Command::Close);
         }

@@ -176,6 +176,7 @@ fn drive_with_fault(
             "the store kept running after a segment write or fsync failed".to_owned(),
         ));
     }
+
     if matches!(disk_fault, DiskFault::FreeSpace(_)) {
         if harness.has_failed {
             return Err(Violation(
@@ -184,6 +185,7 @@ fn drive_with_fault(
         }
         drain::check_sends_resume(harness)?;
     }
+
     harness.crash_mode = crash_mode;
     harness.restart()?;
     drain::drain_and_verify(harness)?;

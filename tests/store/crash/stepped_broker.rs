@@ -93,6 +93,7 @@ impl SteppedBroker {
                 Completion::new(move |outcome| complete(Input::Stored { batch: id, outcome }));
             store.write(operations.into(), completion);
         }
+
         if !effects.load.is_empty() {
             self.load_count += effects.load.len();
             let (mut stored, mut spilled) = (Vec::new(), Vec::new());
@@ -110,6 +111,7 @@ impl SteppedBroker {
             };
             store.load(stored, Box::new(completion));
         }
+
         for (page, range) in effects.scan {
             let complete = self.start_io();
             store.scan(
@@ -117,6 +119,7 @@ impl SteppedBroker {
                 Box::new(move |result| complete(Input::Scanned { page, result })),
             );
         }
+
         if !effects.spill.is_empty() {
             let (written, complete) = (effects.spill.len(), self.start_io());
             self.spill_count += written;
@@ -131,6 +134,7 @@ impl SteppedBroker {
                 error: None,
             });
         }
+
         for id in effects.remove_spilled {
             self.spilled.remove(&id);
         }

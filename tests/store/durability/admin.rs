@@ -156,6 +156,7 @@ async fn paged_out_dead_letters_can_be_retried_and_dead_lettered_again() {
         "{}",
         broker.broker.memory_used()
     );
+
     let broker = env.restart(broker, Shutdown::Kill);
     let session = broker.session(Client).await;
     let consumer = session.create_consumer(&queue("q")).await.unwrap();
@@ -170,12 +171,14 @@ async fn paged_out_dead_letters_can_be_retried_and_dead_lettered_again() {
         ),
         ("m1", 1, [None, None])
     );
+
     let cause = Cause::failure("E2");
     or_timeout(first.release(Release::DeadLetter { cause }))
         .await
         .unwrap();
     or_timeout(consumer.close()).await.unwrap();
     assert_eq!(drained(&broker, "q").await, first_deliveries(300)[1..]);
+
     let dead = next(&broker.consumer(Client, &queue("DLQ.q")).await).await;
     assert_eq!(
         property(dead.message(), "dlqDeliveryFailureCause").as_deref(),

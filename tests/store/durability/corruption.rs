@@ -76,6 +76,7 @@ async fn repair_salvages_every_message_except_the_corrupt_one() {
     let lost = format!("{report:?}");
     let file = path.file_name().unwrap().to_str().unwrap();
     assert!(lost.contains(file), "`{file}` should be in: {lost}");
+
     env.options.directory = dest;
     let broker = env.start();
     let seen = broker.drain(&queue("q")).await;

@@ -101,6 +101,7 @@ async fn message_that_repeatedly_crashes_the_process_is_dead_lettered() {
         sync_with_broker(consumer.session()).await;
         broker = env.restart(broker, Shutdown::Kill);
     }
+
     assert_eq!(broker.drain(&q).await, [nth("m2", 2), nth("m3", 2)]);
     let dead = broker
         .session(Client)

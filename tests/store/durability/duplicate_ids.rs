@@ -188,6 +188,7 @@ async fn repeated_import_with_duplicate_ids_adds_each_message_once_after_a_crash
         let Ok(target) = running.broker.queue("q") else {
             return false;
         };
+
         matches!(
             or_timeout(target.import_with_ids([1, 2, 2, 3].map(transfer).into())).await,
             Ok(4)

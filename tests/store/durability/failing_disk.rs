@@ -198,6 +198,7 @@ async fn close_does_not_hang_on_failing_disk() {
             persistent: true,
         });
     }
+
     or_timeout(session.close()).await.ok();
     or_timeout(session.connection().close()).await.ok();
     let stopping = tokio::task::spawn_blocking(move || broker.broker.stop());

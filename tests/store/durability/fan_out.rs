@@ -165,6 +165,7 @@ async fn consume_at_once(
     for queue in queues {
         consumers.push(session.create_consumer(queue).await.unwrap());
     }
+
     let mut held = Vec::new();
     for message in sent {
         for (consumer, queue) in consumers.iter().zip(queues) {
@@ -177,6 +178,7 @@ async fn consume_at_once(
             held.push(delivery);
         }
     }
+
     let used = broker.broker.memory_used() as usize;
     or_timeout(held[held.len() - 1].acknowledge())
         .await
@@ -263,6 +265,7 @@ async fn selector_aware_queue_remembers_its_selectors_after_a_restart() {
             .await
             .unwrap();
     }
+
     let broker = env.restart(broker, Shutdown::Kill);
     let (session, topic) = (
         broker.session(Auto).await,

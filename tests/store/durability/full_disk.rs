@@ -78,6 +78,7 @@ async fn consume(
             or_timeout(session.commit()).await.unwrap();
         }
     }
+
     if mode == Transacted {
         or_timeout(session.commit()).await.unwrap();
     }

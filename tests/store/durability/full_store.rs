@@ -92,18 +92,21 @@ async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
             break error;
         }
     };
+
     // If the store has already rejected an earlier send of the transaction, that failure is
     // reported instead.
     assert!(
         is_full(&error) || error.to_string().contains("the store is full"),
         "{error:?}"
     );
+
     or_timeout(session.connection().close()).await.unwrap();
     assert_eq!(
         drain(&broker, &q).await,
         ["m1"],
         "draining works while the store is full"
     );
+
     let session = broker.session(Transacted).await;
     for name in ["m2", "m3"] {
         // This send blocks until space has been reclaimed.
@@ -163,6 +166,7 @@ async fn in_flight_sends_stay_in_order_when_the_store_fills_up() {
         let result = poll_fn(|context| Poll::Ready(send.as_mut().poll(context))).await;
         sends.push((send, result));
     }
+
     assert!(
         sends.last().unwrap().1.is_pending(),
         "the last send should be blocked"
@@ -177,6 +181,7 @@ async fn in_flight_sends_stay_in_order_when_the_store_fills_up() {
         );
         or_timeout(delivery.acknowledge()).await.unwrap();
     }
+
     for (send, result) in sends {
         let result = match result {
             Poll::Ready(result) => result,
@@ -225,6 +230,7 @@ async fn only_sends_fail_when_the_disk_is_full() {
     let broker = env.start();
     let sent = fill(&env, &broker, &q).await;
     assert!(sent >= 10, "{sent}");
+
     let broker = env.restart(broker, Shutdown::Kill);
     // Acknowledge one message at a time, so that each ack is written to a full disk.
     let session = broker.session(Client).await;
@@ -234,6 +240,7 @@ async fn only_sends_fail_when_the_disk_is_full() {
         assert!(text(&delivery).starts_with(&format!("{name}.")));
         or_timeout(delivery.acknowledge()).await.unwrap();
     }
+
     or_timeout(session.close()).await.unwrap();
     let broker = env.restart(broker, Shutdown::Kill);
     assert_eq!(drain(&broker, &q).await, names(sent)[3..]);
@@ -254,6 +261,7 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
     let session = broker.session(Transacted).await;
     let consumer = session.create_consumer(&from).await.unwrap();
     assert_eq!(text(next(&consumer).await.message()), "taken");
+
     let options = SendOptions::default().with_timeout(Duration::from_secs(2));
     let sends: Vec<_> = (0..10)
         .map(|_| {
@@ -268,6 +276,7 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
             assert!(is_full(&error), "{error:?}");
         }
     }
+
     let error = or_timeout(session.commit()).await.unwrap_err();
     assert!(
         matches!(error, JmsError::TransactionRolledBack { .. }),
@@ -279,6 +288,7 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
         "taken",
         "the input should be redelivered"
     );
+
     or_timeout(session.send(
         &to,
         &Message::from_text("m1.small"),
@@ -315,11 +325,13 @@ async fn admin_copy_is_rejected_when_the_store_is_full() {
         }
         assert!(round < 100, "the store never became full");
     }
+
     assert_eq!(
         (broker.counts(&q).pending, broker.counts(&target).pending),
         (sent, copies)
     );
     assert_eq!(or_timeout(handle.purge(all)).await.unwrap().done, sent);
+
     if copies > 0 {
         assert_eq!(
             or_timeout(broker.broker.queue("away").unwrap().purge(all))
@@ -342,6 +354,7 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
     let (q, target) = (queue("q"), queue("away"));
     let broker = env.start();
     let session = broker.session(Auto).await;
+
     // These stay below the reserve, of which a sender gets only a small share.
     for name in names(30) {
         let message = Message::from_text(format!("{name}.{}", "x".repeat(1_000)));
@@ -349,6 +362,7 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
             .await
             .unwrap();
     }
+
     let handle = broker.broker.queue("q").unwrap();
     let mut copies = 0;
     for _ in 0..20 {
@@ -370,11 +384,13 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
             "the journal is {bytes} bytes after {copies} copies"
         );
     }
+
     assert!(copies > 0);
     assert_eq!(
         (broker.counts(&q).pending, broker.counts(&target).pending),
         (30, copies)
     );
+
     let error = send(&env, &session, &q, "never").await.unwrap_err();
     assert!(is_full(&error), "{error:?}");
     let broker = env.restart(broker, Shutdown::Kill);
@@ -389,6 +405,7 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
             .done,
         30
     );
+
     send_with_retry(&broker.session(Auto).await, &q, "later").await;
     assert_eq!(drain(&broker, &q).await, ["later"]);
     assert_eq!(

@@ -147,6 +147,7 @@ async fn many_large_messages_stay_within_memory_limit() {
         send(&session, &message, &SendOptions::default()).await;
         assert_bounded(&broker, 0, &format!("after {number} sends"));
     }
+
     let broker = env.restart(broker, Shutdown::Stop);
     // Prefetched messages stay in memory regardless of the limit, so use a prefetch of 1.
     let (first, second) = (broker.session(Auto).await, broker.session(Auto).await);

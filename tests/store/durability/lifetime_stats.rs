@@ -35,6 +35,7 @@ async fn run_workload(broker: &RunningBroker, q: &Destination) {
     for _ in 0..2 {
         send_text(&session, q, "m").await;
     }
+
     or_timeout(session.rollback()).await.unwrap();
     for _ in 0..4 {
         send_text(&session, q, "m").await;
@@ -46,6 +47,7 @@ async fn run_workload(broker: &RunningBroker, q: &Destination) {
     for _ in 0..2 {
         next(&consumer).await;
     }
+
     or_timeout(session.commit()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
     let session = broker.session(Client).await;

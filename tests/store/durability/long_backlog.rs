@@ -32,6 +32,7 @@ async fn long_backlog_stays_within_memory_limit_and_drains_in_order() {
             );
         }
     }
+
     let broker = env.restart(broker, Shutdown::Stop);
     assert_eq!(broker.counts(&q).pending, count as u64);
     let consumer = broker
@@ -50,6 +51,7 @@ async fn long_backlog_stays_within_memory_limit_and_drains_in_order() {
             );
         }
     }
+
     broker
         .wait_for_stats(&q, |counts| counts.pending == 0)
         .await;

@@ -37,6 +37,7 @@ async fn fill(env: &mut TestEnv) -> (RunningBroker, Vec<i32>) {
             or_timeout(session.commit()).await.unwrap();
         }
     }
+
     let mut order: Vec<_> = (0..COUNT).collect();
     if env.config.prioritized_messages {
         order.sort_by_key(|n| 9 - priority(*n));

@@ -91,6 +91,7 @@ async fn dead_letter_queue_names_and_expiration_follow_the_configuration() {
             .await
             .unwrap();
     }
+
     let advance_until_only = async |expected: &[&str]| {
         env.clock.advance(MINUTE);
         eventually("the dead letters to move", || {

@@ -229,12 +229,14 @@ async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
         expect_pending(&broker, &bursts, burst).await;
         expect_pending(&broker, &ticks, tick).await;
     }
+
     env.clock = Clock::manual(start);
     let broker = env.restart(broker, Shutdown::Kill);
     for (seconds, burst) in [(0, 5), (60, 5), (7_260, 5), (1, 6), (1, 6)] {
         env.clock.advance(seconds * SECOND);
         expect_pending(&broker, &bursts, burst).await;
     }
+
     assert_eq!(
         broker
             .broker
@@ -264,11 +266,13 @@ async fn scheduled_message_survives_deletion_of_its_queue_unless_the_queue_is_te
     for destination in [&q, &queue("idle")] {
         broker.broker.create_destination(destination).await.unwrap();
     }
+
     for _ in 0..2 {
         env.clock.advance(20 * MINUTE);
         sync_with_broker(&session).await;
     }
     assert_eq!(broker.broker.destinations(), std::slice::from_ref(&q));
+
     broker.broker.delete_destination(&q).await.unwrap();
     env.clock.advance(20 * MINUTE);
     expect_pending(&broker, &q, 1).await;

@@ -45,6 +45,7 @@ async fn run_workload(broker: &RunningBroker, oracle: &mut Oracle) -> Result<(),
         sender.try_publish(text, None).await?;
         oracle.sent.last_mut().unwrap().1 = true;
     }
+
     let transaction = TransactionId::Local(1);
     sender
         .submit(Command::Begin {

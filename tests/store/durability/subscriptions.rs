@@ -99,6 +99,7 @@ async fn offline_durable_subscription_keeps_non_persistent_messages_until_the_br
     sender.submit_ok(Command::Send(send)).await;
     sender.publish("lasting").await;
     assert_eq!(subscription_info(&broker, "d").counts.pending, 2);
+
     let broker = env.restart(broker, Shutdown::Kill);
     let client = Client::connect(&broker, Some("c")).await;
     let d = client.subscribe("d").await;
@@ -281,6 +282,7 @@ async fn large_message_file_is_removed_once_no_subscription_needs_it() {
     let body = "x".repeat(200_000);
     sender.publish(&body).await;
     assert_eq!(env.large_files().len(), 1);
+
     drop(sender);
     let broker = env.restart(broker, Shutdown::PowerCut(5));
     let client = Client::connect(&broker, Some("c")).await;
@@ -290,6 +292,7 @@ async fn large_message_file_is_removed_once_no_subscription_needs_it() {
         "the body should be intact"
     );
     assert_eq!(client.unsubscribe("gone").await, Ok(Confirmation::Done));
+
     drop(client);
     let broker = env.restart(broker, Shutdown::Stop);
     assert_eq!(
@@ -297,12 +300,14 @@ async fn large_message_file_is_removed_once_no_subscription_needs_it() {
         1,
         "subscription b still needs the file"
     );
+
     let client = Client::connect(&broker, Some("c")).await;
     let b = client.subscribe("b").await;
     assert!(
         client.consume(b, 1).await == [body.as_str()],
         "the body should be intact"
     );
+
     drop(client);
     let broker = env.restart(broker, Shutdown::Stop);
     broker.stop();
@@ -357,6 +362,7 @@ async fn message_bodies_of_inactive_subscriptions_are_paged_out() {
             broker.broker.memory_used()
         );
     }
+
     drop(sender);
     let broker = env.restart(broker, Shutdown::Kill);
     assert_eq!(
@@ -366,6 +372,7 @@ async fn message_bodies_of_inactive_subscriptions_are_paged_out() {
         ),
         (5_000, 0)
     );
+
     let client = Client::connect(&broker, Some("c")).await;
     let last = client.subscribe("d99").await;
     let received = client.consume(last, 50).await;

@@ -22,11 +22,13 @@ async fn topic_without_durable_subscriptions_is_not_persisted() {
         receive_summaries(&subscriber, 5).await,
         first_deliveries(1..=5)
     );
+
     let session = broker.session(Auto).await;
     for _ in 0..200 {
         send_text(&session, &topic, &"x".repeat(1_000)).await;
     }
     assert!(env.segments().len() < 4, "{:?}", env.segments());
+
     let broker = env.restart(broker, Shutdown::Kill);
     let subscriber = broker.consumer(Auto, &topic).await;
     assert_eq!(broker.counts(&topic).pending, 0);

@@ -136,6 +136,7 @@ async fn browse_continues_past_corrupt_message() {
             Err(_) => unreadable += 1,
         }
     }
+
     assert_eq!(
         (texts, unreadable),
         (vec!["m1".to_owned(), "m2".to_owned(), "m3".to_owned()], 1)

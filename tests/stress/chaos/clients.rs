@@ -146,11 +146,13 @@ fn factory(url: &str, client_config: &ClientConfig) -> ConnectionFactory {
         // Flush batched acks even while idle, so that the final drain completes.
         options.push("jms.optimizedAckScheduledAckInterval=500".to_owned());
     }
+
     if let Some(maximum) = client_config.maximum_redeliveries {
         options.push(format!(
             "jms.redeliveryPolicy.maximumRedeliveries={maximum}"
         ));
     }
+
     let query = if options.is_empty() {
         String::new()
     } else {

@@ -92,6 +92,7 @@ impl Workload for Consumer {
                 }
             }
         }
+
         if self.plan.unsubscribes && !self.is_finished() {
             self.unsubscribe(&session, consumers).await?;
         }
@@ -276,6 +277,7 @@ impl Consumer {
                 ignore_resource_exhausted(sent)?;
             }
         }
+
         if self.random.one_in(6) {
             record_release(&oracle, consumers, &received);
             session.rollback().await?;
@@ -283,6 +285,7 @@ impl Consumer {
             oracle.record_released(&handles(&received));
             return Ok(());
         }
+
         if !commit(&self.chaos, session, transaction).await? {
             record_release(&oracle, consumers, &received);
         }
@@ -356,6 +359,7 @@ impl RedeliveryCheck {
                 &waiting,
             );
         };
+
         // A message that was marked as possibly delivered has delivery count 2 in both its first
         // and its second attempt.
         if count <= before && (before, count) != (2, 2) {
@@ -365,6 +369,7 @@ impl RedeliveryCheck {
                 &[],
             );
         }
+
         waiting.retain(|other| {
             other.producer == name.producer && *other < name && oracle.has_known_order(*other)
         });

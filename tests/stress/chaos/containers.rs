@@ -196,6 +196,7 @@ impl ListenerContext {
                 }
             }
         }
+
         // Record the intent now, because the container may settle the message before it notifies
         // the observer.
         let outcome = match behaviour {
@@ -209,6 +210,7 @@ impl ListenerContext {
                 .update_transaction(transaction, TransactionStatus::InDoubt),
             None => self.oracle().update(&[handle], outcome),
         }
+
         match behaviour {
             Behaviour::Succeed if acknowledges => {
                 if random.one_in(2) {

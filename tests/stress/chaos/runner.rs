@@ -139,6 +139,7 @@ pub(crate) async fn run(deployment: &Arc<Deployment>, seed: u64, duration: Durat
         let report = or_timeout("a container", container.stop()).await;
         assert!(report.is_clean(), "{report:?}");
     }
+
     await_drained(&chaos, deployment, "after the consumers stopped").await;
     drain_dead_letters(&chaos, deployment).await;
     deployment.check_conserved(&chaos.oracle).await;
@@ -149,6 +150,7 @@ pub(crate) async fn run(deployment: &Arc<Deployment>, seed: u64, duration: Durat
         violations.len(),
         violations[..violations.len().min(20)].join("\n\n")
     );
+
     let summary = chaos.oracle.summary();
     // Require only common events. A slow machine may never hit rare ones such as flushed acks.
     let all = [
@@ -230,6 +232,7 @@ impl ClientSet {
             client_set.clients.push(client);
             number += 1;
         }
+
         for plan in &plan.consumers {
             let label = format!("consumer {number} ({plan:?})");
             let client = Arc::new(
@@ -250,6 +253,7 @@ impl ClientSet {
             client_set.clients.push(client);
             number += 1;
         }
+
         for plan in &plan.containers {
             let label = format!("container {number} ({plan:?})");
             let client = Client::new(deployment, label, &plan.client, false).await;

@@ -133,6 +133,7 @@ async fn run(seed: u64, consumers: u64) {
     for producer in 0..PRODUCERS {
         tasks.spawn(new(&mut random).produce(producer));
     }
+
     for _ in 0..consumers {
         tasks.spawn(new(&mut random).consume());
     }
@@ -159,12 +160,14 @@ fn check(broker: &Broker, queue: &Destination, out: &Destination, oracle: &Oracl
         oracle.committed.is_subset(&oracle.forwarded),
         "a committed message was not forwarded"
     );
+
     for key in oracle.forwarded.difference(&oracle.committed) {
         assert!(
             oracle.in_doubt_acks.contains(key),
             "{key:?} was forwarded without a commit"
         );
     }
+
     let mut possible: BTreeSet<MessageKey> =
         oracle.sent.union(&oracle.in_doubt_sends).copied().collect();
     for batch in &oracle.in_doubt_batches {
@@ -175,11 +178,13 @@ fn check(broker: &Broker, queue: &Destination, out: &Destination, oracle: &Oracl
         );
         possible.extend(batch);
     }
+
     assert!(
         all.is_subset(&possible),
         "received but never sent: {:?}",
         all.difference(&possible)
     );
+
     for destination in [queue, out] {
         let stats = broker.counts(destination).unwrap_or_default();
         assert!(stats.are_conserved(), "{destination}: {stats:?}");

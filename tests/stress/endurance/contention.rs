@@ -61,6 +61,7 @@ async fn each_message_is_delivered_once_to_concurrent_consumers_with_mixed_ack_m
         ));
         tasks.spawn(produce(number, connection, q.clone()));
     }
+
     or_timeout(async {
         while let Some(result) = tasks.join_next().await {
             result.unwrap();
@@ -128,6 +129,7 @@ async fn consume(
     if number.is_multiple_of(5) && prefetch > 0 && mode == Auto {
         return listen(number, &consumer, log, handled).await;
     }
+
     while handled.load(Ordering::Relaxed) < TOTAL_MESSAGES {
         // Receive a small batch, then settle it.
         let mut batch = 0;
@@ -198,6 +200,7 @@ async fn empty_and_huge_messages_are_delivered_without_exceeding_the_memory_limi
             }
         });
     }
+
     let session = connect(&broker).await.create_session(Client).await.unwrap();
     let consumer = session.create_consumer(&q).await.unwrap();
     let mut sizes = Vec::new();
@@ -213,6 +216,7 @@ async fn empty_and_huge_messages_are_delivered_without_exceeding_the_memory_limi
         sizes.push(body.len());
         delivery.acknowledge().await.unwrap();
     }
+
     or_timeout(async { while tasks.join_next().await.transpose().unwrap().is_some() {} }).await;
     sizes.sort_unstable();
     assert_eq!(

@@ -27,6 +27,7 @@ async fn one_connection_supports_ten_thousand_consumers() {
             .unwrap();
         consumers.push((q, consumer));
     }
+
     for (number, (_, consumer)) in consumers.iter().enumerate() {
         let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
         assert_eq!(
@@ -34,6 +35,7 @@ async fn one_connection_supports_ten_thousand_consumers() {
             Some(number.to_string().as_str())
         );
     }
+
     for (q, _) in &consumers {
         sender
             .send(
@@ -44,6 +46,7 @@ async fn one_connection_supports_ten_thousand_consumers() {
             .await
             .unwrap();
     }
+
     or_timeout(connection.close()).await.unwrap();
     for (q, _) in &consumers {
         let stats = broker.counts(q).unwrap();
@@ -65,12 +68,14 @@ async fn ten_thousand_consumers_share_one_queue() {
     for _ in 0..COUNT {
         consumers.push(session.create_consumer_with_prefetch(&q, 1).await.unwrap());
     }
+
     for _ in 0..COUNT {
         session
             .send(&q, &Message::from_text("m"), &SendOptions::default())
             .await
             .unwrap();
     }
+
     for consumer in &consumers {
         assert!(
             or_timeout(consumer.receive()).await.unwrap().is_some(),
@@ -97,6 +102,7 @@ async fn closing_a_consumer_requeues_prefetched_messages_in_order_and_keeps_deli
             .await
             .unwrap();
     }
+
     let mut settled = 0;
     for round in 0..30 {
         let connection = connect(&broker).await;

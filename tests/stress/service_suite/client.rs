@@ -47,6 +47,7 @@ impl Client {
                     .set("selector", selector),
             );
         }
+
         if scenario.handler.has_output() {
             listeners.push(collect("outputs", Record::Output).queue(scenario.output_queue()));
         }

@@ -53,6 +53,7 @@ impl Network {
             });
             listeners.push((TcpListener::from_std(listener).unwrap(), server));
         }
+
         let shared = Arc::new(Shared {
             routes,
             state: watch::Sender::default(),

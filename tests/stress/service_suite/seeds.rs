@@ -220,6 +220,7 @@ fn draw_work(random: &mut Random, scenario: &Scenario) -> Vec<Step> {
             group: None,
         })
     };
+
     // `patient` would take a minute to give up, and a circuit breaker's trials use no attempts.
     let gives_up = scenario.policy != Policy::Patient && !scenario.has_circuit_breaker();
     match random.below(9) {

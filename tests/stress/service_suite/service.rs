@@ -36,6 +36,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
         Handler::Forward => forward_job::DEF.id,
         Handler::Inbox => store_job::DEF.id,
     };
+
     // On a busy machine, the default timeout would make readiness flap.
     let mut lines = vec![
         connections.to_owned(),
@@ -44,6 +45,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
     if scenario.policy == Policy::Patient {
         lines.push("listener_containers.default.redelivery = 'patient'".to_owned());
     }
+
     lines.push("listener_containers.default.enabled = false".to_owned());
     if scenario.has_recurring_job {
         let queue = format!("{}_occurrences", scenario.name);
@@ -52,6 +54,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
             recur::DEF.id
         ));
     }
+
     lines.push(format!(
         "[listeners.{listener}]\nenabled = true\n{}",
         scenario.source_settings()
@@ -63,6 +66,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
             scenario.batch_size()
         ));
     }
+
     lines.push(format!(
         "stall_threshold = '{}ms'",
         scenario.stall_threshold_millis()
@@ -70,6 +74,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
     if scenario.handler.has_output() {
         lines.push(format!("send_to = '{}'", scenario.output_queue()));
     }
+
     let delay = format!("'{}ms'", scenario.policy.initial_delay_millis());
     match scenario.policy {
         Policy::Default => {}
@@ -87,6 +92,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
             ));
         }
     }
+
     lines.extend(
         scenario
             .shared_concurrency
@@ -215,6 +221,7 @@ async fn act(jobs: &[Job]) -> Outcome {
     if Path::new(OUTAGE_FILE).exists() {
         return Outcome::FailedInOutage;
     }
+
     for job in jobs {
         // The file's length is the number of times that the job has acted, in any instance.
         let counter = format!("{}.acts", job.id);

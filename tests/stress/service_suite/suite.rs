@@ -203,6 +203,7 @@ impl Suite<'_> {
                 instance: None,
             });
         }
+
         self.deployment.begin(fault);
         join_all(runs.iter_mut().map(|run| endure(run, fault))).await;
         self.deployment.end(fault);
@@ -224,6 +225,7 @@ impl Suite<'_> {
             let effects = rows.lines().map(|job| job.parse().unwrap()).collect();
             history.push(history.latest.millis, Record::Effects(effects));
         }
+
         let mut known_failures = Exception::known_failures();
         known_failures.retain(|known| known.covers(broker, scenario));
         let mut findings = BTreeMap::<_, Vec<_>>::new();
@@ -243,6 +245,7 @@ impl Suite<'_> {
                 .or_default()
                 .push(violation);
         }
+
         println!(
             "{broker:?} {name}: {} jobs, {} calls",
             history.jobs.len(),
@@ -262,6 +265,7 @@ impl Suite<'_> {
                 first.description
             );
         }
+
         if findings
             .keys()
             .any(|(verdict, _)| *verdict == Verdict::Failure)

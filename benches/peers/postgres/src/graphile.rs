@@ -41,6 +41,7 @@ impl Graphile {
         let refetch = RefetchDelayConfig::default()
             .with_duration(Duration::from_millis(100))
             .with_max_abort_threshold(1);
+
         // The local queue can stop fetching until its time to live is over, so that time is short.
         let local = LocalQueueConfig::default()
             .with_size(workers.max(500) as usize)

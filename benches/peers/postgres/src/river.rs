@@ -42,6 +42,7 @@ impl River {
         } else {
             workers.add_fn(on_order)?;
         }
+
         let client = Client::builder(pool).workers(workers);
         let queue = QueueConfig::new(worker_count as usize)
             .with_fetch_poll_interval(Duration::from_millis(20));

@@ -100,6 +100,7 @@ pub(super) fn parse(text: &str) -> Result<Profile> {
             total = Some(number(line, 1)?);
         }
     }
+
     let total = total.context("the profile is incomplete")?;
     let sum: f64 = profile.values().map(|cost| cost.instructions).sum();
     ensure!(

@@ -101,6 +101,7 @@ pub(super) async fn measure(options: &Options) -> Result<Value> {
             &options.workers.to_string(),
         ]));
     }
+
     let listener = match scenario {
         Scenario::Effect => book_order::DEF,
         Scenario::Slow => on_slow_order::DEF,

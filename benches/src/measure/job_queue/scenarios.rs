@@ -304,6 +304,7 @@ impl<Q: Queue> Bench<Q> {
                 anyhow::Ok(())
             });
         }
+
         producers
             .join_all()
             .await
@@ -327,6 +328,7 @@ impl<Q: Queue> Bench<Q> {
             commits.push((id, Instant::now()));
             transaction.commit().await?;
         }
+
         self.finish().await?;
         let mut times = Vec::new();
         for (id, committed) in &commits[WARM_UP_JOBS..] {
@@ -338,6 +340,7 @@ impl<Q: Queue> Bench<Q> {
                     .duration_since(*committed),
             );
         }
+
         times.sort_unstable();
         let percentile =
             |percent: usize| times[(times.len() * percent).div_ceil(100) - 1].as_micros() as u64;

@@ -102,6 +102,7 @@ pub(super) async fn measure(directory: &Path, is_small: bool) -> Result<Value> {
         operations::measure_all(&mut costs, directory.path(), size).await?;
         results.push(costs.medians());
     }
+
     eprintln!(
         "\n{:<52} {:>10} {:>10} {:>12}",
         "operation", "CPU, µs", "backlog", "destinations"

@@ -228,6 +228,7 @@ async fn admin_api(costs: &mut Costs, fixture: &Fixture, ids: &[MessageId]) -> R
                 .await?;
         }
     }
+
     // The messages are near the middle of the queue.
     let mut ids = ids
         .iter()
@@ -324,6 +325,7 @@ async fn last_values(costs: &mut Costs, storage: &Storage, size: Size) -> Result
             )
             .await?;
     }
+
     fixture.stop().await?;
     let start_and_receive = async {
         let fixture = Fixture::start(storage).await?;

@@ -89,6 +89,7 @@ pub(super) async fn browse(queue: &QueueAdmin, query: BrowseQuery) -> ApiResult<
             break;
         }
     }
+
     if page.next.is_none() {
         page.unreadable += cursor.unreachable();
     }

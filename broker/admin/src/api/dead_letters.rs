@@ -51,6 +51,7 @@ pub(super) async fn causes(
             group.last_failure = group.last_failure.max(u64::try_from(*time).ok());
         }
     }
+
     complete &= cursor.next().await.is_none();
     let mut groups: Vec<_> = groups
         .into_iter()

@@ -215,6 +215,7 @@ pub(super) async fn assign_subscription(
             "`{part}` does not start with `{prefix}`"
         )));
     };
+
     *part = scoped_name(&request.user, unscoped);
     if caller
         .context
@@ -227,6 +228,7 @@ pub(super) async fn assign_subscription(
             request.user
         )));
     }
+
     let response = AssignResponse {
         client_id: to.client_id.to_string(),
         name: to.name.to_string(),

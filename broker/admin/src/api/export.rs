@@ -55,6 +55,7 @@ pub(super) async fn export(
     } else {
         caller.require_admin()?;
     }
+
     let is_included =
         |it: &Destination| !it.is_temporary() && only.as_ref().is_none_or(|only| only == it);
     let mut sections = VecDeque::new();
@@ -72,6 +73,7 @@ pub(super) async fn export(
             sections.push_back((record, destination.to_string(), broker.browse(&destination)));
         }
     }
+
     let mut mqtt_subscriptions = 0;
     for subscription in broker
         .durable_subscriptions()
@@ -98,6 +100,7 @@ pub(super) async fn export(
             cursor,
         ));
     }
+
     for (destination, _) in schedules
         .iter()
         .filter(|(destination, _)| is_included(destination))
@@ -112,6 +115,7 @@ pub(super) async fn export(
             broker.scheduled(destination)?.browse(),
         ));
     }
+
     let header = Record::Header {
         version: EXPORT_VERSION,
         broker: broker.name().to_owned(),
@@ -129,6 +133,7 @@ pub(super) async fn export(
             mqtt_subscriptions,
         });
     }
+
     let exporter = Exporter {
         caller,
         preamble,
@@ -211,6 +216,7 @@ impl Exporter {
             self.messages += 1;
             return Ok(Record::Message(Box::new(message.as_ref().into())));
         }
+
         if let Some((source, cursor)) = self.cursor.take()
             && let messages @ 1.. = cursor.unreachable()
         {
@@ -226,6 +232,7 @@ impl Exporter {
             self.cursor = Some((source, cursor));
             return Ok(record);
         }
+
         // These come last, so that an import has restored the queues before it can reach a limit on
         // retained messages.
         while let Some(topic) = self.retaining_topics.pop_front() {
@@ -242,6 +249,7 @@ impl Exporter {
                 Err(error) => return unreadable(topic.to_string(), error),
             }
         }
+
         self.is_finished = true;
         Ok(Record::End {
             messages: self.messages,

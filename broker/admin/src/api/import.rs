@@ -112,6 +112,7 @@ impl Importer {
                 }
             }
         }
+
         self.apply(caller, &line).await?;
         if self.has_end {
             Ok(())
@@ -133,6 +134,7 @@ impl Importer {
                 "an export must start with one `header` and finish with one `end`",
             ));
         }
+
         if self.batch_bytes >= BATCH_BYTES
             || !matches!(
                 record,
@@ -141,6 +143,7 @@ impl Importer {
         {
             self.flush(caller).await?;
         }
+
         match record {
             Record::Header {
                 version: EXPORT_VERSION,
@@ -313,6 +316,7 @@ async fn create_subscription(caller: &Caller, wanted: &SubscriptionDefinition) -
         );
         return Err(ApiError::new(StatusCode::CONFLICT, reason));
     }
+
     let mut options = ConsumerOptions::default().with_no_local(wanted.no_local);
     options.selector = parse_selector(wanted.selector.as_deref())?;
     let connection = caller

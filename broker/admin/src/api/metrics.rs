@@ -429,6 +429,7 @@ fn add_environment(text: &mut Exposition, caller: &Caller) {
     ] {
         text.add(name, help, [("", value)]);
     }
+
     let expiry = network
         .tls()
         .and_then(ServerTls::expiry)

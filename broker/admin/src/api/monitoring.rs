@@ -82,6 +82,7 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
             .map(|it| (it.to_string(), it.total()))
             .collect();
     }
+
     let history = context.history.lock();
     for status in &status.destinations {
         let rates = history.rates(&status.destination);

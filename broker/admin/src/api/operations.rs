@@ -200,6 +200,7 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
             )));
         }
     }
+
     let mut edited = Message::new(match body {
         Some(body) => Body::try_from(body)?,
         None => original.body().clone(),
@@ -213,6 +214,7 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
             )));
         }
     }
+
     for (name, value) in set_properties {
         edited.set_property(&name, value.0)?;
     }

@@ -78,12 +78,14 @@ pub(crate) fn check(
         }
         return;
     };
+
     let mut reject = |reason| problems.push(ConfigError::invalid(location.clone(), reason));
     let Some(cluster) = cluster else {
         return reject(
             "replication is available only in the standalone broker (`corriere broker`)".to_owned(),
         );
     };
+
     if table.data_directory.is_none() {
         reject("replication requires `broker.data_directory`".to_owned());
     }

@@ -49,6 +49,7 @@ fn join_group(
     if !is_valid_name(group) || !is_valid_name(name) {
         return Err(EXPECTED);
     }
+
     let agent = format!("multicast://default?group={group}");
     let local_url = format!("vm://{name}{options}");
     if let Some(discovery) = &broker.discovery {
@@ -66,11 +67,13 @@ fn join_group(
     if broker.bridges.get(BRIDGE).is_some() {
         return Err("a `peer:` URL cannot be combined with `broker.bridges.peers`");
     }
+
     if !broker.network.allow_anonymous {
         return Err(
             "a peer shares its messages with the whole network; set `broker.allow_anonymous = true`",
         );
     }
+
     let location = &url.location;
     broker.name = name.to_owned();
     if broker.listen.is_none() {
@@ -80,6 +83,7 @@ fn join_group(
             location: location.clone(),
         });
     }
+
     let bridge = BridgeConfig {
         name: BRIDGE.to_owned(),
         location: location.clone(),

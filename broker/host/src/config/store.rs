@@ -109,6 +109,7 @@ impl StoreConfig {
                 .max_file_length
                 .min(limit / DEFAULT_SEGMENTS / PAGE_BYTES * PAGE_BYTES);
         }
+
         let minimum = min_store_limit(self.max_file_length);
         if limit < minimum {
             let reason = format!(

@@ -163,6 +163,7 @@ pub(crate) fn dynamic_routes(
             .or_default()
             .push(0);
     }
+
     let mut routes = HashSet::new();
     for ((destination, selector), distances) in target.interests(&settings.source.name) {
         if !settings.options.is_dynamic(&destination) {

@@ -95,6 +95,7 @@ impl Route {
         if !topic.is_topic() || topic.is_composite() {
             return None;
         }
+
         let (id, route) = match name.splitn(5, '-').collect::<Vec<_>>()[..] {
             ["messages", id] => (id, Self::durable(topic.clone())),
             ["demand", id, "hops", distance] => {
@@ -312,11 +313,13 @@ impl<'a> DurableDemand<'a> {
                 *known = (distance + 1).min(*known);
             }
         }
+
         if self.is_complete() {
             for queue in &self.marked_queues {
                 nearest.entry(queue.clone()).or_insert(UNREACHABLE);
             }
         }
+
         let mut routes = HashSet::new();
         for (destination, distance) in nearest {
             if self.source_queues.contains(&destination) {
@@ -425,6 +428,7 @@ mod tests {
                 Some((SubscriptionId(7), route))
             );
         }
+
         assert_eq!(Route::from_subscription("messages", &topic, &options), None);
         for group in ["*", "a.b", "a,b", "Sub.*.", "Other.a."] {
             let name = format!("demand-7-hops-1-{group}");
@@ -434,6 +438,7 @@ mod tests {
                 "{name}"
             );
         }
+
         let composite = Destination::topic("a,b").unwrap();
         assert_eq!(
             Route::from_subscription("demand-7-hops-0", &composite, &options),

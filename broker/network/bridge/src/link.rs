@@ -88,6 +88,7 @@ impl<'a> Link<'a> {
         for route in static_queue_routes(settings) {
             forwarder.open(route);
         }
+
         let (mut source_consumers, mut target_consumers) =
             (Consumers::default(), Consumers::default());
         let mut lister = Lister::new(settings, &target);
@@ -171,6 +172,7 @@ impl<'a> Link<'a> {
                 report(forwarder.problem().or_else(|| lister.problem.clone()));
             }
         }
+
         let finish = async {
             forwarder.finish().await?;
             // The confirmation of the close proves that the source has received the
@@ -208,6 +210,7 @@ pub(crate) async fn open_source(
         DurableDemand::new(settings, &listed),
         stored_routes(&listed, options),
     );
+
     // The source must retain the static topics even if the target has never been reachable.
     for route in demand.routes() {
         if !stored.values().any(|it| *it == route) {

@@ -110,6 +110,7 @@ pub(crate) fn forwarded(
     let headers = copy.headers_mut();
     headers.delivery_count = 0;
     headers.preserved_id = if preserves_id { jms_id.clone() } else { None };
+
     // A requester that sets no correlation id expects its message id in the reply.
     if !preserves_id && headers.reply_to.is_some() && headers.correlation_id.is_none() {
         headers.correlation_id.clone_from(&jms_id);
@@ -120,6 +121,7 @@ pub(crate) fn forwarded(
             .message_type
             .take_if(|name| &**name == advisory::MESSAGE_TYPE);
     }
+
     let properties = copy.properties_mut_unchecked();
     properties.remove(BRIDGE_SUBSCRIBERS_ONLY);
     // ActiveMQ leaves these properties on a due message, and the target would schedule the message
@@ -131,6 +133,7 @@ pub(crate) fn forwarded(
     {
         properties.remove(name);
     }
+
     // A broker needs a publication once, whichever way it arrives. A queue message may return to a
     // broker, so only a repetition of the same transfer is a duplicate. Both ids name a send, never
     // a `JMSMessageID`.
@@ -188,6 +191,7 @@ pub(crate) fn repeatable_id(copy: &Message) -> Option<MessageId> {
     let (sequence, context) = rest.split_once('/').unwrap_or((rest, ""));
     let sequence: u64 = sequence.parse().ok()?;
     let mut hasher = DefaultHasher::new();
+
     // ActiveMQ's dead-letter queue would keep only one of several queues' messages with the same
     // id.
     (

@@ -194,6 +194,7 @@ impl ProviderConnection for Guarded<Arc<dyn ProviderConnection>> {
             let (exception, reason) = ("com.example.PluginException".to_owned(), "no".to_owned());
             return Receipt::ready(Err(ProviderError::Remote { exception, reason }));
         }
+
         if matches!(command, Command::ListSubscriptions)
             && DENIED.lock().contains(&unlistable(&self.1))
         {
@@ -201,6 +202,7 @@ impl ProviderConnection for Guarded<Arc<dyn ProviderConnection>> {
                 reason: "no permission".to_owned(),
             }));
         }
+
         let destination = match &command {
             Command::Send(send) => send.message.headers().destination.as_ref(),
             Command::OpenSubscription(subscribe) => Some(&subscribe.destination),
@@ -356,6 +358,7 @@ async fn remote_consumer_receives_matching_messages_only_within_the_hop_limit() 
         )
         .await;
     }
+
     let _too_far = d.consumer("work").await;
     b.sync_with(&d).await;
     a.sync_with(&b).await;
@@ -756,6 +759,7 @@ async fn durable_demand_does_not_keep_itself_alive_in_a_ring() {
             "duplicate"
         );
     }
+
     subscriber.close().await.unwrap();
     c.session.unsubscribe("reader").await.unwrap();
     wait_until(|| {

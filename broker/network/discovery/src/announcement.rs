@@ -57,6 +57,7 @@ impl Announcement {
         if !is_valid_name(&name) {
             return None;
         }
+
         Some(Self {
             broker: Broker { name, url },
             is_alive,

@@ -51,6 +51,7 @@ impl Provider for DiscoveryProvider {
             );
             return Err(ProviderError::Security { reason });
         }
+
         let unreachable = |reason: String| ProviderError::Unreachable {
             url: self.url.clone(),
             reason,
@@ -83,6 +84,7 @@ impl Provider for DiscoveryProvider {
                 }
             }
         }
+
         Err(unreachable(if errors.is_empty() {
             silence.to_owned()
         } else {

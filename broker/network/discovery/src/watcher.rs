@@ -94,6 +94,7 @@ impl Directory {
             }
             return;
         }
+
         let has_room = self.0.len() < MAX_BROKERS
             && self
                 .0

@@ -64,11 +64,13 @@ impl Handshake {
             self.socket.flush(&mut self.output).await?;
             requested = self.socket.protocol_header().await?;
         }
+
         self.output.protocol_header(FrameKind::Amqp);
         if requested != Some(FrameKind::Amqp) {
             let reason = "unsupported protocol header: expected AMQP 1.0 (AMQP 0-9-1 is a different protocol)";
             return Err(Condition::FRAMING_ERROR.error(reason).into());
         }
+
         self.is_negotiated = true;
         self.socket.flush(&mut self.output).await?;
         let frame = self.socket.frame(FrameKind::Amqp).await?;
@@ -117,6 +119,7 @@ impl Handshake {
                     .into());
             }
         }
+
         if let Some(client) = client {
             client.authenticate(options).await.map_err(Error::from)?;
         }

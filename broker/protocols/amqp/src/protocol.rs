@@ -79,6 +79,7 @@ impl Amqp {
             Arc::clone(&sink),
         )
         .await;
+
         // Unlike a JMS client id, a container id may have several connections. The first one owns
         // the client id.
         if matches!(result, Err(ProviderError::ClientIdInUse { .. }))
@@ -86,6 +87,7 @@ impl Amqp {
         {
             result = Upstream::open(client, &*self.broker.provider, options, sink).await;
         }
+
         let upstream = result.map_err(Error::from)?;
         handshake
             .output

@@ -128,6 +128,7 @@ async fn send(
             ))),
         };
     }
+
     let mut max_bytes = options.max_body_bytes;
     if denial.is_some() {
         max_bytes = max_bytes.min(SMALL_FRAME_BYTES);
@@ -149,11 +150,13 @@ async fn send(
         registry.unsubscribe(&(caller.user.clone(), client_id, destination));
         return Ok(StatusCode::OK.into_response());
     }
+
     if parameters.take_flag("sync")? {
         return Err(Error::bad_request(
             "`sync` is not supported; set `JMSReplyTo` and receive the reply",
         ));
     }
+
     let mut message = message::decode(
         parameters,
         content_type,

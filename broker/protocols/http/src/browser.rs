@@ -45,6 +45,7 @@ pub(crate) async fn guard(
     } else if request.uri().path() != OPENAPI_PATH && may_be_cross_site(request.headers()) {
         check_same_origin_script(&allowed, request.headers())?;
     }
+
     let mut response = match *request.method() {
         Method::OPTIONS => (StatusCode::NO_CONTENT, PREFLIGHT_HEADERS).into_response(),
         // The router would handle HEAD as a GET, and discard the body of the received message.
@@ -60,6 +61,7 @@ pub(crate) async fn guard(
             HeaderValue::from_static("*"),
         );
     }
+
     response
         .headers_mut()
         .entry(header::CACHE_CONTROL)

@@ -89,16 +89,19 @@ impl FromRequestParts<Arc<Context>> for Caller {
             (credentials.user, credentials.password) =
                 (Some(user.into()), Some(Password(password.into())));
         }
+
         let user = peer.client.authenticate(&credentials).await;
         let user = user.map_err(|error| match error {
             ProviderError::Security { .. } => Error::new(StatusCode::UNAUTHORIZED, error),
             _ => error.into(),
         })?;
+
         // A broker without users relies on being unreachable from other machines, which rebinding
         // defeats.
         if user.user().is_none() && peer.client.address().ip().to_canonical().is_loopback() {
             browser::check_host(&context.options.allowed_origins, &request.headers)?;
         }
+
         Ok(Self {
             context: Arc::clone(context),
             user,

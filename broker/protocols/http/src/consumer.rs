@@ -119,6 +119,7 @@ impl Consumer {
                 credit: 1,
             });
         }
+
         let (mut stopping, eviction) = (self.client.stopping(), self.client.eviction());
         while received.is_none() {
             tokio::select! {

@@ -87,6 +87,7 @@ pub(crate) fn decode(
         None => BodyType::Bytes,
     };
     let mut message = Message::new(mapping::decode_body(body_type, content)?);
+
     // JSON is only the transfer format of maps and streams.
     if let Some(content_type) =
         content_type.filter(|_| !matches!(body_type, BodyType::Map | BodyType::Stream))
@@ -98,6 +99,7 @@ pub(crate) fn decode(
             "parameters exceed the limit of {MAX_HEADER_BYTES} bytes"
         )));
     }
+
     for (name, value) in &parameters.into_remaining() {
         set_parameter(&mut message, name, value, now)?;
     }
@@ -160,6 +162,7 @@ pub(crate) fn encode(
     {
         set(&mut headers, name, Some(mapping::property_text(value)));
     }
+
     set(&mut headers, "id", jms.display_id());
     set(&mut headers, "destination", jms.destination.as_ref());
     set(&mut headers, "correlation-id", jms.correlation_id.as_ref());

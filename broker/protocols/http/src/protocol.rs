@@ -109,6 +109,7 @@ impl Protocol for Http {
                 connection.as_mut().await
             }
         };
+
         // This cancels an unfinished receive, so that the broker dispatches no message to it.
         drop(connection);
         if let Err(error) = result {

@@ -177,6 +177,7 @@ impl Registry {
                     .release(lease.number, "the lease of the HTTP client expired"),
             );
         }
+
         self.subscribers.lock().retain(|_, subscriber| {
             let is_in_use = Arc::strong_count(&subscriber.consumer) > 1;
             if is_in_use {

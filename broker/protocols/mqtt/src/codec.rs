@@ -75,6 +75,7 @@ impl Codec {
             }
             self.version = Some(VersionCodec.decode(input)?.ok_or_else(truncated)?);
         }
+
         let packet = if self.is_v5() {
             // The library reports a packet that is malformed.
             let _ = normalize(input);
@@ -110,6 +111,7 @@ impl Codec {
         let Some((length, rest)) = variable_length(rest)? else {
             return Ok(false);
         };
+
         let (size, is_publish) = (input.len() - rest.len() + length, (first & 0xF0) == PUBLISH);
         if is_publish && size > self.max_frame_bytes {
             let text = format!(
@@ -118,6 +120,7 @@ impl Codec {
             );
             return Err(Error::new(Code::PacketTooLarge, text));
         }
+
         let too_large = |part: &str| {
             Error::new(
                 Code::PacketTooLarge,
@@ -130,6 +133,7 @@ impl Codec {
         let Some(body) = rest.get(..length) else {
             return Ok(false);
         };
+
         self.check_reserved(first, body)?;
         if is_publish
             && self.is_v5()
@@ -172,6 +176,7 @@ impl Codec {
             }
             limit = self.max_outgoing_bytes;
         }
+
         let mut encoded = BytesMut::new();
         let result = match self.version {
             Some(ProtocolVersion::MQTT5) => v5::Codec::default().encode(packet, &mut encoded),
@@ -181,12 +186,14 @@ impl Codec {
             },
             None => Ok(()),
         };
+
         // A successful `PUBREL` may omit its reason code and properties. Paho for Python 1.6
         // crashes unless it does.
         if matches!(encoded[..], [PUBREL, 4, _, _, 0, 0]) {
             encoded[1] = 2;
             encoded.truncate(4);
         }
+
         let fits = result.is_ok() && encoded.len() <= limit;
         if fits {
             self.output.extend_from_slice(&encoded);

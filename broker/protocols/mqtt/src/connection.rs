@@ -37,6 +37,7 @@ pub(crate) async fn serve(
     let (mut reader, mut writer, mut codec) =
         (Reader::new(read), Writer::new(write), Codec::default());
     let (sink, inbound) = inbound_channel();
+
     // The rare steps are boxed, so that they take no memory while a device is idle.
     let accepted = Box::pin(handshake::accept(
         broker,
@@ -74,6 +75,7 @@ pub(crate) async fn serve(
             }
         }
     }
+
     Box::pin(driver::close(
         reader,
         writer,
@@ -243,12 +245,14 @@ impl Connection<'_> {
         } = self;
         session.outbound.close(&mut session.link);
         let limits = *session.link.driver.limits();
+
         // Closing the provider connection discards blocked sends. A client regards the messages
         // that need no acknowledgement as sent, so they wait for as long as its user has the memory
         // for them.
         let permit = session.link.driver.reserve_orphaned_sends();
         let has_timeout = permit.is_none();
         let mut deadline = pin!(clock.sleep(limits.close_linger));
+
         // A failure has been counted or will be repeated by the client, so nothing is left to
         // report.
         while !is_interrupted && session.link.driver.has_pending() {
@@ -262,6 +266,7 @@ impl Connection<'_> {
                 never = writer.drain(&mut codec.output) => match never {},
             }
         }
+
         let _ = timeout(
             limits.close_linger,
             session.link.upstream.submit(Command::Close),

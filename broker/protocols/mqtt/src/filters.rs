@@ -183,6 +183,7 @@ impl Filters {
         } else if let Some((filter, options)) = self.shared.get(&consumer) {
             add(filter, options);
         }
+
         if consumer == MAILBOX
             && !is_covered
             && self.leftovers.as_ref().is_some_and(|it| it.allows(topic))
@@ -233,12 +234,14 @@ impl Wildcards {
             }
             return;
         }
+
         let (length, level) = (prefix.len(), levels.next());
         if level.is_none()
             && let Some(filter) = self.0.get(prefix.as_str())
         {
             visit(filter);
         }
+
         for branch in ["*", ">"].into_iter().chain(level) {
             // `>` also matches the end of a topic.
             if level.is_some() || branch == ">" {

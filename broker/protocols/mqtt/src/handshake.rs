@@ -149,6 +149,7 @@ fn login_of(connect: &Connect) -> Result<(Arc<str>, ConnectOptions)> {
             "enhanced authentication is not supported; send a password or a token as the password";
         return Err(Error::new(Code::BadAuthenticationMethod, text));
     }
+
     let requested: &str = &connect.client_id;
     if requested.len() > MAX_CLIENT_ID_BYTES || requested.contains(char::is_control) {
         let text = format!(
@@ -156,12 +157,14 @@ fn login_of(connect: &Connect) -> Result<(Arc<str>, ConnectOptions)> {
         );
         return Err(Error::new(Code::InvalidClientId, text));
     }
+
     let Ok(password) = str::from_utf8(connect.password.as_deref().unwrap_or_default()) else {
         return Err(Error::new(
             Code::BadCredentials,
             "the password is not UTF-8",
         ));
     };
+
     let mut login = ConnectOptions::new(ConnectionId::unique());
     let client_id: Arc<str> = if requested.is_empty() {
         login.connection.as_str()

@@ -116,6 +116,7 @@ impl Inbound {
                 operation
             }
         };
+
         // MQTT 3 cannot reject a message, so a full broker slows the client instead.
         let cost = Cost {
             bytes: message.size(),
@@ -191,6 +192,7 @@ impl Inbound {
         {
             response.outcome = Some(response.refusal.take().map_or(outcome, |error| Err(*error)));
         }
+
         while let Some(Response {
             kind,
             packet_id,

@@ -78,12 +78,14 @@ impl Publisher {
                 .properties_mut_unchecked()
                 .set_unchecked(RETAIN, Value::Boolean(true));
         }
+
         let headers = message.headers_mut();
         headers.destination = Some(destination);
         headers.timestamp = now;
         if publish.qos == QoS::AtMostOnce {
             headers.delivery_mode = DeliveryMode::NonPersistent;
         }
+
         if let Some(properties) = properties {
             decode_properties(properties, &mut message)?;
         }
@@ -143,6 +145,7 @@ fn decode_properties(properties: &PublishProperties, message: &mut Message) -> R
             "only a server may send a subscription identifier",
         ));
     }
+
     let headers = message.headers_mut();
     if let Some(seconds) = properties.message_expiry_interval
         && seconds != NonZeroU32::MAX
@@ -153,6 +156,7 @@ fn decode_properties(properties: &PublishProperties, message: &mut Message) -> R
                 .saturating_add(Duration::from_secs(seconds.get().into())),
         );
     }
+
     if let Some(name) = &properties.response_topic {
         headers.reply_to = Some(topic::parse_name(name)?);
     }
@@ -162,6 +166,7 @@ fn decode_properties(properties: &PublishProperties, message: &mut Message) -> R
             .properties_mut_unchecked()
             .set_unchecked(Properties::CONTENT_TYPE, text(media_type)?.into());
     }
+
     decode_user_properties(
         &properties.user_properties,
         message.properties_mut_unchecked(),
@@ -178,6 +183,7 @@ fn decode_user_properties(
             format!("more than {MAX_HEADERS} user properties"),
         ));
     }
+
     let (mut is_exact, mut previous) = (true, "");
     for (name, value) in pairs {
         let (name, value) = (text(name)?, text(value)?);
@@ -187,6 +193,7 @@ fn decode_user_properties(
             properties.set_unchecked(name, value.into());
         }
     }
+
     if !is_exact {
         let mut list = String::new();
         for (name, value) in pairs {
@@ -323,6 +330,7 @@ pub(crate) fn encode_properties(message: &Message, now: Timestamp) -> PublishPro
         // A JMS requester expects its message id back, which a device cannot see otherwise.
         correlation = headers.jms_message_id().map(Bytes::from);
     }
+
     let message_expiry_interval = headers.expiration.map(|expiration| {
         let seconds =
             u32::try_from(expiration.0.saturating_sub(now.0).div_ceil(1_000)).unwrap_or(u32::MAX);
@@ -366,6 +374,7 @@ fn encode_user_properties(message: &Message) -> UserProperties {
         sent.push((name, value));
         list = rest;
     }
+
     // The sender's order and repetitions apply only to the properties that nobody has changed or
     // removed since.
     let last_values: HashMap<&str, &str> = sent.iter().copied().collect();
@@ -378,6 +387,7 @@ fn encode_user_properties(message: &Message) -> UserProperties {
             add(name, value);
         }
     }
+
     for (name, value) in visible_properties(message) {
         if !is_reserved(name) && !is_unchanged(name) {
             add(name, &property_text(value));

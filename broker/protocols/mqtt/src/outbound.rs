@@ -229,6 +229,7 @@ impl Outbound {
         }
         let (now, limit) = (link.upstream.now(), codec.output.len() + BATCH_BYTES);
         let mut written = BTreeMap::new();
+
         // A delivery that cannot be sent frees its packet id for the next one, so planning and
         // sending alternate.
         loop {
@@ -246,6 +247,7 @@ impl Outbound {
             }
             self.send(&dispatch, plan, link, codec, now);
         }
+
         self.flush_settled(link);
         for (subscription, number) in written {
             link.upstream
@@ -254,6 +256,7 @@ impl Outbound {
                     number,
                 }));
         }
+
         if self.waiting.is_empty() && self.planned.is_empty() {
             // A client that only receives never becomes idle for the reader.
             self.waiting.shrink_to(4);
@@ -309,6 +312,7 @@ impl Outbound {
             }
             packet_id = Some(self.begin_flight(&dispatch, qos, link));
         }
+
         let keeps_flag = matched.as_ref().is_some_and(|it| it.retain_as_published);
         let plan = Plan {
             qos,
@@ -352,6 +356,7 @@ impl Outbound {
                 break;
             }
         }
+
         (self.last_packet_id, self.last_order) = (id, self.last_order + 1);
         let is_recorded = qos == QoS::ExactlyOnce && link.is_durable;
         let flight = Flight {
@@ -423,6 +428,7 @@ impl Outbound {
             properties.subscription_ids = plan.subscription_ids;
             publish.properties = Some(properties);
         }
+
         if !codec.encode(Packet::Publish(Box::new(publish))) {
             let reason = "the message exceeds the MQTT client's maximum packet size".into();
             link.settle(consumer, number, number, AckKind::Undeliverable { reason });
@@ -431,6 +437,7 @@ impl Outbound {
             }
             return;
         }
+
         self.consumers.insert(consumer, number);
         match plan.packet_id {
             Some(id) => self.set_stage(id, Stage::Sent),
@@ -533,6 +540,7 @@ impl Outbound {
             self.settle(flight.delivery, link);
             return self.on_released(id, codec);
         }
+
         self.last_order += 1;
         let flight = Flight {
             stage: Stage::Releasing,
@@ -577,6 +585,7 @@ impl Outbound {
                 ids.put_u64(flight.fingerprint);
             }
         }
+
         if link.is_durable && !ids.is_empty() {
             link.put(
                 Operation::Update,
@@ -587,6 +596,7 @@ impl Outbound {
         } else if self.has_stored_ids {
             link.put(Operation::Update, StateKey::Unacknowledged, None, None);
         }
+
         (self.waiting, self.planned) = (VecDeque::new(), VecDeque::new());
         for (consumer, last) in std::mem::take(&mut self.consumers) {
             let seen = (last > 0).then_some((1, last));

@@ -46,6 +46,7 @@ impl Session {
                 None => {}
             }
         }
+
         let mut requests = Vec::new();
         for filter in contents.filters {
             requests.push((
@@ -53,6 +54,7 @@ impl Session {
                 filter,
             ));
         }
+
         for (receipt, filter) in requests {
             let Err(error) = receipt.await.map_err(Error::from) else {
                 continue;
@@ -98,6 +100,7 @@ impl Session {
                 ));
             }
         }
+
         if inbound.has_many_waiting() {
             return Err(Error::new(
                 Code::ProtocolError,
@@ -118,6 +121,7 @@ impl Session {
                 Err(error) => Err(error),
             });
         }
+
         let packet_id = packet.packet_id;
         let mut ack = SubscribeAck {
             packet_id,
@@ -163,6 +167,7 @@ impl Session {
             self.outbound.add_consumer(added);
             consumer = Some((added, u32::from(self.receive_maximum.min(GROUP_PREFETCH))));
         }
+
         let replays_retained = match handling {
             RetainHandling::AtSubscribe => filter.group.is_none(),
             RetainHandling::AtSubscribeNew => added == Some(MAILBOX),
@@ -215,6 +220,7 @@ impl Session {
             });
             receipts.push(receipt);
         }
+
         for receipt in receipts {
             receipt.await?;
         }
@@ -334,6 +340,7 @@ fn to_filter(
         // exactly once.
         qos = qos.min(QoS::AtLeastOnce);
     }
+
     let options = Options {
         qos,
         no_local,

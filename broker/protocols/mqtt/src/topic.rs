@@ -34,6 +34,7 @@ pub(crate) fn parse_name(topic: &str) -> Result<Destination> {
     if topic.contains(['+', '#']) {
         return Err(invalid("only a filter can have wildcards"));
     }
+
     let (mut kind, mut levels) = (DestinationKind::Topic, topic);
     if let Some((scheme, rest)) = topic
         .strip_prefix(OTHER_KIND_PREFIX)
@@ -70,6 +71,7 @@ pub(crate) fn parse_filter(filter: &str) -> Result<(Destination, Option<Arc<str>
         }
         (group, levels) = (Some(name.into()), rest);
     }
+
     if levels
         .split('/')
         .any(|level| level.len() > 1 && level.contains(['+', '#']))

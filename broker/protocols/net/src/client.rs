@@ -408,11 +408,13 @@ impl Client {
                 format!("the connection id or the client id is longer than {MAX_ID_BYTES} bytes");
             return Err(ProviderError::Security { reason });
         }
+
         // Logs, errors and the ids of messages and temporary destinations repeat this id.
         if options.connection.as_str().contains(char::is_control) {
             let reason = "the connection id contains a control character".to_owned();
             return Err(ProviderError::Security { reason });
         }
+
         let registry = self.network.registry();
         let mut registration = registry
             .register(user.as_ref(), &options, &self.eviction)
@@ -423,6 +425,7 @@ impl Client {
             let takeover = Box::pin(registry.take_over(user.as_ref(), client_id, &self.eviction));
             registration.client_id = Some(Box::new(takeover.await?));
         }
+
         // The connection that this one replaces has released its charges by now.
         let _charge = match account.user() {
             Some(_) => Some(account.charge(Resource::Connections, 1)?),

@@ -52,6 +52,7 @@ impl<P: Protocol> ListenUrl<P> {
         if host.is_empty() || port.parse::<u16>().is_err() {
             return Err(invalid_url());
         }
+
         let options = Self::parse_options(address, query)?;
         Ok(Self {
             url: address.to_owned(),
@@ -81,6 +82,7 @@ impl<P: Protocol> ListenUrl<P> {
             }
             Err(error) => errors.push(error),
         }
+
         let error_in = |query| Self::parse_options(address, query).err();
         let option_errors: Vec<_> = query.split('&').filter_map(error_in).collect();
         if option_errors.is_empty() {

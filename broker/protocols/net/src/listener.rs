@@ -74,6 +74,7 @@ impl Listener {
                 "acceptor does not use TLS; passwords and messages are sent unencrypted"
             );
         }
+
         let stopping = watch::Sender::new(false);
         let accept_loop = Arc::new(AcceptLoop {
             protocol: Arc::new(create_protocol(&url, options.protocol)),
@@ -195,6 +196,7 @@ impl<P: Protocol> AcceptLoop<P> {
                 },
             }
         }
+
         drop((listener, rejections));
         let join_all = async {
             while let Some(result) = connections.join_next().await {

@@ -144,6 +144,7 @@ mod tests {
         });
         first.notified().await;
         assert!(!reconnect.is_finished());
+
         drop(older);
         let newer = reconnect.await.unwrap();
         drop((newer, other));

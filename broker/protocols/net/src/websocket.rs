@@ -162,6 +162,7 @@ impl Callback for Upgrade<'_> {
             *response.status_mut() = status;
             response
         };
+
         // Browsers always send `Origin`. Other clients could forge the header, so it is not
         // required.
         if let Some(origin) = request.headers().get(header::ORIGIN)
@@ -170,6 +171,7 @@ impl Callback for Upgrade<'_> {
         {
             return Err(error(StatusCode::FORBIDDEN, reason));
         }
+
         let lists = request
             .headers()
             .get_all(header::SEC_WEBSOCKET_PROTOCOL)
@@ -194,6 +196,7 @@ impl Callback for Upgrade<'_> {
             *self.selected = Some(Arc::clone(handler));
             return Ok(response);
         }
+
         let known: Vec<_> = handlers
             .iter()
             .flat_map(|handler| handler.subprotocols())

@@ -16,6 +16,7 @@ pub fn fuzz(data: &[u8]) {
     };
     let frames = split(input, usize::MAX);
     assert_eq!(frames, split(input, usize::from(choice / 3) + 1));
+
     for raw in frames {
         let version = Version::ALL[usize::from(choice % 3)];
         let Ok(message) = raw.parse(version).and_then(|frame| message::decode(&frame)) else {

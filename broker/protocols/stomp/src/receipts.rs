@@ -94,11 +94,13 @@ impl Receipts {
         if is_send && receipt.is_none() {
             DiscardReason::SendFailed.count(1);
         }
+
         let error = Error { receipt, ..error };
         if is_fatal || error.is_silent {
             self.has_failed = true;
             return Err(error);
         }
+
         if std::mem::replace(&mut self.has_refused, true) {
             tracing::debug!(peer = %self.peer, %error, "refused a STOMP frame");
         } else {

@@ -112,6 +112,7 @@ mod tests {
             "ldap:a\\20@b"
         );
         assert_eq!(topic("a@workshop"), Err("remote-server-not-found"));
+
         for text in [
             "shop",
             "a,b@shop",

@@ -60,6 +60,7 @@ pub(crate) async fn serve(
         Ok(()) => link.encoder.close(),
         Err(error) => report(&error, client.address(), &mut link.encoder),
     }
+
     driver::close(
         link.reader,
         link.writer,

@@ -111,6 +111,7 @@ impl Decoder {
             let whitespace = buffer.len() - buffer.trim_ascii_start().len();
             buffer.advance(whitespace);
         }
+
         let input: &[u8] = buffer;
         while let Some(&byte) = input.get(self.scanned) {
             self.scanned += 1;

@@ -77,12 +77,14 @@ pub(crate) async fn negotiate_tls(socket: &mut TcpStream, encoder: &mut Encoder)
             }
         }
     }
+
     if !input.trim_ascii().is_empty() {
         return Err(Error::new(
             "policy-violation",
             "unencrypted data follows STARTTLS",
         ));
     }
+
     encoder.proceed();
     socket
         .write_all(&std::mem::take(&mut encoder.buffer))
@@ -140,6 +142,7 @@ fn open(header: &Element<'_>, encoder: &mut Encoder) -> Result<String> {
             "expected an XMPP stream header",
         ));
     }
+
     if !header
         .attribute("", "version")
         .is_some_and(|version| version.starts_with("1."))
@@ -149,6 +152,7 @@ fn open(header: &Element<'_>, encoder: &mut Encoder) -> Result<String> {
             "expected XMPP version 1.0",
         ));
     }
+
     let domain = header
         .attribute("", "to")
         .unwrap_or("localhost")
@@ -211,6 +215,7 @@ async fn log_in(
         tracing::warn!(peer = %client.address(), reason = rejection.text.as_str(), "XMPP login rejected");
         link.encoder.reject_login(&rejection);
     }
+
     Err(Error::new(
         "policy-violation",
         format!("{MAX_LOGIN_ATTEMPTS} logins have failed"),
@@ -228,6 +233,7 @@ fn plain_credentials(encoded: &str) -> Result<ConnectOptions, Rejection> {
             "expected UTF-8 in base64",
         ));
     };
+
     let fields: Vec<_> = message.splitn(3, '\0').collect();
     let [acting_as, user, password] = fields[..] else {
         return Err(Rejection::new(
@@ -235,18 +241,21 @@ fn plain_credentials(encoded: &str) -> Result<ConnectOptions, Rejection> {
             "expected a user name and a password",
         ));
     };
+
     if !is_valid_name(user) {
         return Err(Rejection::new(
             "malformed-request",
             "the user name is empty, too long or not printable",
         ));
     }
+
     if !acting_as.is_empty() && acting_as != user && Address::parse(acting_as).name() != user {
         return Err(Rejection::new(
             "invalid-authzid",
             "a user cannot act as another user",
         ));
     }
+
     Ok(ConnectOptions {
         user: Some(user.into()),
         password: Some(Password(password.into())),

@@ -158,6 +158,7 @@ impl Session {
             // Typing notifications and read markers carry nothing for a listener.
             return Ok(());
         };
+
         if !to.resource.is_empty() {
             // The sender regards such a message as private, but the whole room would receive it.
             let text = format!(
@@ -166,6 +167,7 @@ impl Session {
             );
             return Err(Rejection::new("feature-not-implemented", text));
         }
+
         let topic = to.topic(&self.login.domain)?;
         let mut message = Message::new(Body::Text(Some(body.text.as_str().into())));
         message.headers_mut().destination = Some(topic.clone());
@@ -186,12 +188,14 @@ impl Session {
                     .set_unchecked(name, Value::String(value.into()));
             }
         }
+
         let envelope = Envelope::replying_to(stanza);
         let cost = Cost {
             bytes: message.size() + envelope.size(),
             is_async_send: true,
             has_no_timeout: true,
         };
+
         // The client does not wait for a confirmation, so a timeout would lose the message.
         let receipt = self
             .login
@@ -322,6 +326,7 @@ impl Session {
         if let Err(error) = self.login.upstream.submit(command).await {
             return Rejection::from_provider(error).map(Some);
         }
+
         let room: Arc<str> = room.into();
         self.subscriptions.insert(Arc::clone(&room), subscription);
         self.rooms.insert(subscription, room);
@@ -442,6 +447,7 @@ impl Session {
         if !writer.try_reserve(max_escaped_bytes(text)) {
             return None;
         }
+
         let sender = self.sender(message);
         let (kind, from) = if room == INBOX {
             ("chat", bare_address(&sender, &self.login.domain))

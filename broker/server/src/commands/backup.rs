@@ -36,6 +36,7 @@ impl Backup {
             );
             return download(self.endpoint.client()?, io::stdout().lock());
         }
+
         let (name, path) = (self.file.display(), std::path::absolute(&self.file)?);
         if let Ok(existing) = path.symlink_metadata() {
             ensure!(
@@ -44,6 +45,7 @@ impl Backup {
             );
             terminal.confirm(&format!("overwrite {name}"))?;
         }
+
         // This may prompt for a password, so it precedes the signal handlers.
         let api = self.endpoint.client()?;
         // A failed backup must not replace an earlier one.
@@ -135,6 +137,7 @@ impl Restore {
         };
         #[cfg(unix)]
         check_owner(&directory).with_context(failure)?;
+
         // A store that has lost its checkpoint can still be repaired.
         if store_directories(&directory)
             .iter()
@@ -142,6 +145,7 @@ impl Restore {
         {
             terminal.confirm(&format!("replace all messages in {}", directory.display()))?;
         }
+
         let files: Arc<dyn FileSystem> = Arc::new(Disk);
         let input = BufReader::new(progress("Restoring", length).wrap_read(input));
         let messages =

@@ -107,6 +107,7 @@ impl Options {
                 filter = filter.with_target(quiet, level);
             }
         }
+
         tracing_subscriber::registry().with(log).with(filter).init();
         let document = self.document()?;
         let mut server = Server::new(terminal)?;
@@ -142,18 +143,21 @@ impl Options {
         } else if !document.contains(&["broker", "listen"]) {
             document.set("broker.listen", vec!["tcp://127.0.0.1:61616"]);
         }
+
         if self.admin.is_some() || !document.contains(&["broker", "admin"]) {
             document.set(
                 "broker.admin",
                 self.admin.as_deref().unwrap_or("127.0.0.1:8161"),
             );
         }
+
         if self.standby {
             document.set("broker.standby", true);
         }
         if let Some(node) = self.node {
             document.set("broker.replication.node", node);
         }
+
         if !self.member.is_empty() {
             document.set("broker.replication.members", self.member);
         }

@@ -169,6 +169,7 @@ impl Options {
             }
             cluster_ca = cluster_ca.or(settings.ca);
         }
+
         ensure!(
             !addresses.is_empty(),
             "pass --address, or --config with a file that has `[broker.replication]`"
@@ -204,6 +205,7 @@ async fn status(client: &ClusterClient, terminal: Terminal) -> Result<()> {
     } else {
         terminal.table(&status.members, HEADER, row)?;
     }
+
     let problem = match status.condition {
         _ if !status.is_leader => {
             format!(

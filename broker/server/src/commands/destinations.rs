@@ -143,6 +143,7 @@ fn show(kind: &str, name: &str, endpoint: &Endpoint, terminal: Terminal) -> Resu
             format!("{}: {}", stall.reason.as_str(), stall.detail),
         ));
     }
+
     let mut text = fact_lines(&facts);
     if info.consumers > 0 && !terminal.json {
         let prefix = if info.temporary { "temp-" } else { "" };

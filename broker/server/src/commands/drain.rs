@@ -279,6 +279,7 @@ impl Drain {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
+
         for row in self.rows.values_mut().filter(|row| row.moved_in_pass) {
             row.left_behind.get_or_insert_with(|| {
                 "messages are still arriving: stop the producers".to_owned()
@@ -297,11 +298,13 @@ impl Drain {
             let result = self.move_subscriptions().await;
             self.record(&Part::Subscriptions, result)?;
         }
+
         let survey = self.survey().await?;
         let mut queues = survey.queues.clone();
         if !self.only.is_empty() {
             queues = self.only.iter().map(|name| name.as_str().into()).collect();
         }
+
         queues.sort();
         for name in queues {
             let result = self.move_queue(&name, &survey).await;
@@ -436,6 +439,7 @@ impl Drain {
             .selector
             .as_deref()
             .filter(|selector| !selector.trim().is_empty());
+
         // Half of a surrogate pair is read as U+FFFD. ActiveMQ would take that for a changed
         // subscription, and empty it.
         let settings = [
@@ -605,6 +609,7 @@ impl Drain {
                 }
             }
         }
+
         let left = scheduler.finish().await?;
         let unlisted =
             "ActiveMQ does not list a job whose time to live has passed since it was sent";
@@ -652,6 +657,7 @@ fn import(api: &Api, section: Option<&Record>, transfers: Vec<Transfer>) -> Resu
     if let Some(section) = section {
         add(section)?;
     }
+
     for Transfer {
         duplicate_id,
         message,
@@ -662,6 +668,7 @@ fn import(api: &Api, section: Option<&Record>, transfers: Vec<Transfer>) -> Resu
             message: Box::new(MessageData::from(&message)),
         })?;
     }
+
     add(&Record::End { messages })?;
     let result: ImportResult = parse(
         api.request(Method::POST, "import/declared", body)

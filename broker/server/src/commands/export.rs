@@ -42,6 +42,7 @@ impl Export {
             );
             terminal.confirm(&format!("overwrite {name}"))?;
         }
+
         let path = format!(
             "export?{}",
             query(&[("destination", self.destination.as_deref())])
@@ -69,6 +70,7 @@ impl Export {
                 "the export lacks {count} unreadable message(s) of {source}"
             ));
         }
+
         if !contents.omissions.is_empty() {
             problems.push(format!(
                 "the export omits {} with their messages; only `corriere backup` copies them",
@@ -143,6 +145,7 @@ impl Import {
                 "the export lacks {count} unreadable message(s) of {source}"
             ));
         }
+
         file.rewind()?;
         let api = self.endpoint.client()?;
         // A rejected upload would appear as a broken pipe, so check the credentials with a small

@@ -241,6 +241,7 @@ impl Receive {
         if !self.queue.contains(['*', '>', ',']) {
             api.request(Method::GET, &path, ())?;
         }
+
         for received in 0..self.count {
             let ReceiveResponse {
                 lease, messages, ..
@@ -364,6 +365,7 @@ pub(super) fn browse(
             break;
         }
     }
+
     drop(spinner);
     print(&messages)?;
     if cursor.is_some() {
@@ -372,6 +374,7 @@ pub(super) fn browse(
             "Stopped after {limit} message(s), before the end. Raise --limit to see more."
         );
     }
+
     ensure!(
         unreadable == 0,
         Incomplete(format!("the store could not read {unreadable} message(s)"))

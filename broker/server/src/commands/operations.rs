@@ -137,6 +137,7 @@ impl Retry {
         if !has_body && properties.is_empty() && removed.is_empty() {
             return selection.execute("retry", &selection.filter.to_request(), "Retried", terminal);
         }
+
         let Filter {
             selector,
             ids,
@@ -145,6 +146,7 @@ impl Retry {
         let (None, Some([id]), None) = (selector, ids.as_deref(), limit) else {
             bail!("an edit applies to one message; select it with a single --id");
         };
+
         let mut request = EditRequest::default();
         request.id = id.clone();
         request.set_properties = properties.into_iter().collect();

@@ -132,6 +132,7 @@ impl Options {
                 anyhow::Ok(())
             });
         }
+
         let (bar, mut latencies) = (progress("Measuring", Some(self.count.into())), Vec::new());
         while latencies.len() < self.count as usize {
             tokio::select! {

@@ -119,12 +119,14 @@ fn summary(overview: &Overview) -> Vec<(&'static str, String)> {
     if let Some(used) = storage.store_used {
         facts.push(("Store", usage(used, storage.store_limit)));
     }
+
     if let Some(used) = storage.temp_used {
         facts.push(("Temp storage", usage(used, storage.temp_limit)));
     }
     if let (Some(free), Some(size)) = (storage.disk_free, storage.disk_size) {
         facts.push(("Disk", format!("{} free of {}", bytes(free), bytes(size))));
     }
+
     if overview.members > 0 {
         facts.push((
             "Cluster",

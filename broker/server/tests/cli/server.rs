@@ -23,6 +23,7 @@ fn broker_persists_messages_by_default_and_stops_cleanly_on_sigterm() {
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
     assert_eq!(log.last().unwrap()["message"], "broker `local` stopped");
+
     for line in &log {
         let message = line["message"].as_str().unwrap();
         assert!(
@@ -30,6 +31,7 @@ fn broker_persists_messages_by_default_and_stops_cleanly_on_sigterm() {
             "{message}"
         );
     }
+
     let report = finish(
         &mut corriere(directory.path(), "store verify data/local"),
         "",

@@ -57,6 +57,7 @@ impl DuplicateKey {
         let Some(id) = message.properties().read::<String>(name)? else {
             return Ok(None);
         };
+
         if !(1..=MAX_ID_BYTES).contains(&id.len()) {
             return Err(MessageError::property_value(
                 name,
@@ -66,6 +67,7 @@ impl DuplicateKey {
         let Some(to) = &message.headers().destination else {
             return Ok(None);
         };
+
         let destination = reserved_names::job_target(to).unwrap_or_else(|| to.clone());
         let user = if message.is_bridged() {
             // One publication can arrive over several bridges. Its id already includes the original

@@ -436,12 +436,14 @@ impl Consumer {
         if has_demand == had_demand && !is_stalled && !was_stalled {
             return;
         }
+
         if self.waiting.is_some() {
             if is_stalled {
                 self.announce_stall(destinations, schedule);
             }
             return;
         }
+
         for key in self.sources.keys() {
             let Some(queue) = destinations.queue_mut(*key) else {
                 continue;
@@ -590,6 +592,7 @@ impl Consumer {
             // yet.
             marks.hold(self.key);
         }
+
         let unacked = Unacked {
             id: attempt.stored,
             at,
@@ -603,6 +606,7 @@ impl Consumer {
         if let Some(tally) = &mut self.tally {
             tally.add(1);
         }
+
         self.is_reported_slow = false;
         self.update_credit(ExplicitCredit::consume);
         let is_last_attempt = self

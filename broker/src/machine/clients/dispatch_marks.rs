@@ -145,6 +145,7 @@ impl DispatchMarks {
             let busy = consumers.filter(|it| it.unacked_count() > 0);
             self.unvisited = busy.map(|it| (it.key(), 0, it.last_number())).collect();
         }
+
         let mut visits = 0;
         while visits < MAX_VISITS_PER_STEP {
             visits += 1;

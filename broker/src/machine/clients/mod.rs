@@ -96,6 +96,7 @@ impl Clients {
                 .and_then(|peer| peer.account.as_ref()?.ledger())
                 .cloned();
         }
+
         let store_id = match peer.as_deref() {
             Some(RemotePeer { verified_user, .. }) => ConnectionId::from_peer(&format!(
                 "{}/{id}",

@@ -53,6 +53,7 @@ impl Traffic {
         {
             return known.counter.add(1, now);
         }
+
         let mut new = Sends {
             hash,
             destination: destination.clone(),
@@ -141,6 +142,7 @@ impl Clients {
                 }
             }
         }
+
         for (sender, counter) in &self.closed_senders.0 {
             if is_wanted(&sender.destination) {
                 senders.push((sender.clone(), *counter));

@@ -74,6 +74,7 @@ impl Destinations {
         for (index, rule) in config.forwards.iter().enumerate() {
             bindings.insert(rule.from.as_destination(), &Binding::Rule(index));
         }
+
         let declared: LookupSet<_> = config
             .destinations
             .iter()
@@ -89,6 +90,7 @@ impl Destinations {
         for destination in declared.iter() {
             destinations.find_or_create(destination);
         }
+
         // There are no consumers yet, and every start creates these queues again.
         destinations.new_queues.clear();
         Self {
@@ -221,6 +223,7 @@ impl Destinations {
         if !is_topic && !is_internal(destination) {
             self.sorted_queue_names.insert(name);
         }
+
         if let Some(source) = forwarded_from(&self.config, destination) {
             let binding = Binding::Forward(self.name(target)?.clone());
             self.bindings.insert(&source, &binding);
@@ -739,6 +742,7 @@ impl Destinations {
             };
             recipients = all.map(address).collect();
         }
+
         let transaction = transaction();
         Some(StoreOperation::Append {
             stored,

@@ -243,6 +243,7 @@ impl RetainedMessages {
         let Some(queue) = Destination::queue(RETAINED_QUEUE).ok().expected() else {
             return Vec::new();
         };
+
         let append = StoreOperation::Append {
             stored: ids.stored,
             recipients: [Addressee::queue(queue)].into(),
@@ -507,6 +508,7 @@ impl RetainedMessages {
             // The store has already replaced the message.
             return None;
         }
+
         // The fact stays, because the next start may be able to read the message.
         let topic = history.topic.clone();
         self.remove_flagged(&load.topic);
@@ -709,6 +711,7 @@ impl RetainedMessages {
                 rest.max_topics = rest.max_topics.saturating_add(1);
             }
         }
+
         if !is_complete || !batch.paged_out.is_empty() {
             batch.rest = Some(rest);
         }

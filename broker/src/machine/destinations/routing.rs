@@ -107,6 +107,7 @@ impl Destinations {
         if !self.can_be_forwarded(source) {
             return routes.recipients.push((source.clone(), source.clone()));
         }
+
         let (mut copies, mut rules) = (Vec::new(), BTreeSet::new());
         self.bindings
             .for_each_match(source, |binding| match binding {
@@ -139,6 +140,7 @@ impl Destinations {
                     .map(|to| (to, is_mirrored || rule.is_mirror())),
             );
         }
+
         if !bypasses_source {
             routes.recipients.push((source.clone(), source.clone()));
             copies.sort_unstable();

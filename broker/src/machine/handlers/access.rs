@@ -37,6 +37,7 @@ impl Machine {
         } else {
             return;
         };
+
         // The consumer of a mailbox reads the topics of its filters.
         let checked = match self.mailboxes.filters(destination) {
             Some(mut filters) => filters.try_for_each(|it| access.check_read(&it.settings.topic)),
@@ -52,6 +53,7 @@ impl Machine {
             queue.map_or(Ok(()), |queue| access.check_write(queue))
         });
         let Err(error) = checked else { return };
+
         let event = Event::SubscriptionEnded {
             subscription: key.1,
             error,

@@ -216,6 +216,7 @@ impl Machine {
         let Some(transaction) = self.transactions.get_mut(&transaction_key).expected() else {
             return;
         };
+
         // The failure of any batch must fail the transaction, so each needs the continuation.
         let on_stored = || OnStored::TransactedAck {
             transaction: transaction_key.clone(),

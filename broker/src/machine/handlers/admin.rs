@@ -226,12 +226,14 @@ impl Machine {
             }
             return self.complete_import(request, routed);
         };
+
         let mut operations = vec![append];
         if let Some(key) = &key {
             operations.push(self.duplicate_ids.next_fact(key, self.context.wall(), None));
             self.duplicate_ids
                 .claim(key.clone(), Claim::Import, Persistence::OnSuccess);
         }
+
         let duplicate_key = key.map(Box::new);
         self.writes.push_transfer(
             operations,
@@ -267,6 +269,7 @@ impl Machine {
         if let AdminAction::Move(to) | AdminAction::Copy(to) = &action {
             check_sendable(to)?;
         }
+
         if let Some(target) = self
             .queue_of(&source)
             .and_then(|queue| queue.policy().job_target.as_ref())
@@ -277,6 +280,7 @@ impl Machine {
                 "its scheduled messages can be cancelled, but not moved",
             ));
         }
+
         self.transfers
             .count(request, |counts| counts.matched = messages.len() as u64);
         let queue = self.queue_of(&source).map(Queue::key);
@@ -386,6 +390,7 @@ impl Machine {
         {
             return self.retry_in_subscription(request, at, message, topic);
         }
+
         if let Some(destination) = &destination {
             self.destinations.find_or_create(destination);
         }
@@ -399,17 +404,20 @@ impl Machine {
             }
             remove_failure(&mut message);
         }
+
         let destination = message
             .headers()
             .destination
             .as_ref()
             .filter(|to| !to.is_wildcard());
+
         // The other recipients of a queue's forwarding rules have had their copies of a retried
         // message.
         let retry_queue = match destination {
             Some(to) if matches!(action, AdminAction::Retry) => self.destinations.find(to),
             _ => None,
         };
+
         // A message stays where it is if it is too expensive to route.
         let has_recipients = |to| {
             self.check_routing_cost(&message).is_ok()
@@ -423,6 +431,7 @@ impl Machine {
                 .transfers
                 .count(request, |counts| counts.without_destination += 1);
         }
+
         let (message, ticket) = (Arc::new(message), self.ticket_of(at));
         let (source, reason) = match action {
             AdminAction::Copy(to) if self.admit_copy(to, &message) => (None, EnqueueReason::Copied),
@@ -443,6 +452,7 @@ impl Machine {
         let Some(mut routed) = routed.expected() else {
             return;
         };
+
         if source.is_some() {
             self.charge(ticket, &mut routed);
         }
@@ -463,6 +473,7 @@ impl Machine {
                 .transfers
                 .count(request, |counts| counts.without_destination += 1);
         };
+
         let mut message = letter.clone();
         let headers = message.headers_mut();
         (headers.destination, headers.expiration) = (Some(topic.clone()), None);
@@ -597,6 +608,7 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(at.queue) else {
             return entry.release(&mut self.cache);
         };
+
         if let Some(expiration) = entry.message().expiration() {
             self.timers.insert(expiration, Timer::Expiry(at));
         }

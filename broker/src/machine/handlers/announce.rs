@@ -45,6 +45,7 @@ impl Machine {
         if topics.is_empty() {
             return;
         }
+
         let Some(queue) = self
             .clients
             .consumer(key)
@@ -53,6 +54,7 @@ impl Machine {
         else {
             return;
         };
+
         // The new subscriber must not receive earlier changes in addition to their result.
         while self.announce_next() {}
         self.advisories.subscribe(
@@ -108,6 +110,7 @@ impl Machine {
             }
             return true;
         }
+
         while let Some((destination, exists)) = self.destinations.pop_change() {
             self.advisories.publish(|| {
                 if is_internal(&destination) {
@@ -119,6 +122,7 @@ impl Machine {
         let Some(notice) = self.advisories.pop_pending() else {
             return false;
         };
+
         self.enqueue_notice(&notice, None);
         self.context
             .budget()

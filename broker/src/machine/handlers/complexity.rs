@@ -43,6 +43,7 @@ impl Machine {
         if !to.is_topic() && !to.is_composite() && !self.destinations.has_forward_rules() {
             return Ok(());
         }
+
         let size = message.header_size();
         // A broker has a guard if it has users. `check_user_selectors` has then limited each of
         // them, and a subscriber must not be able to make another user's send fail.
@@ -51,6 +52,7 @@ impl Machine {
         if !needs_check || self.destinations.is_routing_affordable(to, size) {
             return Ok(());
         }
+
         let reason = if to.is_composite() {
             "its members have too many recipients or durable selectors for one send; send to fewer members"
                 .to_owned()
@@ -124,6 +126,7 @@ impl Machine {
         if cost <= SIMPLE_SELECTOR_COST {
             return Ok(());
         }
+
         let replay_cost = || {
             let (retained, _) = self.retained.matching(topic);
             retained

@@ -69,6 +69,7 @@ impl Machine {
         let Some(consumer) = self.clients.consumer_mut(key).expected() else {
             return;
         };
+
         self.destinations
             .unbind_consumer(key, consumer.destination());
         if let Some((_, first)) = consumer.next_prefetched(0)
@@ -76,6 +77,7 @@ impl Machine {
         {
             queue.rewind_turns(key, first.position);
         }
+
         let mut closed = None;
         for queue_key in consumer.queues() {
             if let Some(queue) = self.destinations.suspend(queue_key) {
@@ -89,6 +91,7 @@ impl Machine {
                 self.context.schedule_queue(queue);
             }
         }
+
         self.mailboxes().on_consumer_changed(key);
         if let Some(queue) = closed {
             self.discard_waiting(key, queue);

@@ -106,6 +106,7 @@ impl Machine {
         let Some(entry) = queue.backlog().get(at.position).expected() else {
             return;
         };
+
         let origin = queue.source_of(entry);
         let is_duplicate = failure.is_some_and(is_suppressed_duplicate);
         let dlq = match failure {
@@ -134,6 +135,7 @@ impl Machine {
             };
             return self.discard(at, reason);
         };
+
         let Some(mut message) = to_dead_letter(entry, &origin, failure, self.context.wall()) else {
             let reserved_for = queue.backlog().reserved_for(at.position);
             queue
@@ -143,6 +145,7 @@ impl Machine {
             self.context.schedule_queue(queue);
             return self.cancel_reservation(at, reserved_for);
         };
+
         if !failure.is_some_and(|cause| is_returning(&message, &origin, cause)) {
             subscriber_of(queue.kind()).sign(&mut message);
         }
@@ -155,6 +158,7 @@ impl Machine {
         let Some(target) = self.destinations.find_or_create(&dlq).expected() else {
             return;
         };
+
         message.headers_mut().destination = Some(dlq);
         let reason = if failure.is_some() {
             RemoveReason::DeadLettered
@@ -247,6 +251,7 @@ impl Machine {
                 self.context.now(),
             );
         };
+
         let RemovedEntry {
             at,
             mut entry,
@@ -262,6 +267,7 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(at.queue) else {
             return entry.release(&mut self.cache);
         };
+
         queue.restore(at.position, entry, reason);
         queue.backlog_mut().await_dead_letter(at.position, cause);
         if must_store_state {

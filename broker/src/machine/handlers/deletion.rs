@@ -48,12 +48,14 @@ impl Machine {
                 "only its owner can delete a temporary destination",
             ));
         }
+
         check_physical(destination, "deleted")?;
         if self.destinations.is_declared(destination) {
             let reason =
                 "it is declared in `broker.destinations`; purge it, or remove the declaration";
             return Err(invalid_destination(destination, reason));
         }
+
         if let Some(reason) = self
             .destinations
             .find(destination)
@@ -61,6 +63,7 @@ impl Machine {
         {
             return Err(invalid_destination(destination, reason));
         }
+
         self.remove_destination(destination);
         if let Some(deletion) = self.retained.clear(destination) {
             self.writes.push(deletion);
@@ -166,6 +169,7 @@ impl Machine {
         for destination in &idle {
             self.remove_destination(destination);
         }
+
         if self.clean_up_subscriptions().max(idle.len()) == MAX_CHANGES {
             self.tasks.push(Task::CleanUp);
         } else {

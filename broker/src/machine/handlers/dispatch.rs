@@ -103,6 +103,7 @@ impl Machine {
         if queue.backlog().has_last_values() && !self.discard_superseded(queue_key) {
             return true;
         }
+
         if let Some(target) = job_target {
             if target.is_temporary() && self.destinations.find(&target).is_none() {
                 self.delete_orphaned_jobs(queue_key);
@@ -111,6 +112,7 @@ impl Machine {
             }
             return true;
         }
+
         let is_complete = loop {
             match self.dispatch_run(queue_key).expected() {
                 None | Some(RunEnd::Idle) => break true,
@@ -131,6 +133,7 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(queue_key).expected() else {
             return true;
         };
+
         if queue.dispatcher_mut().end_pass() || !is_complete {
             self.tasks.push(Task::Dispatch(queue_key));
         }
@@ -141,6 +144,7 @@ impl Machine {
         if unwanted.is_empty() && !needs_read_ahead && !queue.dispatcher().has_stalled() {
             return is_complete;
         }
+
         // Paging normally keeps the oldest messages in memory. Unwanted ones must not crowd out
         // newer matches.
         if self.pager.is_enabled() && queue.is_persistent() {

@@ -111,6 +111,7 @@ impl Machine {
         if self.duplicate_ids.is_empty() {
             return;
         }
+
         if count == BATCH_IDS {
             self.tasks.push(Task::ExpireDuplicateIds);
         } else {

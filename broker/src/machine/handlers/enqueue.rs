@@ -81,6 +81,7 @@ impl Machine {
             }
             return self.cache.release(message);
         };
+
         let mut inherited_place = None;
         if queue.backlog().has_last_values() && !is_expired {
             inherited_place = self.vacate_place_for(key, &message);
@@ -89,6 +90,7 @@ impl Machine {
             };
             queue = same_queue;
         }
+
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let (id, spill_state) = (message.id(), message.spill_state());
         let is_shed =
@@ -97,6 +99,7 @@ impl Machine {
         if let Some(charge) = store_charge {
             queue.keep_store_charge(at.position, charge);
         }
+
         if spill_state == SpillState::Writing
             && let Some(spills) = self.pager.spills_mut().expected()
         {
@@ -109,12 +112,14 @@ impl Machine {
         if is_shed {
             return self.discard(at, DiscardReason::SlowSubscriber);
         }
+
         if is_paged_out {
             self.pager.mark_unloadable(at);
         }
         if is_expired {
             return self.expire(at);
         }
+
         if let Some(expiration) = expiration {
             self.timers.insert(expiration, Timer::Expiry(at));
         }

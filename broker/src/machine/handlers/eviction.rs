@@ -42,6 +42,7 @@ impl Machine {
                 self.evict_from_recipient(&part, limit);
             }
         }
+
         // Freeing as much as the message needs is enough, even if the limit is still exceeded.
         match self.admit(demand, false) {
             Ok(ticket) => Some(ticket),

@@ -54,6 +54,7 @@ impl Machine {
         let Some(demand) = self.demand(request, send) else {
             return Ok(Ticket::default());
         };
+
         if self
             .admission
             .is_producer_blocked(request, Resource::Memory)
@@ -64,6 +65,7 @@ impl Machine {
         {
             return Err(Resource::Memory);
         }
+
         let is_memory_claimed = self
             .admission
             .shortage()
@@ -122,6 +124,7 @@ impl Machine {
         if request.deadline <= self.context.now() {
             return self.reject_full(&blocked, resource);
         }
+
         self.timers
             .insert(request.deadline, Timer::SendTimeout(request.number));
         if let Some(key) = blocked.transaction()
@@ -129,6 +132,7 @@ impl Machine {
         {
             transaction.add_blocked_send(request.number);
         }
+
         match resource {
             Resource::Memory => self.wait_for_memory(blocked),
             Resource::Store => self.wait_for_store(blocked),
@@ -186,6 +190,7 @@ impl Machine {
         {
             return None;
         }
+
         loop {
             let next = self.admission.shortage().next;
             let Some((blocked, lane)) = self.admission.memory_waiters().fronts(next).next() else {
@@ -242,6 +247,7 @@ impl Machine {
             }
             shortage.next = number + 1;
         }
+
         // The next review waits for a later step, so that the findings of this one are acted on
         // first.
         if self.admission.shortage().end_review(self.cache.used()) {
@@ -513,6 +519,7 @@ impl Machine {
         let sends = self.transactions.get(&key)?.sends();
         let target = self.destinations.find(&demand.destination);
         let allowed = |limit| usable_part(limit, demand, policy);
+
         // Topic messages can leave memory once a later step has chosen their subscribers.
         let is_binding =
             self.transactions.is_binding_deferred(&key) && self.tasks.contains(Task::Bind);
@@ -529,6 +536,7 @@ impl Machine {
         if !is_filled {
             return None;
         }
+
         let (to, reached) = (public_name(&demand.destination), self.describe_limit(limit));
         let mut reason = format!(
             "its sends to {to} do not fit: {reached}; commit more often or raise the limit"

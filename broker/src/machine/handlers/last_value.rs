@@ -41,6 +41,7 @@ impl Machine {
         else {
             return true;
         };
+
         let unknown: Vec<_> = index.unknown().take(self.context.limits().loads).collect();
         for at in index
             .take_superseded()
@@ -66,6 +67,7 @@ impl Machine {
         let Some(backlog) = self.destinations.backlog(key) else {
             return true;
         };
+
         if unknown.is_empty() {
             let Some(page) = backlog.pages().keys().next() else {
                 return true;
@@ -87,6 +89,7 @@ impl Machine {
         else {
             return;
         };
+
         let arrivals = index.take_new_replace_keys();
         if arrivals.is_empty() {
             return;
@@ -94,6 +97,7 @@ impl Machine {
         let Some(other) = self.counterpart_of(key) else {
             return;
         };
+
         for (replace_key, order) in arrivals {
             let Some(index) = self
                 .destinations

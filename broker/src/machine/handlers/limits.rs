@@ -48,6 +48,7 @@ impl Machine {
                 Err(Limit::BrokerMemory)
             };
         }
+
         let store_payer = self.check_store_share(whole)?;
         let demand = &self.deciding_demand(whole);
         let target = match demand.origin {
@@ -59,6 +60,7 @@ impl Machine {
         {
             return Err(limit);
         }
+
         self.page_out_for(demand.size);
         let ticket = Ticket {
             store_payer,
@@ -69,6 +71,7 @@ impl Machine {
         {
             return Ok(ticket);
         }
+
         let held = target.map_or(0, |target| self.cache.used_by(target));
         if let Some(bytes) = self.memory_share_for(whole, held) {
             return Ok(Ticket {
@@ -76,6 +79,7 @@ impl Machine {
                 ..ticket
             });
         }
+
         if demand.origin == Origin::Handler || self.cache.used() + demand.size > self.cache.limit()
         {
             // Consumers never wait for memory, so what they have prefetched can take the overdraft.
@@ -241,6 +245,7 @@ impl Machine {
         let (Some(share), Some(message)) = (self.store_account.share(), &demand.message) else {
             return Ok(None);
         };
+
         self.charge_store_check(message);
         let Some(user) = self.store_payer(demand) else {
             return Ok(None);
@@ -249,6 +254,7 @@ impl Machine {
         if bytes <= self.store_account.remaining(&user) {
             return Ok(Some(user));
         }
+
         let (mut held, mut has_idle_consumer, mut cost) = (0_u64, false, 0);
         for recipient in self
             .destinations
@@ -268,6 +274,7 @@ impl Machine {
             has_idle_consumer |= self.has_idle_consumer(target);
             cost += VISIT_COST * self.destinations.queue_count(target);
         }
+
         self.context.budget().charge(cost);
         let is_awaited = demand.origin == Origin::Handler || (held == 0 && has_idle_consumer);
         let needed = self.store_account.used(&user) + bytes;
@@ -322,6 +329,7 @@ impl Machine {
                 return Some(Limit::DestinationLength(limit));
             }
         }
+
         let limit = limits.memory_limit?;
         let mut allowed = usable_part(limit, demand, limits.full_policy);
         if allowed > limit {
@@ -329,6 +337,7 @@ impl Machine {
             // overdraft.
             allowed = allowed.saturating_add(demand.size);
         }
+
         while self.cache.used_by(target) >= allowed {
             if !self.transactions.page_out_one(&mut self.cache) {
                 return Some(Limit::DestinationMemory(limit));
@@ -366,6 +375,7 @@ impl Machine {
         {
             return None;
         }
+
         // Every subscription counts, because the selectors may be evaluated only in a later step.
         let mut entries = 0_u64;
         for recipient in self

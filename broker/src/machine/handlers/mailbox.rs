@@ -31,6 +31,7 @@ impl Machine {
                 open.will_delay,
             )?);
         }
+
         match prerequisite {
             Some(Prerequisite::Open {
                 replaced,
@@ -52,6 +53,7 @@ impl Machine {
             }
             None => {}
         }
+
         let (queue, reply) = match self
             .mailboxes()
             .apply(connection, request, command, will, mark)?

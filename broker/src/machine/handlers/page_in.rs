@@ -28,6 +28,7 @@ impl Machine {
         {
             return;
         }
+
         let mut without_demand = Vec::new();
         let credit = |key| match self.clients.consumer(key).expected() {
             Some(consumer) if consumer.has_demand() => consumer.credit(),
@@ -39,6 +40,7 @@ impl Machine {
         let candidates = queue
             .dispatcher()
             .read_ahead(queue.backlog(), max_loads, credit);
+
         // Nothing is loaded for these consumers of several queues, so the queue needs another turn
         // later.
         for consumer in without_demand {

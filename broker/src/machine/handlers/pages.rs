@@ -70,6 +70,7 @@ impl Machine {
         else {
             return;
         };
+
         let pages = backlog.pages();
         let expired = pages.next_expiry().filter(|(due, _)| {
             *due <= self.context.wall() && backlog.awaiting_dead_letter() < MAX_PAGE_SPAN
@@ -122,6 +123,7 @@ impl Machine {
         let mut messages = self.end_scan(page.0, result);
         let waiters = self.pager.complete_scan(page, messages.len());
         self.scheduler().index_scanned_jobs(page.0, &messages);
+
         // Browsers and admin requests need every entry, and so does an index of keys. The scheduler
         // needs only the jobs that are due next.
         let needs_all = waiters
@@ -140,6 +142,7 @@ impl Machine {
         for (sequence, message) in messages {
             self.restore_unloaded(queue.at(start.with_sequence(sequence)), &message);
         }
+
         if !distant.is_empty() {
             self.leave_unloaded(page.0, &distant);
         }

@@ -58,6 +58,7 @@ impl Machine {
         else {
             return;
         };
+
         let limits = &queue.policy().limits;
         let is_urgent = limits
             .memory_limit
@@ -170,6 +171,7 @@ impl Machine {
         else {
             return true;
         };
+
         // The review of blocked sends runs first and may spend the budget, so each turn of the task
         // binds one send anyway.
         let has_had_turn = self.context.budget().is_spent() && self.tasks.contains(Task::Bind);
@@ -179,12 +181,14 @@ impl Machine {
             self.tasks.push(Task::Bind);
             return false;
         }
+
         let cost = self
             .destinations
             .non_durable_cost(*topic, message.body().map_or(0, |it| it.header_size()));
         if cost > MAX_ATOMIC_COST {
             return false;
         }
+
         self.context.budget().charge(cost);
         if self.context.budget().is_spent() {
             self.tasks.push(Task::Bind);

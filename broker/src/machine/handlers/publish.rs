@@ -98,6 +98,7 @@ impl Machine {
             self.publications.push_front(topic, publication);
             return self.tasks.push(Task::Publish(topic));
         }
+
         if !*has_recipient {
             self.report_if_unmatched(routed);
         }

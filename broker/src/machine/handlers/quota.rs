@@ -69,6 +69,7 @@ impl Machine {
         if !config.forwards.iter().any(ForwardRule::is_mirror) {
             return Ok(());
         }
+
         for member in destination
             .members()
             .filter(|it| !self.destinations.is_direct(it))
@@ -159,6 +160,7 @@ impl Machine {
         if named.is_empty() {
             return Ok(());
         }
+
         let group_queues = self.sponsored_group_queues(account, &named);
         let mut missing = Vec::new();
         for destination in named
@@ -170,6 +172,7 @@ impl Machine {
                 .len();
             missing.push((destination, weight(matches * MATCH_BYTES)));
         }
+
         account.check(
             Resource::Destinations,
             missing.iter().map(|(_, amount)| *amount).sum(),
@@ -280,6 +283,7 @@ impl Machine {
         if consumer.receives_from(queue.key()) {
             return Ok(());
         }
+
         // The broker creates the queues of a consumer group on behalf of the group's wildcard
         // consumer.
         let has_caused_queue = queue.usage().charge().is_none()
@@ -292,6 +296,7 @@ impl Machine {
         let Some((charge, bytes)) = &mut consumer.charge else {
             return Ok(());
         };
+
         if has_caused_queue {
             queue
                 .usage()
@@ -375,6 +380,7 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(durable.queue).expected() else {
             return;
         };
+
         queue.usage_mut().release_charge();
         let prefixed = if public.is_shared() {
             &public.name
@@ -384,6 +390,7 @@ impl Machine {
         let Some((user, _)) = prefixed.split_once('/') else {
             return;
         };
+
         let account = ledger.account(user);
         // This must come first, because it skips a user who has been charged for any subscription.
         self.charge_recovered_durables(&account);

@@ -60,6 +60,7 @@ impl Machine {
             .iter()
             .flat_map(|prepared| &prepared.acknowledged);
         let mut acks: PreparedAcks = acknowledged.map(|id| (*id, None)).collect();
+
         // Retained messages are found through their facts.
         for queue in recovered
             .queues
@@ -79,6 +80,7 @@ impl Machine {
                 );
             }
         }
+
         for durable in recovered.subscriptions {
             // Only valid selectors are stored. If one no longer parses, keeping every message is
             // the safe choice.
@@ -114,12 +116,14 @@ impl Machine {
                     .recover_subscription(name, &durable.topic, key);
             }
         }
+
         for prepared in recovered.prepared {
             machine.recover_prepared(prepared, &acks);
         }
         machine.recover_facts(recovered.facts);
         // The recovered queues are already stored, and no consumer exists yet.
         while machine.destinations.pop_new_queue().is_some() {}
+
         machine
             .scheduler
             .end_recovery(recovered.last_id, machine.destinations.last_key());
@@ -211,6 +215,7 @@ impl Machine {
                 self.timers.insert(expiration, Timer::Expiry(at));
             }
         }
+
         queue
             .backlog_mut()
             .pages_mut()
@@ -241,6 +246,7 @@ impl Machine {
                 work.sends.push_recovered(routed, id);
             }
         }
+
         let acknowledged = prepared.acknowledged.iter().filter_map(|id| *acks.get(id)?);
         work.acks
             .extend(acknowledged.map(|at| TransactedAck { at, delivery: None }));

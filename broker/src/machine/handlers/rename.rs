@@ -24,12 +24,14 @@ impl Machine {
                 reason: format!("{from} cannot become {to}"),
             });
         }
+
         if self.durables.get(self.durables.stored_name(&to)).is_some() {
             return Err(in_use(
                 &to,
                 "another subscription; drain and delete that one first".to_owned(),
             ));
         }
+
         let is_busy = in_use(&from, "another rename; try again".to_owned());
         let swap = self.durables.begin_rename([from, to]).ok_or(is_busy)?;
         self.writes.push(swap.to_fact());

@@ -58,6 +58,7 @@ impl Machine {
                 needs_replay: !is_complete,
             });
         }
+
         let recent = self.retained.matching_recent(topic);
         match self.admit_selected(subscribe, recent) {
             Ok(messages) => Ok(InitialMessages {
@@ -136,6 +137,7 @@ impl Machine {
         else {
             return;
         };
+
         while let Some((key, replay)) = self.replays.pop(queue) {
             let backlog = self.destinations.backlog(queue).map_or(0, Backlog::len);
             if backlog >= max_backlog {
@@ -218,6 +220,7 @@ impl Machine {
                 );
             }
         }
+
         for (index, queue) in waiters.into_iter().enumerate() {
             // At least one replay uses the messages before they can be paged out again.
             if index == 0 || !self.context.budget().is_spent() {
@@ -303,6 +306,7 @@ impl Machine {
             ));
             copies.push((name, routed));
         }
+
         let position = start.fact.as_ref().map(|fact| match &batch.rest {
             Some(rest) => fact.put(rest.to_fields()),
             None => fact.delete(),
@@ -337,11 +341,13 @@ impl Machine {
                 self.discard_outdated_copy(queue, routed);
             }
         }
+
         // During the write, the mailbox may have been deleted, or the filter removed or bound
         // again.
         if !self.replays.end_write(key, &start) {
             return;
         }
+
         if !is_stored {
             self.replays.insert(key, start);
             self.retry_replays(queue);

@@ -119,6 +119,7 @@ impl Machine {
         if leaders.is_empty() || consumer.first_reserved().is_none() {
             return;
         }
+
         let group_of = |at: EntryKey| Some((at.queue, self.destinations.entry(at)?.group()));
         let mut first_leaders = BTreeMap::new();
         for leader in leaders {
@@ -127,6 +128,7 @@ impl Machine {
                 *first = leader.position.min(*first);
             }
         }
+
         let follows = |at: &EntryKey| {
             group_of(*at)
                 .and_then(|group| first_leaders.get(&group))
@@ -205,6 +207,7 @@ impl Machine {
         if consumer.is_closed() || !policy.orders_ungrouped() {
             return;
         }
+
         let mut positions = Vec::new();
         for (position, entry) in queue.backlog().unreserved_delays() {
             let is_selected = match entry.body() {
@@ -215,6 +218,7 @@ impl Machine {
                 positions.push(position);
             }
         }
+
         for position in positions {
             consumer.reserve(queue_key.at(position), queue.backlog_mut());
         }
@@ -231,6 +235,7 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(queue_key).expected() else {
             return;
         };
+
         let positions = queue.backlog_mut().take_abandoned();
         if positions.is_empty() || queue.dispatcher().consumers().any(|other| other != key) {
             return;
@@ -238,6 +243,7 @@ impl Machine {
         let Some(consumer) = self.clients.consumer_mut(key).expected() else {
             return;
         };
+
         let waits = consumer
             .policy(queue_key)
             .is_some_and(|it| it.blocks_consumer(CauseKind::Failure, false));
@@ -245,6 +251,7 @@ impl Machine {
         if consumer.selector().is_some() || !waits {
             return;
         }
+
         // This consumer may close before the delay ends too.
         consumer.ends_delays_on_close = true;
         for position in positions {
@@ -268,6 +275,7 @@ impl Machine {
         let Some(backlog) = self.destinations.backlog_mut(at.queue) else {
             return;
         };
+
         if let Some(consumer) = backlog.reserved_for(at.position) {
             self.schedule_consumer(consumer);
         } else if backlog
@@ -317,6 +325,7 @@ impl Machine {
             self.late_states.set_writing(true);
             return self.writes.on_complete(OnStored::LateStates);
         }
+
         for request in self.late_states.end_round() {
             if let Some(result) = self.writes.count_down(request, None) {
                 self.confirm(request, result.map(|()| Confirmation::Done));
@@ -377,6 +386,7 @@ impl Machine {
         } else if queue.backlog().needs_rescan() {
             self.context.schedule_queue(queue);
         }
+
         self.cancel_reservation(at, reserved_for);
         Some(RemovedEntry {
             at,

@@ -45,11 +45,13 @@ impl Machine {
             return Ok(());
         };
         let may_retain = to.is_topic() || to.is_composite();
+
         // Another broker has confirmed a bridged message, and a rejection would hold up those
         // behind it.
         if !may_retain || !RetainedMessages::is_flagged(message) || message.is_bridged() {
             return Ok(());
         }
+
         for deletion in self.retained.expire(self.context.wall()) {
             self.writes.push(deletion);
         }
@@ -124,6 +126,7 @@ impl Machine {
         if !is_flagged && count == 0 {
             return;
         }
+
         let topic = topic.clone();
         let fits = if is_flagged {
             self.retain_flagged(&topic, message, routed)
@@ -156,6 +159,7 @@ impl Machine {
         if !fits {
             self.report_discard(topic, DiscardReason::NotRetained);
         }
+
         let message = if fits { message } else { &empty };
         let ids = match self.retained.written_ids(topic.name(), routed) {
             Some(ids) if fits => ids,
@@ -173,6 +177,7 @@ impl Machine {
                 ids
             }
         };
+
         // No consumer can free this debit, so only growth is charged.
         let (mut debit, growth) = (
             self.retained.debit(topic),

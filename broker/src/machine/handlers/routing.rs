@@ -53,12 +53,14 @@ impl Machine {
             };
             return Some(self.route(message, target, sender));
         }
+
         let targets = self.resolve_targets(destination, &message);
         if let [(target, header)] = targets.as_slice()
             && header == destination
         {
             return Some(self.route(message, *target, sender));
         }
+
         let message = if destination.is_physical()
             && targets.iter().any(|(_, header)| header != destination)
         {
@@ -70,6 +72,7 @@ impl Machine {
         } else {
             message
         };
+
         // The store needs consecutive ids. A topic's own reference is not stored, so those get
         // their ids first, followed by the durable subscriptions and then the stored queues.
         let (stored_queues, others): (Vec<_>, Vec<_>) =
@@ -84,6 +87,7 @@ impl Machine {
         for part in &mut parts {
             self.add_durable_copies(part, sender);
         }
+
         parts.extend(stored_queues.into_iter().map(|to| insert(self, to)));
         self.context.budget().charge(COPY_COST * parts.len() as u64);
         let mut parts = parts.into_iter();

@@ -52,6 +52,7 @@ impl Machine {
             }
             return self.scheduler().defer(job, None);
         }
+
         let mut ticket = match self.admit_internal(&job.demand) {
             Ok(ticket) => ticket,
             Err(limit) => {
@@ -66,6 +67,7 @@ impl Machine {
                 ..owed
             };
         }
+
         let mut routed = self.route_send(Arc::clone(&job.message), NO_CONNECTION);
         match &mut routed {
             Some(routed) => self.charge(ticket, routed),

@@ -49,6 +49,7 @@ impl Machine {
             send.message.headers().destination.as_ref(),
             self.context.now(),
         );
+
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations
             .temporaries()
@@ -57,6 +58,7 @@ impl Machine {
             self.fail_active_transaction(connection, send.transaction.as_ref(), &error);
             return Err(error);
         }
+
         let request = self
             .admission
             .register(connection, request, &send, self.context.now());
@@ -68,6 +70,7 @@ impl Machine {
             self.reject_send(request, &send, &error);
             return Ok(());
         }
+
         match self.admit_send(&request, &send) {
             Ok(ticket) => self.accept_original(request, send, duplicate_key, ticket),
             Err(resource) => self.block_send(request, send, resource),
@@ -160,6 +163,7 @@ impl Machine {
         let Some(id) = headers.message_id.as_ref().expected() else {
             return false;
         };
+
         match original {
             Original::Stored => self.confirm(request.id, Ok(Confirmation::Done)),
             Original::Storing if send.transaction.is_none() => {
@@ -177,6 +181,7 @@ impl Machine {
                 return true;
             }
         }
+
         if let Some(destination) = &headers.destination {
             self.report_discard(destination, DiscardReason::Duplicate);
         }
@@ -216,11 +221,13 @@ impl Machine {
         let (Some(mut routed), Some(id)) = (routed, id) else {
             return self.confirm(request.id, Err(no_destination()));
         };
+
         self.charge(ticket, &mut routed);
         if let Some(transaction) = &send.transaction {
             let key = transaction_key(request.connection, transaction);
             return self.accept_transacted_send(request, &key, routed, &message, id, used_before);
         }
+
         let append = self
             .destinations
             .append_operation(&routed, EnqueueReason::Sent, || None);
@@ -260,6 +267,7 @@ impl Machine {
             self.cache.release_routed(routed);
             return self.confirm(request.id, Err(not_found("transaction", &key.1)));
         };
+
         let enlist = || Some(transaction.enlist_store());
         if let Some(append) =
             self.destinations
@@ -267,6 +275,7 @@ impl Machine {
         {
             self.writes.push(append);
         }
+
         // Each destination's copy is paged out separately.
         let parts = routed.split().map(|routed| {
             if self.destinations.stored_copies(&routed).next().is_none() {
@@ -303,6 +312,7 @@ impl Machine {
         else {
             return 1;
         };
+
         let is_own = |key: QueueKey| {
             let charge = self
                 .destinations
@@ -321,6 +331,7 @@ impl Machine {
                     .count(),
             };
         }
+
         let named = message
             .headers()
             .destination
@@ -367,6 +378,7 @@ impl Machine {
         for resend in resends {
             self.confirm(resend.id, result.clone());
         }
+
         match result {
             Ok(_) => self.confirm_enqueued(request.id, write_count),
             Err(error) => self.confirm(request.id, Err(error)),

@@ -34,6 +34,7 @@ impl Machine {
         if has_replace_key {
             set_send_order(Arc::make_mut(message), self.cache.last_id());
         }
+
         if self
             .scheduler
             .divert(message, self.context.wall(), self.destinations.last_key())?
@@ -46,6 +47,7 @@ impl Machine {
         if self.mailboxes.is_attached(sender) && is_transient(destination, &self.destinations) {
             return Ok(());
         }
+
         self.create_for_send(sender, destination)?;
         if has_replace_key {
             self.index_replace_keys(destination);

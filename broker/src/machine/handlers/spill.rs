@@ -36,6 +36,7 @@ impl Machine {
         {
             return;
         }
+
         let is_short = self.cache.used() > self.cache.limit() / 4 * 3
             || needed.is_some_and(|it| !self.cache.fits(it));
         let (mut bytes, max_bytes) = (0, (self.cache.limit() / BATCH_DIVISOR).min(MAX_BATCH_BYTES));
@@ -75,6 +76,7 @@ impl Machine {
         let Some(spills) = self.pager.spills_mut().expected() else {
             return 0;
         };
+
         entry.set_spill_state(SpillState::Writing, &mut self.cache);
         let (size, is_first) = (entry.message().size(), spills.writing.is_empty());
         spills.writing.push(Spilling::Queued(at));
@@ -126,6 +128,7 @@ impl Machine {
                 first_target.get_or_insert(target);
             }
         }
+
         if let Some(destination) = first_target.and_then(|target| self.destinations.name(target))
             && self
                 .warnings
@@ -148,6 +151,7 @@ impl Machine {
                 Timer::RetrySpill,
             );
         }
+
         spills.error = error;
         let committed = std::mem::take(&mut spills.committed);
         for (index, message) in std::mem::take(&mut spills.writing)

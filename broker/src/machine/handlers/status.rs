@@ -146,6 +146,7 @@ impl Machine {
         for target in &targets {
             status.stats.add(&self.destinations.stats(*target));
         }
+
         for queue in targets
             .iter()
             .flat_map(|target| self.destinations.queues_of(*target))
@@ -176,6 +177,7 @@ impl Machine {
                 }
             }
         }
+
         if status.blocked_sends > 0 {
             let limit = self.blocking_limit(destination, target);
             status.wait_reasons.push(WaitReason::FlowControl { limit });
@@ -277,12 +279,14 @@ fn wait_reasons(
             reasons.push(WaitReason::BlockedGroup);
         }
     }
+
     if holds.transacted.contains(&(queue.key(), false)) {
         reasons.push(WaitReason::OpenTransaction);
     }
     if holds.transacted.contains(&(queue.key(), true)) {
         reasons.push(WaitReason::PreparedBranch);
     }
+
     if reasons.is_empty() && queue.stats().in_flight > 0 {
         reasons.push(WaitReason::Unacknowledged);
     }

@@ -76,6 +76,7 @@ impl Machine {
         if is_set_back {
             self.restart_wall_timers();
         }
+
         self.context.renew_budget();
         let waiting_tasks = self.tasks.len();
         let has_due_timer = self
@@ -85,6 +86,7 @@ impl Machine {
         if (has_due_timer && self.fire_timers()) || self.context.has_due_work() {
             self.run_until_idle();
         }
+
         // Only a tick runs tasks. Otherwise one client's backlog of them would slow every command.
         if is_tick {
             self.run_tasks(waiting_tasks);
@@ -250,6 +252,7 @@ impl Machine {
         ) {
             self.admission.recheck();
         }
+
         match input {
             Input::Connect {
                 connection,
@@ -659,6 +662,7 @@ impl Machine {
                 }
             }
         }
+
         let error = if is_tolerated { None } else { error };
         if let Some(request) = waiters.request
             && let Some(result) = self.writes.count_down(request, error)

@@ -43,6 +43,7 @@ impl Machine {
             self.owned_temporary(connection, destination)?;
             self.check_temporary_subscriptions(destination)?;
         }
+
         self.clients.check_session(connection, subscribe.session)?;
         let durable_name = match &subscribe.kind {
             SubscriptionKind::Durable(name) => Some(self.clients.durable_name(connection, name)?),
@@ -55,6 +56,7 @@ impl Machine {
             // The client chooses the name, so its quota must pay for the queue.
             self.create_charged(connection, [queue.clone()].into_iter())?;
         }
+
         self.check_search_cost(destination)?;
         let matched = self.destinations.matching_queues(destination);
         let matches = matched
@@ -78,6 +80,7 @@ impl Machine {
             self.attach(key, queue);
             self.hand_over_retries(queue);
         }
+
         self.inherit_delays(key, destination);
         if !subscribe.kind.is_durable() {
             if self.bind_new_queues() {
@@ -127,6 +130,7 @@ impl Machine {
             }
             return Ok(queue.key());
         }
+
         self.check_subscription_cost(subscribe)?;
         let initial = self.admit_retained(subscribe)?;
         let queue = self
@@ -184,12 +188,14 @@ impl Machine {
                 "a durable subscription requires a non-temporary topic",
             ));
         }
+
         if !name.is_shared() {
             self.check_inactive(&name)?;
         }
         if self.durables.awaits_subscriber(&name) {
             self.adopt_rescued(consumer.0, &name, subscribe)?;
         }
+
         let existing = self.durables.get(&name).filter(|durable| {
             durable.no_local == no_local
                 && self.destinations.durable_selector(durable.queue) == subscribe.selector.as_ref()
@@ -309,6 +315,7 @@ impl Machine {
             }
             return self.clients.confirm_after_dispatch(consumer, request);
         };
+
         if self
             .clients
             .consumer(consumer)
@@ -319,6 +326,7 @@ impl Machine {
                 &Cause::failure("the durable subscription could not be stored"),
             );
         }
+
         if let Some(name) = name {
             if let Some(restored) = self.durables.revert(&name, queue, &mut self.destinations) {
                 self.resume_queue(restored);
@@ -506,6 +514,7 @@ impl Machine {
                 "only queues can be browsed",
             ));
         }
+
         if destination.is_temporary() {
             self.owned_temporary(key.0, destination)?;
             self.check_temporary_browsers(destination)?;

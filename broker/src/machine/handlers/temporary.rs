@@ -51,6 +51,7 @@ impl Machine {
                 resource: destination.to_string(),
             });
         }
+
         let charge = self
             .clients
             .charge(owner, Resource::TemporaryDestinations, 0)?;

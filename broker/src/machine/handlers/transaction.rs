@@ -40,6 +40,7 @@ impl Machine {
         if !transaction.blocked_sends().is_empty() {
             return;
         }
+
         if let Some(operation) = transaction.begin_storing(decision) {
             self.mark_in_doubt(key, decision);
             self.writes.push(operation);
@@ -155,11 +156,13 @@ impl Machine {
         let Some(transaction) = self.transactions.remove(key).expected() else {
             return;
         };
+
         self.notify_participants(key, transaction.participants(), true);
         let (work, write_count) = (transaction.into_work(), self.retained.write_count());
         for id in self.duplicate_ids.take_keys_of(key) {
             self.resolve_duplicate_id(id, true);
         }
+
         let consumer_of = |ack: &TransactedAck| ack.delivery.map(|(consumer, _)| consumer);
         for run in work
             .acks
@@ -167,6 +170,7 @@ impl Machine {
         {
             self.commit_acks(consumer_of(&run[0]), run);
         }
+
         for send in work.sends.into_vec() {
             self.commit_send(send, work.origin);
         }
@@ -235,6 +239,7 @@ impl Machine {
             }
             self.cache.release(copy);
         }
+
         if let Some(body) = routed.message.body() {
             self.retain(routed.target, body, routed.message.id());
         }
@@ -362,6 +367,7 @@ impl Machine {
         for number in transaction.take_blocked_sends() {
             self.cancel_blocked_send(number, rolled_back(key, reason));
         }
+
         if let Some(operation) = transaction.rollback_operation() {
             self.writes.push(operation);
         }
@@ -369,6 +375,7 @@ impl Machine {
         for id in self.duplicate_ids.take_keys_of(key) {
             self.resolve_duplicate_id(id, false);
         }
+
         // Clear a message's in-doubt flag only if this transaction set it. Another may have sent
         // the same message.
         if transaction.is_in_doubt() {
@@ -376,11 +383,13 @@ impl Machine {
                 self.dedup.clear_in_doubt(id);
             }
         }
+
         let mut work = transaction.into_work();
         for send in work.sends.into_vec() {
             self.report_rolled_back(send.routed.target);
             self.cache.release_routed(send.routed);
         }
+
         let cause = cause.cloned().unwrap_or_else(|| {
             Cause::failed_commit("the transaction was rolled back", reason.is_full)
         });
@@ -405,12 +414,14 @@ impl Machine {
         let Some(consumer) = self.clients.consumer_mut(key).expected() else {
             return;
         };
+
         consumer.leave_transaction(number);
         if !consumer.is_closed() {
             // Record the delivery attempt again, because preparing the transaction cleared it from
             // the store.
             return self.attempts.mark_dirty(key);
         }
+
         if consumer.settle(number) {
             let policy = self.redelivery_policy(key, at);
             self.requeue_failed(at, &Failure::without_delay(cause, &policy), None);

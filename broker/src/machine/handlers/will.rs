@@ -52,6 +52,7 @@ impl Machine {
         if self.destinations.has_forward_rules() {
             self.create_mirrors(connection, message)?;
         }
+
         if !is_transient(destination, &self.destinations) {
             self.create_for_send(connection, destination)?;
         }
@@ -82,6 +83,7 @@ impl Machine {
             .map_or(0, |it| it.name().len());
         let size = will.message.size() + topic_bytes;
         let (bytes, is_small) = (size as u64 * FACT_SPACE_FACTOR, size <= SMALL_WILL_BYTES);
+
         // Wills have a share of their own, or those of connected devices would block their user's
         // sends.
         let mut payer: Arc<str> = format!("{}\nwills", self.clients.user(connection)).into();
@@ -90,12 +92,14 @@ impl Machine {
             payer = format!("{payer}\n{mailbox}").into();
             room = DRAINING_WILL_BYTES.saturating_sub(self.store_account.used(&payer));
         }
+
         if bytes > room || (!is_small && self.admission.store_full_reason().is_some()) {
             let reason = format!(
                 "the store has no room for a will of {size} bytes (`broker.store.store_limit`)"
             );
             return Err(ProviderError::QuotaExceeded { reason });
         }
+
         if self.store_account.share().is_some() {
             will.debit = Some(self.store_account.debit(&payer, bytes));
         }
@@ -113,6 +117,7 @@ impl Machine {
             self.report_discard(&target, DiscardReason::SendFailed);
             return self.mailboxes().cancel_will(number);
         }
+
         let owner = job::owner(&message).map(str::to_owned);
         job::set_owner(&mut message, None);
         let message = Arc::new(message);
@@ -134,6 +139,7 @@ impl Machine {
             self.report_discard(&target, DiscardReason::TemporaryDeleted);
             return self.mailboxes().cancel_will(number);
         };
+
         self.charge(ticket, &mut routed);
         let mut side = SideWrites::default();
         self.retain_early(&routed, &mut side);

@@ -162,6 +162,7 @@ impl MailboxStep<'_> {
                 replaced = Some(name.clone());
             }
         }
+
         let number = resumed.unwrap_or_else(|| self.mailboxes.next_number());
         let is_durable = resumed.is_some() || !open.expiry.is_zero();
         let topic = topic_of(number)
@@ -299,6 +300,7 @@ impl MailboxStep<'_> {
                 self.advise_filter(connection, attachment.session, &filter, is_durable);
             }
         }
+
         let mut replay_fact = None;
         if replays_retained {
             replay_fact = self.begin_replay(attachment.mailbox, &filter);
@@ -312,6 +314,7 @@ impl MailboxStep<'_> {
                 self.writes.extend_last(fact);
             }
         }
+
         if let Some(mailbox) = self.mailboxes.get_mut(attachment.mailbox).expected() {
             mailbox.insert_filter(filter);
             let shedding = mailbox.shedding();
@@ -338,6 +341,7 @@ impl MailboxStep<'_> {
                 replay.fact = None;
             }
         }
+
         let fact = replay
             .fact
             .as_ref()
@@ -411,6 +415,7 @@ impl MailboxStep<'_> {
         let Some(filter) = mailbox.remove_filter(key) else {
             return Ok(());
         };
+
         let has_replay_fact = self.replays.cancel((mailbox.queue, filter.id));
         let (topic, queue, is_durable) = (mailbox.topic.clone(), mailbox.queue, mailbox.is_durable);
         let shedding = mailbox.shedding();

@@ -130,6 +130,7 @@ impl MailboxStep<'_> {
         else {
             return;
         };
+
         if let Some(mailbox) = self.mailboxes.get_mut(number) {
             (mailbox.connection, mailbox.offline_since) = (None, Some(self.context.now()));
             for filter in mailbox.filters().filter(|filter| filter.shared.is_none()) {
@@ -163,6 +164,7 @@ impl MailboxStep<'_> {
         let Some(mailbox) = self.mailboxes.by_number.remove(&number) else {
             return true;
         };
+
         for filter in mailbox.filters() {
             self.release_filter(filter, &mailbox.topic, key, mailbox.connection);
             if self.replays.cancel((key, filter.id)) {
@@ -170,6 +172,7 @@ impl MailboxStep<'_> {
                     .push_last(FactKey::Mailbox(number, MailboxPart::Replay(filter.id)).delete());
             }
         }
+
         if let Some(due) = mailbox.expires_at() {
             self.timers
                 .remove(due, Timer::Mailbox(MailboxTimer::Expiry(number)));
@@ -179,6 +182,7 @@ impl MailboxStep<'_> {
         {
             self.set_will_due(will, self.context.now());
         }
+
         if mailbox.is_durable {
             // The subscription must go first, or a crash could leave a mailbox that has lost its
             // filters.
@@ -242,6 +246,7 @@ impl MailboxStep<'_> {
             self.writes.push(fact.delete());
             return Ok(());
         };
+
         match part {
             MailboxPart::Lifetime => {
                 mailbox.recover_lifetime(&value, self.context.moment())?;
@@ -320,12 +325,14 @@ impl MailboxStep<'_> {
             }
             return;
         }
+
         self.destinations
             .unbind_mailbox(&filter.settings.topic, topic);
         if let Some(connection) = connection {
             self.advisories
                 .close(EndpointKey::Consumer((connection, filter.consumer_id())));
         }
+
         if let Some(stored) = self.destinations.queue(queue).and_then(Queue::durable_name)
             && let Some(name) = filter.durable_name()
         {

@@ -104,6 +104,7 @@ impl MailboxStep<'_> {
         if let Some(charge) = &mut will.charge {
             charge.set(footprint::weight(will.message.size()));
         }
+
         let (mailbox, delay_millis) = (will.mailbox, will.delay_millis);
         let mut due = now;
         if let Some(mailbox) = self.mailboxes.get_mut(mailbox)

@@ -771,12 +771,14 @@ impl Backlog {
             );
             return is_due;
         }
+
         let turn = (entry.not_before, position);
         let group = entry.group;
         self.set_state(position, EntryState::Delayed);
         if let Some(group) = group {
             self.groups.postpone(group, position);
         }
+
         if is_due {
             let turns = self.turns.get_or_insert_default();
             turns.waiting.insert(turn);
@@ -853,6 +855,7 @@ impl Backlog {
             }
             started.extend(self.begin_load(position).map(|id| (position, id)));
         }
+
         while let Some(&position) = self.dead_letter_loads.front() {
             if self
                 .get(position)
@@ -907,12 +910,14 @@ impl Backlog {
         else {
             return;
         };
+
         entry.is_loading = false;
         self.loading -= 1;
         self.loading_bytes -= entry.message.size();
         if let Some(index) = &mut self.last_values {
             index.on_loaded(position, body.as_ref());
         }
+
         if let Some(body) = body {
             // A transacted send can be paged out before it is enqueued, so its group may be
             // unknown.

@@ -196,6 +196,7 @@ impl Dispatcher {
         if let Some(lane) = find_lane_mut(&mut self.lanes, id).expected() {
             lane.members += 1;
         }
+
         self.unused_lanes.retain(|unused| *unused != id);
         let rank = Rank {
             priority: Reverse(priority),
@@ -243,6 +244,7 @@ impl Dispatcher {
         let Some(member) = self.members.remove(&key).expected() else {
             return false;
         };
+
         if member.lane != member.shared_lane {
             self.remove_lane(member.lane);
         }
@@ -251,11 +253,13 @@ impl Dispatcher {
             self.unused_lanes
                 .extend((lane.members == 0).then_some(member.shared_lane));
         }
+
         if self.unused_lanes.len() > MAX_UNUSED_LANES
             && let Some(oldest) = self.unused_lanes.pop_front()
         {
             self.remove_lane(oldest);
         }
+
         let was_active = self.exclusive_consumer() == Some(key);
         self.exclusive.retain(|rank| rank.key != key);
         if was_active {
@@ -545,6 +549,7 @@ impl Dispatcher {
             }
             Some(entry.matches(lane.selector.as_ref(), body))
         };
+
         // A lane does not have to return to a message that its selector rejects when the group is
         // released.
         let skip_group = |is_match: Option<bool>| {

@@ -376,6 +376,7 @@ impl Entry {
         if attempts.delivery_count() > 1 {
             self.flag_redelivered();
         }
+
         self.delay_kind = failure.delay_kind(self.is_grouped());
         self.not_before = match outcome.delay() {
             // A stored delay would postpone the dead letter after a crash.

@@ -199,17 +199,20 @@ impl Groups {
         if group.owner.replace(consumer).is_none() || is_restarted {
             group.first = Some(position);
         }
+
         if matches!(
             message.properties().get(GROUP_SEQUENCE),
             Some(Value::Int(..0))
         ) {
             group.closed_by = Some(position);
         }
+
         // A postponed message can pass skipped ones, which wait behind another postponed message of
         // a higher priority.
         if !has_postponed {
             group.skipped.take_if(|skipped| skipped.last <= position);
         }
+
         self.dispatch_count += 1;
         group.last_used = self.dispatch_count;
         if self.groups.len() >= 2 * self.retained.max(MAX_IDLE_GROUPS) {
@@ -296,6 +299,7 @@ impl Groups {
         let Some(group) = self.groups.get_mut(&key).expected() else {
             return;
         };
+
         let was_delayed = group.delayed > 0;
         change(group);
         if let Some(last) = last_postponed {
@@ -305,6 +309,7 @@ impl Groups {
             }
             return;
         }
+
         let is_released = group.is_idle()
             && (self.is_unshared || group.owner.is_none() || group.closed_by.is_some());
         if is_released || (was_delayed && group.delayed == 0) {

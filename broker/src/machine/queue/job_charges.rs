@@ -86,6 +86,7 @@ mod tests {
                 account.charge_unchecked(Resource::Schedules, amount),
             );
         }
+
         assert_eq!(charges.runs.len(), 3);
         for (sequence, expected) in [
             (4, (6, 1)),

@@ -433,6 +433,7 @@ impl Queue {
         if heads.is_empty() || arrivals.is_probed(version) {
             return None;
         }
+
         let mut probe = AgeProbe {
             queue: self.key,
             version,
@@ -494,6 +495,7 @@ impl Queue {
             }
             EnqueueReason::MovedIn | EnqueueReason::Copied => self.stats.moved_in += 1,
         }
+
         *self.backlog_bytes_for(&message) += message.size();
         let mut entry = Entry::new(message);
         // Stored messages are enqueued in the order in which the store numbers them.
@@ -507,6 +509,7 @@ impl Queue {
             self.backlog.push_at(position, entry);
             return position;
         }
+
         let position = self.backlog.push(entry);
         self.arrivals
             .get_or_insert_default()
@@ -575,6 +578,7 @@ impl Queue {
         if self.backlog.len() > 0 {
             self.arrivals = Some(Box::new(Arrivals::recovered(last_sequence, now.steady)));
         }
+
         positions
             .iter()
             .for_each(|position| self.index_job(*position));

@@ -133,6 +133,7 @@ impl Calendar {
                 "expected at most {MAX_CRON_BYTES} ASCII characters"
             ));
         }
+
         // ActiveMQ accepts `0/5` for `*/5`.
         let parser = CronParser::builder()
             .seconds(Seconds::Disallowed)
@@ -144,6 +145,7 @@ impl Calendar {
         })?;
         let start = jiff::Timestamp::from_second((time.0 / 1_000) as i64).ok();
         let never = || format!("{expression:?} never matches");
+
         // Left alone, croner searches day by day until the year 5000 before it gives up.
         if !matches_any_date(&cron.pattern) {
             return Err(never());

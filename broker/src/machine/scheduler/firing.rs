@@ -147,11 +147,13 @@ impl SchedulerStep<'_> {
             );
             return None;
         }
+
         let next = self.scheduler.calendar.next(&schedule, count, due, now);
         let message = Arc::new(job::delivery(job, target, &schedule, count, now));
         self.context
             .budget()
             .charge(COPY_COST + cron_cost + message.header_size() as u64);
+
         // The last delivery replaces its job in the store, but each earlier one is a further
         // message.
         let origin = if next.is_some() {
@@ -203,12 +205,14 @@ impl SchedulerStep<'_> {
             ..
         } = *job;
         let next = if routed.is_some() { job.next } else { None };
+
         // A full store accepts a move, but not a copy.
         let reason = if next.is_some() {
             EnqueueReason::Copied
         } else {
             EnqueueReason::MovedIn
         };
+
         // It is too late to cancel the last firing, so its job is in flight.
         let (state, update) = if next.is_some() {
             let state = DeliveryState {
@@ -232,6 +236,7 @@ impl SchedulerStep<'_> {
         if let Some(backlog) = self.destinations.backlog_mut(at.queue) {
             backlog.set_state(at.position, state);
         }
+
         let append = routed
             .as_ref()
             .and_then(|routed| self.destinations.append_operation(routed, reason, || None));

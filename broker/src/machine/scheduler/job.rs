@@ -112,6 +112,7 @@ pub(super) fn delivery(
     for name in [DELAY, PERIOD, REPEAT, CRON, ORIGINAL_JOB_ID, OWNER] {
         set(&mut message, name, None);
     }
+
     let headers = message.headers_mut();
     // JMS measures the time to live from the send, but ActiveMQ's scheduler measures it from each
     // delivery.
@@ -122,6 +123,7 @@ pub(super) fn delivery(
         headers.expiration = Some(now.saturating_add(expiration.since(headers.timestamp)));
         headers.timestamp = now;
     }
+
     // Clients and bridges would discard repeated deliveries that have the same id.
     if schedule.is_recurring() {
         headers.message_id = headers

@@ -94,6 +94,7 @@ impl Scheduler {
         else {
             return Ok(false);
         };
+
         if !schedule.has_elapsed(now) {
             let queue = reserved_names::job_queue(target)?;
             let due = self.calendar.first(&schedule, now)?;
@@ -105,6 +106,7 @@ impl Scheduler {
             );
             return Ok(true);
         }
+
         if job::original_id(message).is_some() {
             // A consumer that schedules the message again must get a job id of its own.
             Arc::make_mut(message)

@@ -51,6 +51,7 @@ pub(crate) fn find_jobs(queue: &Queue, source: &Recipient, key: u32) -> Option<V
     if ids.unread_page().is_some() {
         return None;
     }
+
     let describe = |position| {
         if let Some(entry) = queue.backlog().get(position) {
             return Some(JobCandidate::Resident(queue.browsed(position, entry)));

@@ -104,6 +104,7 @@ impl<T: Default> RecentProducers<T> {
             update(state);
             return None;
         }
+
         update(producers.entry(Arc::clone(name)).or_insert_with(T::default));
         if producers.len() > MAX_PRODUCERS_PER_USER {
             return producers.pop_front();
@@ -112,6 +113,7 @@ impl<T: Default> RecentProducers<T> {
             self.len += 1;
             return None;
         }
+
         let least_active = self.users.values_mut().next()?;
         let evicted = least_active.pop_front();
         if least_active.is_empty() {

@@ -148,6 +148,7 @@ impl Directory {
             Err(LockError::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
             result => Some(result.map_err(|error| self.lock_error(error))?),
         };
+
         // A broker on another machine may have lost its lock file. The tool does not keep this
         // lock, because it reads the checkpoint through other handles.
         match files
@@ -214,6 +215,7 @@ impl Directory {
                 return unexpected(&name, format!("expected a file, found {kind}"));
             }
         }
+
         for FileEntry { name, length } in files.list(&journal).map_err(OpenError::io(&journal))? {
             if name.ends_with(".journal") && length > MAX_SEGMENT_BYTES {
                 let max = MAX_SEGMENT_BYTES;

@@ -110,12 +110,14 @@ impl Maintenance {
         }
         let live = self.live_bytes();
         let previous = replace(&mut *self.previous_round.lock(), live.clone());
+
         // Sends already wait while the reserve is in use, because each user gets only a share of
         // it.
         let is_urgent = self.status.full().is_some()
             || self.segments.check_limit(1, 0).is_err()
             || self.segments.reserve_in_use().is_some();
         let mut sparse = self.segments.live();
+
         // Skip the active segment.
         sparse.pop();
         // Unless space is short, give consumers one round to empty a segment.
@@ -211,11 +213,13 @@ impl Maintenance {
                 return Ok(false);
             }
         }
+
         // Pages must be built after the copies are written, so that their rows have the new
         // locations.
         if !flush(&mut chunk, 1) {
             return Ok(false);
         }
+
         let state = self.index.lock_current();
         let keys: Vec<_> = state
             .index

@@ -85,6 +85,7 @@ impl<'a> Replacement<'a> {
             self.remove_store(self.root)?;
             files.rename(&work.join(REMOVING_MARKER), &work.join(MOVING_MARKER))?;
         }
+
         if self.has_marker(MOVING_MARKER)? {
             files.sync_directory(work)?;
             for (from, to) in store_directories(&self.incoming())

@@ -65,6 +65,7 @@ pub fn restore(
     {
         return Err(RestoreError::Member(root.to_owned()));
     }
+
     let replacement = directory.restoration(&**files);
     replacement.finish().map_err(OpenError::io(root))?;
     match stage(files, input, &replacement) {
@@ -176,12 +177,14 @@ fn remove_replica_facts(store: &JournalStore) -> Result<(), StoreError> {
     if removals.is_empty() {
         return Ok(());
     }
+
     let (sender, result) = mpsc::channel();
     store.write(
         removals.into(),
         Completion::new(move |outcome| _ = sender.send(outcome)),
     );
     store.step();
+
     // A batch is left waiting only for space.
     result.try_recv().unwrap_or_else(|_| {
         Err(StoreError::Full {

@@ -199,6 +199,7 @@ impl Pass<'_> {
         let Some(page) = shared.lock_current().index.page(key) else {
             return Ok(());
         };
+
         self.pace(page.length.into())?;
         let read_page = |pass: &Self| {
             pass.read_record(page.lsn, page.length)
@@ -209,6 +210,7 @@ impl Pass<'_> {
             self.prepare_retry()?;
             read = read_page(self);
         }
+
         match read {
             Ok(entries) => self.verify_messages(&entries),
             Err(error) => {

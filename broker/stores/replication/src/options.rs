@@ -97,12 +97,14 @@ impl Options {
                 )));
             }
         }
+
         if !(MIN_ELECTION_TIMEOUT..=MAX_ELECTION_TIMEOUT).contains(&self.election_timeout) {
             return Err(Error::Options(format!(
                 "`election_timeout` is {:?}, but must be from {MIN_ELECTION_TIMEOUT:?} to {MAX_ELECTION_TIMEOUT:?}",
                 self.election_timeout
             )));
         }
+
         if self.server_tls()?.is_none() {
             // Host names are checked when they are resolved.
             let addresses = self

@@ -241,6 +241,7 @@ impl View {
                 certificate_expiry: None,
             });
         }
+
         // While a member replaces its lost directory, Raft knows it twice. The node that responds
         // speaks for both.
         members.sort_by_key(|member| (member.name.clone(), member.role, !member.is_up, member.lag));

@@ -146,6 +146,7 @@ impl Session {
             // marks fail below.
             self.notify(StoreEvent::Failed(cause));
         }
+
         let (proposed, queue) = {
             let mut state = self.state.lock();
             state.end = Some(error.clone());
@@ -209,6 +210,7 @@ impl Session {
         if encoded.is_ok() && failed.is_empty() {
             return Ok(());
         }
+
         let mut outcome = encoded;
         for operation in operations {
             match (operation, transaction_of(operation)) {
@@ -219,6 +221,7 @@ impl Session {
                 (_, None) => {}
             }
         }
+
         let Err(error) = &outcome else { return Ok(()) };
         out.clear();
         for operation in operations {
@@ -303,6 +306,7 @@ impl State {
             self.proposed
                 .push((submission.completion, submission.outcome));
         }
+
         // The log's cache counts the length, not the capacity.
         operations.shrink_to_fit();
         Proposal {
@@ -343,6 +347,7 @@ impl MessageStore for ReplicatedStore {
         if let Some(event) = state.event.clone() {
             watcher(event);
         }
+
         state.watcher = Some(Arc::new(watcher));
         let session = Arc::clone(&self.0);
         let attempts =

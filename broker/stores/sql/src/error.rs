@@ -77,6 +77,7 @@ impl SqlStoreError {
         let Self::Database(SqlError::Database { source, .. }) = self else {
             return false;
         };
+
         match source {
             // MySQL reports its per-user connection limit with the SQLSTATE of a missing privilege.
             sqlx::Error::Database(error) if error.message().contains("max_user_connections") => {

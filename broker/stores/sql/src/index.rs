@@ -127,6 +127,7 @@ impl Index {
                 .iter()
                 .try_for_each(|operation| self.apply_checked(operation));
         };
+
         for operation in operations {
             match operation {
                 StoreOperation::Append {
@@ -330,6 +331,7 @@ impl Index {
         {
             self.producers.record(&id.producer, id.sequence);
         }
+
         let body =
             body::encode(message, recipients).expect("the size of the message has been checked");
         let (parts, mut body) = (body.len().div_ceil(PART_BYTES) as u64, Bytes::from(body));
@@ -371,6 +373,7 @@ impl Index {
                 self.enqueue(entry, is_sent, Change::Insert);
             }
         }
+
         for key in body_keys {
             let part = body.split_to(body.len().min(PART_BYTES));
             self.buffer.push(

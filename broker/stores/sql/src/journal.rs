@@ -88,6 +88,7 @@ impl Journal {
             result.recv()??;
             store.checkpoint()?;
         }
+
         let (sender, result) = mpsc::channel();
         let all = ScanRange {
             recipient: queue.clone().into(),

@@ -185,11 +185,13 @@ impl Pipeline {
         let Some(journal) = &self.journal else {
             return self.wake_writer.notify_one();
         };
+
         // A closing store writes its last revisions to the database, so that the journal ends up
         // empty.
         if state.is_appending || state.is_journal_paused() || state.rejection.is_some() {
             return;
         }
+
         (state.is_appending, state.is_due) = (true, false);
         let revision = state.index.end_revision();
         let buffer = state.index.buffer.record.get_or_insert_default();
@@ -198,6 +200,7 @@ impl Pipeline {
         if state.journaled_bytes >= CHECKPOINT_BYTES {
             self.wake_writer.notify_one();
         }
+
         drop(state);
         let pipeline = Arc::clone(self);
         journal.append(revision, record, move |result| {
@@ -372,6 +375,7 @@ impl Pipeline {
         if let StoreError::Failed { reason } = error {
             self.notify(StoreEvent::Failed(StoreError::Io(reason.to_string())));
         }
+
         self.progress.notify_all();
         Completion::complete_all(
             waiters

@@ -98,6 +98,7 @@ impl<'a> Reader<'a> {
             let entries = self.entries(missing).await?;
             self.pipeline.resume(stalled, entries);
         }
+
         if let Some(ids) = load {
             let messages = self.load(&ids).await?;
             let Some((_, completion)) = state.lock().loads.pop_front() else {
@@ -105,6 +106,7 @@ impl<'a> Reader<'a> {
             };
             completion(ids.into_iter().zip(messages).collect());
         }
+
         if let Some(range) = scan {
             let messages = self.scan(&range).await?;
             let Some((_, completion)) = state.lock().scans.pop_front() else {
@@ -217,6 +219,7 @@ impl<'a> Reader<'a> {
                 .entry(id)
                 .or_insert_with(|| Some(Entry::from_row(id, &row)));
         }
+
         let messages = found.into_values().flatten().map(|entry| entry.message);
         let mut messages: Vec<_> = messages.filter(|message| message.sequence > 0).collect();
         messages.sort_by_key(|message| message.sequence);

@@ -105,6 +105,7 @@ async fn listed_messages(
             key.queue
         ));
     }
+
     // The pages of different priorities cover the same range.
     ranges.dedup();
     let mut listed = BTreeMap::new();
@@ -141,6 +142,7 @@ async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
             Queue::from_row(&row).map_err(|error| invalid(Table::Queues, id, error))?,
         );
     }
+
     for (id, row) in prepared {
         let (xid, operations) =
             PreparedPart::parse(&row).map_err(|error| invalid(Table::Prepared, id, error))?;
@@ -163,6 +165,7 @@ async fn count_interrupted_deliveries(reader: &mut Reader<'_>) -> Result<()> {
             .iter()
             .flat_map(|journal| &journal.interrupted),
     );
+
     // A message with a counted attempt does not also need the flag for a dispatch.
     attempts.sort_by_key(|attempt| Reverse(attempt.delivery));
     let entries = reader
@@ -232,6 +235,7 @@ fn assemble(
                 earliest_expiration: page.expiration.map(Timestamp),
             });
     }
+
     let settled = listed.iter().filter(|(id, _)| !in_doubt.contains_key(id));
     for entry in settled
         .map(|(id, row)| Entry::from_row(*id, row))
@@ -243,6 +247,7 @@ fn assemble(
             index.delete(&entry);
         }
     }
+
     let mut recovered = Recovered {
         prepared: prepared(index, in_doubt),
         producers: index.producers.sequences(),
@@ -256,6 +261,7 @@ fn assemble(
             backlogs.remove(id).unwrap_or_default(),
         );
     }
+
     recovered
         .queues
         .sort_by(|left, right| left.destination.cmp(&right.destination));

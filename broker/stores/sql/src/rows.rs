@@ -55,6 +55,7 @@ impl Entry {
         } = self.message;
         let (priority, failures) = (priority.level().into(), state.failed_deliveries.into());
         let flags = u64::from(state.flags());
+
         // The database compares expiration times, so they must not become negative.
         let expiration = expiration.map(|time| time.0.min(i64::MAX.cast_unsigned()));
         Row::new(

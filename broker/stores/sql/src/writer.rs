@@ -108,6 +108,7 @@ impl<'a> Writer<'a> {
             }
             sleep(RETRY_INTERVAL).await;
         }
+
         if failures > 0 {
             tracing::info!(database = %self.options.source, "reconnected to the database");
         }

@@ -346,6 +346,7 @@ mod tests {
         ] {
             assert!(is_secret_name(name), "{name}");
         }
+
         for name in [
             "url",
             "key",

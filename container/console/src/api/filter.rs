@@ -292,6 +292,7 @@ impl fmt::Display for Selected<'_> {
         if listener.is_some() {
             f.write_str("listener ")?;
         }
+
         write!(
             f,
             "`{}`",
@@ -303,6 +304,7 @@ impl fmt::Display for Selected<'_> {
         for (index, condition) in self.filter.content_conditions().iter().enumerate() {
             write!(f, "{} {condition}", if index > 0 { " and" } else { "" })?;
         }
+
         if let Some(cause) = cause {
             write!(f, " with the cause `{cause:.500}`")?;
         }

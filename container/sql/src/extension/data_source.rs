@@ -137,6 +137,7 @@ pub(super) fn define(plan: &DataSourcePlan<'_>, problems: &mut ConfigErrors) -> 
         }
         None => {}
     }
+
     DataSourceBean {
         types: possible_types(),
         constructor: None,

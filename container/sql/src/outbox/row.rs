@@ -100,6 +100,7 @@ fn with_marks(message: &Message) -> Cow<'_, Message> {
             .properties_mut_unchecked()
             .set_unchecked(ANSWER, true.into());
     }
+
     let needs_detection =
         Capabilities::of(&[]).missing_for(&message) == Some(Capability::DuplicateIds);
     if message.properties().get(DUPLICATE_ID).is_some() && !needs_detection {

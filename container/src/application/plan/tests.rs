@@ -36,6 +36,7 @@ fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), S
         plannings: &[],
         arguments: &Arguments::default(),
     };
+
     // Data sources are left out of the plan, because their beans would connect to a database.
     let data_sources = std::mem::take(&mut configuration.data_sources);
     let plan = Plan::new(&configuration, &inputs, &mut problems);
@@ -95,6 +96,7 @@ fn effective_settings(text: &str) -> String {
     ));
     effective_settings.push(configuration.application.send_only.to_string());
     let mut settings = broker_settings(&broker);
+
     // Setting a delay turns off the listeners' default backoff, even if the value is the default.
     let unset = BrokerConfig::default().redelivery;
     settings.redelivery.delay_origin = unset.delay_origin;
@@ -117,6 +119,7 @@ fn effective_settings(text: &str) -> String {
             table.max_connections, table.collect_dead_letters
         ));
     }
+
     for NamedFactory { name, factory, .. } in plan.factories {
         let [queue, topic] =
             ["queue://q", "topic://t"].map(|name| name.parse().expect("valid destination"));
@@ -133,6 +136,7 @@ fn effective_settings(text: &str) -> String {
             factory.optimizes_acknowledge()
         ));
     }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()
@@ -158,6 +162,7 @@ fn effective_settings(text: &str) -> String {
             .expect("debug output has the send options");
         effective_settings.push(debug[mode..options].to_owned());
     }
+
     for planned in plan.listeners {
         effective_settings.push(format!("{planned} {:?}", planned.settings));
     }
@@ -191,6 +196,7 @@ fn keys() -> Vec<Key> {
             }
         }
     }
+
     let has_defaults = |table: &TableSchema| {
         keys.iter()
             .any(|key| key.table.name == table.name && key.schema.default.is_some())
@@ -322,6 +328,7 @@ fn activemq_preset_sets_the_documented_values() {
         effective_settings(&config_text(documented)),
         effective_settings(&with_preset)
     );
+
     let values = keys()
         .into_iter()
         .filter(|key| key.schema.activemq.is_some());

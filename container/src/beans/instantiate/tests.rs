@@ -154,6 +154,7 @@ async fn failed_startup_reports_each_error_once_and_closes_beans_in_reverse_orde
         .iter()
         .enumerate()
         .map(|(index, behaviour)| definition(&index.to_string(), *behaviour, &log));
+
     // Bean 2 depends on a failing bean, and bean 4 on a working one.
     let wiring = wiring(5, &HashSet::from([(2, 1), (4, 0)])).unwrap();
     let error = instantiate(definitions.collect(), &wiring, CLOSE_TIMEOUT)

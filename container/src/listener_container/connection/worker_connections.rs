@@ -49,6 +49,7 @@ impl WorkerConnections {
             factory,
             ..
         } = settings;
+
         // Some listeners must stay on one connection. Only one connection can use a given client
         // id. Also, with a `failover:` URL, each connection could reach a different broker.
         let can_spread = settings.acknowledge == AckMode::Transacted

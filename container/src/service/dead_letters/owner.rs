@@ -148,6 +148,7 @@ impl Owner {
         if !self.destination.includes(&origin) || !self.subscriber.is_named_by(letter) {
             return false;
         }
+
         match letter
             .properties()
             .get(dead_letter::LISTENER)

@@ -242,6 +242,7 @@ fn known_backlog(settings: &ContainerSettings) -> Option<Count> {
             ..Count::default()
         });
     }
+
     let (.., messages) = LagGauge::all().into_iter().find(|(destination, name, _)| {
         *destination == settings.destination && **name == *subscription.unwrap_or_default()
     })?;

@@ -158,6 +158,7 @@ impl World {
             self.processes[index] = self.start_process();
             return;
         }
+
         own.renewed_at = self.database_time;
         own.missed_at = None;
         let mut others = Vec::new();

@@ -103,11 +103,13 @@ impl Delivery {
             is_last_attempt,
             ..
         } = dispatch;
+
         // `make_mut` copies the message if the provider still has a reference to it. Such a
         // provider can avoid the copy by marking the message as received itself.
         if !message.is_received(delivery_count) {
             Arc::make_mut(&mut message).mark_received(delivery_count);
         }
+
         Self {
             message,
             session,

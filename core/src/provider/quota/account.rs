@@ -382,11 +382,13 @@ mod tests {
                 .limit(Resource::Consumers),
             1
         );
+
         let eve = ledger.log_in("eve", |_| true);
         assert_eq!(
             eve.limit(Resource::Sessions),
             Resource::Sessions.default_limit()
         );
+
         let _charge = eve.charge(Resource::Consumers, 2).unwrap();
         assert_eq!(
             eve.charge(Resource::Consumers, 2).unwrap_err().to_string(),

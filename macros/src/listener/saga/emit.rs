@@ -117,6 +117,7 @@ impl Listeners<'_> {
         if !is_topic {
             return;
         }
+
         let mut listener = on_queue(input.listener.clone(), &return_queue);
         let main = format_ident!("{constant}");
         let invocation = local("invocation");
@@ -160,6 +161,7 @@ impl Listeners<'_> {
                 listener.settings.push(setting.clone());
             }
         }
+
         let queue = format!("saga.{name}.{}", method.name());
         let kind = quote!(Internal { queue: #queue });
         let handler = Handler {

@@ -71,6 +71,7 @@ pub(super) fn group<'a>(options: &'a Options, methods: &'a [Method]) -> Result<I
             routes: Vec::new(),
         });
     }
+
     for method in methods {
         if method.role == Role::Timeout {
             inputs.timeouts.push(method);
@@ -92,6 +93,7 @@ fn find_input<'a>(inputs: &mut Vec<Input<'a>>, method: &'a Method) -> Result<usi
             .position(|input| input.is_main)
             .ok_or_else(|| method.error(text));
     };
+
     let Some(position) = inputs
         .iter()
         .position(|input| identity(input.listener) == identity(listener))
@@ -103,6 +105,7 @@ fn find_input<'a>(inputs: &mut Vec<Input<'a>>, method: &'a Method) -> Result<usi
         });
         return Ok(inputs.len() - 1);
     };
+
     if listener.id.is_some()
         || listener
             .settings
@@ -138,6 +141,7 @@ fn add_to_route<'a>(
             "either all methods of a destination name a variant, such as `Event::Paid`, or none does",
         ));
     }
+
     let name = |variant: Option<&'a Path>| Some(&variant?.segments.last()?.ident);
     let Some(route) = routes
         .iter_mut()
@@ -155,6 +159,7 @@ fn add_to_route<'a>(
         });
         return Ok(());
     };
+
     if let Some(earlier) = method
         .situations()
         .into_iter()
@@ -166,6 +171,7 @@ fn add_to_route<'a>(
             earlier.name()
         )));
     }
+
     if own_key.is_some() {
         let first = route.methods[0].name();
         return Err(method.error(&format!(
@@ -186,11 +192,13 @@ fn check(inputs: &Inputs<'_>) -> Result<()> {
             "this saga never starts; add a `#[start(queue = …)]` method that returns `Self`",
         ));
     }
+
     if inputs.sources.iter().any(|input| input.routes.is_empty()) {
         return Err(Error::custom(
             "no method receives from the saga's destination; remove it here or from a method",
         ));
     }
+
     if inputs.has_one_queue()
         && let Some(timeout) = inputs
             .timeouts
@@ -215,6 +223,7 @@ fn check_route(route: &Route<'_>, has_several_starts: bool) -> Result<()> {
              `header = \"…\"` to this method's attribute"
         }));
     }
+
     if let (Some(_), Some(late)) = (route.method("Restart"), route.method("Completed")) {
         return Err(late.error("these messages start a completed instance again; remove `after_completion` or `restart_completed`"));
     }
@@ -231,6 +240,7 @@ fn check_route(route: &Route<'_>, has_several_starts: bool) -> Result<()> {
             first.name()
         )));
     }
+
     match (route.method("Start"), route.method("Running")) {
         (None, None) => Err(route.methods[0].error("no method receives these messages while the instance runs; add an `#[on]` method")),
         (Some(start), None) if has_several_starts && !start.attribute.flags.contains(&Late::Ignore) => Err(start.error(

@@ -89,6 +89,7 @@ impl Calls<'_> {
                 unreachable!("a method without a payload has been rejected")
             }
         };
+
         // This type is `&#ty`, unless a check fails. The compiler then does not also report a
         // missing field.
         let checks = [check_not_batch(ty), check_payload(ty)];
@@ -150,6 +151,7 @@ impl Calls<'_> {
         if has_payload {
             (values[0], arguments[0]) = (local("payload"), TokenStream::new());
         }
+
         if method.role == Role::Timeout {
             checks.extend(
                 function
@@ -166,6 +168,7 @@ impl Calls<'_> {
                 arguments[0] = quote!(let #value = #extracted;);
             }
         }
+
         let mut extracted = values.iter();
         let passed = method.slots.iter().map(|slot| match slot {
             Slot::State => quote!(&mut #state),
@@ -212,6 +215,7 @@ impl Calls<'_> {
             );
             return quote!(let #pattern = #first; (::core::option::Option::Some(#state), #converted));
         }
+
         let converted = convert(result);
         let current = match method.role {
             Role::Missing => return quote!((#state, #converted)),

@@ -156,6 +156,7 @@ impl Method {
             let text = "a method has only one of `#[start]`, `#[on]`, `#[missing]` and `#[timeout]`; add a method for each message";
             return Err(Error::custom(text).with_span(&item.sig.ident));
         };
+
         let slots = parse_slots(item, role)?;
         let inputs = std::mem::take(&mut signature.inputs)
             .into_iter()
@@ -175,6 +176,7 @@ impl Method {
         } else if role == Role::Start {
             constructor = Some(take_state(&mut function.returned)?);
         }
+
         let mut payload = None;
         if let Some((first, Source::Extractor)) = function.arguments.first_mut() {
             payload = Some(first.ty.clone());
@@ -187,6 +189,7 @@ impl Method {
                 first.ty = parse_quote!(#leading_colon #(#enumeration)::*);
             }
         }
+
         Ok(Self {
             role,
             function,
@@ -270,6 +273,7 @@ fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
             Error::custom("a saga's method must be async; write `async fn`").with_span(name),
         );
     }
+
     match (role, item.sig.receiver()) {
         (Role::Start, None) if matches!(item.sig.output, syn::ReturnType::Default) => {
             return Err(Error::custom(
@@ -297,6 +301,7 @@ fn parse_slots(item: &ImplItemFn, role: Role) -> Result<Vec<Slot>> {
             return Err(Error::custom(text).with_span(name));
         }
     }
+
     let slot = |input: &FnArg| match input {
         FnArg::Receiver(_) => Ok(Slot::State),
         FnArg::Typed(argument) if !is_saga(&argument.ty) => Ok(Slot::Extracted),
@@ -358,6 +363,7 @@ fn parse_attribute(attribute: &Attribute, role: Role) -> Result<MethodAttribute>
     let Some(first) = settings.first() else {
         return Ok(parsed);
     };
+
     if role == Role::Timeout {
         settings.push(parse_quote!(queue = "timeout"));
     } else if !settings

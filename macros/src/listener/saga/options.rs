@@ -68,6 +68,7 @@ impl Options {
                 "expected a key and its value, such as `key = order_id`",
             ));
         };
+
         match path_to_string(meta.path()).as_str() {
             "key" | "header" => Correlation::set(&mut self.correlation, meta)?,
             "key_type" => self.key_type = Some(meta.require_name_value()?.value.clone()),
@@ -103,6 +104,7 @@ impl Correlation {
                     .with_span(meta),
             );
         }
+
         let parsed = match meta.require_name_value().map(|pair| &pair.value) {
             _ if meta.path().is_ident("header") => {
                 let name = String::from_meta(meta)?;

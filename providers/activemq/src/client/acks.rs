@@ -148,6 +148,7 @@ impl State {
                 answers.push((subscription.id, subscription.waiting_retries(request, now)));
             }
         }
+
         let mut all = Vec::new();
         for (id, (retries, ranges)) in answers {
             all.extend(retries);

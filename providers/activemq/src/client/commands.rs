@@ -189,6 +189,7 @@ impl State {
                 resource: format!("producer {producer}"),
             });
         }
+
         // Use `identity`, the producer part of the message ids, as the producer id if it is a valid
         // OpenWire id.
         let producer_id =
@@ -312,6 +313,7 @@ impl State {
                 reason: "only a queue can be browsed".to_owned(),
             });
         }
+
         let (flow, prefetch_size) = if self.peer.dialect.has_explicit_credit() {
             (
                 Flow::BrokerManaged {
@@ -356,6 +358,7 @@ impl State {
                 resource: format!("subscription {subscription}"),
             });
         }
+
         let wire_destination = WireDestination::from(destination);
         // ActiveMQ relies on clients to reject consumers on another connection's temporary
         // destination.
@@ -370,6 +373,7 @@ impl State {
                         .to_owned(),
             });
         }
+
         let consumer_id = self.consumer_id(session, subscription);
         let mut requested = wire_destination.clone();
         // ActiveMQ creates a missing queue for a browser, unless the name is a list. The comma
@@ -381,6 +385,7 @@ impl State {
         {
             requested.physical_name = format!("{},", requested.physical_name).into();
         }
+
         let info = ConsumerInfo {
             response_required: true,
             consumer_id: consumer_id.clone(),
@@ -411,6 +416,7 @@ impl State {
             },
             _ => RequestContext::Destination(destination.to_string()),
         };
+
         // On a Corriere broker, also request a drain, so that the receipt completes only after the
         // first prefetched messages have arrived.
         let needs_drain = self.peer.dialect.has_explicit_credit() && info.prefetch_size > 0;
@@ -423,6 +429,7 @@ impl State {
             );
             return self.drain(subscription);
         }
+
         Ok(self.request(
             info,
             context,
@@ -445,12 +452,14 @@ impl State {
                 .remove_subscription(subscription, true)
                 .unwrap_or_else(done));
         }
+
         if closing.is_listener() {
             // The closing consumer would otherwise take what other stopping workers return, and
             // return that behind the rest of its group.
             drop(self.set_prefetch(subscription, 0, Some(0))?);
             return Ok(done());
         }
+
         // The session may still settle some deliveries. Corriere allows that after `RemoveInfo`,
         // but ActiveMQ would requeue them, so with ActiveMQ the removal is deferred.
         if !closing.broker_redelivers() || std::mem::replace(&mut closing.is_removed, true) {

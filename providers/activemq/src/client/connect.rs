@@ -44,6 +44,7 @@ pub(super) async fn connect(
     let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
     let dialect = Dialect::of(&link.negotiated.properties);
     let declared = options.declared;
+
     // Recent versions of ActiveMQ answer only if the request precedes the login.
     let lists_at_login = options.wants_subscription_list && !dialect.has_subscription_queries();
     if lists_at_login {
@@ -51,6 +52,7 @@ pub(super) async fn connect(
             .put(&subscription_request().into())
             .map_err(|error| address.unreachable(error))?;
     }
+
     let welcome = send_connection_info(address, &mut link, connection.clone(), options).await?;
     let dialect = welcome
         .broker
@@ -60,6 +62,7 @@ pub(super) async fn connect(
         capabilities =
             capabilities.union(Capabilities::of(&[Capability::CommitsAcrossConnections]));
     }
+
     if let Some(urls) = welcome.brokers {
         sink.notify(Event::BrokersListed { urls });
     }

@@ -140,6 +140,7 @@ impl State {
         if let Some(producer) = self.producers.get(&key) {
             return producer.id.clone();
         }
+
         let id = WireProducerId {
             connection_id: Arc::clone(&self.peer.connection.value),
             session_id: session.0.cast_signed(),

@@ -140,6 +140,7 @@ impl State {
         let Some(subscription) = self.subscriptions.get_mut(&id) else {
             return;
         };
+
         let mut browsed = Vec::new();
         while let Some(dispatch) = subscription.next(|| *now) {
             // The application never acknowledges browsed messages, so stop tracking them now.
@@ -148,12 +149,14 @@ impl State {
             }
             self.effects.deliveries.push(dispatch);
         }
+
         if let Some(is_full) = subscription.take_overflow_change() {
             self.effects.events.push(Event::RetryWindowChanged {
                 subscription: id,
                 is_full,
             });
         }
+
         if subscription.waiting() > 0 {
             self.extend_window(id);
         }
@@ -164,6 +167,7 @@ impl State {
         let Some(subscription) = self.subscriptions.get_mut(&id) else {
             return;
         };
+
         let has_delivered_all = subscription.has_delivered_all();
         let is_blocked = subscription.is_blocked();
         match &mut subscription.flow {

@@ -164,11 +164,13 @@ mod tests {
         let Structure::ConsumerInfo(info) = client.round_trip(&mut peer, subscribe()).await else {
             panic!("expected ConsumerInfo")
         };
+
         assert_eq!(info.subscription_name.as_deref(), Some("audit"));
         assert_eq!(
             (info.client_id.as_deref(), info.no_local),
             (Some("billing"), true)
         );
+
         let unsubscribe = Command::Unsubscribe {
             name: "audit".into(),
             is_shared: false,
@@ -261,12 +263,14 @@ mod tests {
         else {
             panic!("expected a list")
         };
+
         let expected = ListedSubscription {
             client_id: Some("billing".into()),
             name: "audit".into(),
             destination,
         };
         assert_eq!(listed, [expected]);
+
         // A list that is no longer available must not appear to be empty.
         let repeated = client.connection.submit(Command::ListSubscriptions).await;
         assert!(

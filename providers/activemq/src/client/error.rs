@@ -63,6 +63,7 @@ pub(super) fn to_provider_error(
             reason: reason.to_owned(),
         };
     }
+
     let is_full = has_full_cause || reason.starts_with(FULL_PREFIX);
     match (kind, context) {
         _ if &*class == STOPPED => ProviderError::Stopped {
@@ -180,6 +181,7 @@ mod tests {
                 holder: "tcp://127.0.0.1:5".to_owned()
             }
         );
+
         let message = "client id `shop` is in use by connection ID:a";
         let from_corriere = map_exception("javax.jms.InvalidClientIDException", message, &context);
         assert_eq!(from_corriere.to_string(), message);
@@ -197,6 +199,7 @@ mod tests {
             matches!(in_use, ProviderError::SubscriptionInUse { .. }),
             "{in_use}"
         );
+
         let send = RequestContext::Send {
             message_id: "ID:a:1".parse().ok(),
             destination: "queue://q".parse().ok(),
@@ -205,6 +208,7 @@ mod tests {
             map_exception("javax.jms.ResourceAllocationException", "full", &send)
                 .is_resource_exhausted()
         );
+
         for class in ["javax.jms.InvalidDestinationException", NO_DESTINATION] {
             let error = map_exception(class, "gone", &send);
             assert!(
@@ -212,6 +216,7 @@ mod tests {
                 "{error}"
             );
         }
+
         let rolled_back = map_exception(
             "javax.jms.TransactionRolledBackException",
             "no",

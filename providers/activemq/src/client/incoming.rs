@@ -91,6 +91,7 @@ impl State {
             // The consumer has been closed. The broker will requeue the message.
             return;
         };
+
         let Some(message) = &dispatch.message else {
             match &mut subscription.flow {
                 Flow::Browser { is_finished, .. } => *is_finished = true,
@@ -113,6 +114,7 @@ impl State {
             self.deliver(id);
             return;
         };
+
         if let Flow::Pull(pull) = &mut subscription.flow {
             pull.on_message();
         }
@@ -120,6 +122,7 @@ impl State {
             self.deliver(id);
             return;
         }
+
         let failures = u32::try_from(dispatch.redelivery_counter).unwrap_or(0);
         let mut converted = message.to_core(ConversionLimits::default());
         if let Ok(converted) = &mut converted
@@ -127,6 +130,7 @@ impl State {
         {
             poison_notes::read(converted, message.original_destination.as_ref());
         }
+
         match converted {
             Ok(converted) if !subscription.is_browser() && subscription.is_exhausted(failures) => {
                 let reason =
@@ -180,6 +184,7 @@ impl State {
         let Some(Structure::DestinationInfo(info)) = &message.data_structure else {
             return;
         };
+
         let DestinationInfo {
             destination,
             operation_type,

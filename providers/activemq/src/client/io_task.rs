@@ -62,6 +62,7 @@ pub(super) async fn run(
         writer,
         negotiated,
     } = link;
+
     // Send three keep-alives per inactivity period.
     let keep_alive = negotiated.maximum_inactivity.map(|limit| limit / 3);
     let write_loop = pin!(write_loop(&shared, &outbox, writer, keep_alive));
@@ -78,6 +79,7 @@ pub(super) async fn run(
     if !state.is_closing && state.terminal_error().is_none() {
         tracing::warn!(peer = state.peer.url, error = %cause, "connection lost");
     }
+
     state.terminate(ProviderError::ConnectionLost);
     let effects = std::mem::take(&mut state.effects);
     drop(state);

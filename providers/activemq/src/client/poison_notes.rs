@@ -43,16 +43,19 @@ pub(super) fn read(message: &mut Message, original: Option<&WireDestination>) {
         (None, original) => original.and_then(|original| original.to_core().ok()),
     };
     let Some(original) = original else { return };
+
     // When the broker moves a dead letter back to its queue for a retry, it leaves the cause on the
     // message.
     if message.headers().destination.as_ref() == Some(&original) {
         return;
     }
+
     let properties = message.properties_mut_unchecked();
     properties.set_unchecked(ORIGINAL_DESTINATION, original.to_string().into());
     let Some(start) = text.rfind(&format!("{SEPARATOR}{TIME}=")) else {
         return;
     };
+
     let (cause, notes) = text.split_at(start);
     properties.set_unchecked(
         CAUSE,

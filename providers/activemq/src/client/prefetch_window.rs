@@ -29,6 +29,7 @@ impl State {
         if !subscription.has_window {
             return Ok(done());
         }
+
         if dialect.has_consumer_extensions() {
             let extensions = ConsumerExtensions {
                 extension,
@@ -45,6 +46,7 @@ impl State {
             };
             return Ok(self.request(info, RequestContext::Other, change));
         }
+
         subscription.flow = Flow::Window {
             prefetch,
             extension,
@@ -74,6 +76,7 @@ impl State {
             .get_mut(&id)
             .filter(|subscription| subscription.consumer == *consumer);
         let Some(subscription) = known else { return };
+
         let dialect = self.peer.dialect;
         match u32::try_from(control.prefetch) {
             _ if control.close => self.end_subscription(id, "the broker has closed the consumer"),
@@ -178,12 +181,14 @@ mod tests {
         let Structure::ConsumerInfo(info) = peer.next().await else {
             panic!("expected ConsumerInfo")
         };
+
         let extensions =
             ConsumerExtensions::from_structure(info.additional_predicate.as_ref()).unwrap();
         assert_eq!(
             extensions.is_default_credit, is_corriere,
             "only Corriere brokers receive this flag"
         );
+
         let consumer = info.consumer_id.clone();
         peer.respond_ok(&Structure::ConsumerInfo(info)).await;
         if is_corriere {
@@ -218,11 +223,13 @@ mod tests {
         else {
             panic!("expected ConsumerControl")
         };
+
         assert_eq!((control.consumer_id, control.prefetch), (Some(consumer), 4));
         assert!(
             control.destination.is_some(),
             "ActiveMQ needs the destination to resume dispatch"
         );
+
         let (client, mut peer, consumer) = self::consumer(true).await;
         let Structure::ConsumerInfo(info) = client.round_trip(&mut peer, change()).await else {
             panic!("expected ConsumerInfo")

@@ -132,6 +132,7 @@ impl Pull {
             }
             self.found_nothing = false;
         }
+
         let can_pull =
             self.drain.is_none() && !self.is_outstanding && !self.awaits_response && !is_blocked;
         let request = if self.found_nothing {

@@ -40,6 +40,7 @@ impl State {
         if let Some(missing) = self.peer.capabilities.missing_for(&message) {
             return Err(ProviderError::Unsupported(missing));
         }
+
         if transaction.is_some()
             && self.peer.dialect.is_artemis()
             && asks_for_duplicate_detection(&message)
@@ -52,6 +53,7 @@ impl State {
                         .to_owned(),
             });
         }
+
         let producer_id = match self.producers.get(&producer) {
             Some(producer) => producer.id.clone(),
             None => return Err(not_found(format_args!("producer {producer}"))),
@@ -104,6 +106,7 @@ impl State {
             self.send_oneway(Outgoing::Send(message, envelope));
             return Ok(done());
         }
+
         let context = RequestContext::Send {
             message_id: headers.message_id.clone(),
             destination: headers.destination.clone(),

@@ -60,6 +60,7 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
     if dialect.has_broker_redelivery() {
         capabilities.push(Capability::BrokerRedelivery);
     }
+
     if dialect.has_shared_subscriptions() {
         capabilities.push(Capability::SharedSubscriptions);
     }
@@ -70,11 +71,13 @@ pub(super) fn capabilities(dialect: Dialect) -> Capabilities {
             Capability::Scheduling,
         ]);
     }
+
     // An application must enable Artemis's scheduler in the URL, because it cannot list or cancel
     // messages as a data source can.
     if dialect.is_artemis() {
         capabilities.push(Capability::DuplicateIds);
     }
+
     // Artemis ignores the following consumer flags, because they are settings of its queues and
     // addresses.
     if !dialect.is_artemis() {
@@ -352,6 +355,7 @@ impl State {
             };
             self.effects.confirmations.push((confirmer, outcome));
         }
+
         for (_, mut subscription) in std::mem::take(&mut self.subscriptions) {
             let drains = subscription.take_drains();
             self.effects.confirmations.extend(
@@ -360,11 +364,13 @@ impl State {
                     .map(|confirmer| (confirmer, Err(cause.clone()))),
             );
         }
+
         if self.has_unconfirmed_send {
             self.effects.events.push(Event::CommandFailed {
                 error: cause.clone(),
             });
         }
+
         if !is_closing {
             self.effects
                 .events

@@ -123,6 +123,7 @@ async fn connection_is_lost_when_keep_alives_stop() {
         .await;
         assert_eq!(peer.next_keep_alive().await, KeepAliveInfo::default());
     }
+
     assert_eq!(client.lost_error(), None);
     let waiting = client.connection.submit(Command::OpenSession {
         session: SessionId(1),
@@ -240,6 +241,7 @@ async fn undecodable_message_gets_a_poison_ack_and_later_messages_are_delivered(
     let Structure::MessageAck(ack) = peer.next().await else {
         panic!("expected MessageAck")
     };
+
     assert_eq!((ack.ack_type, ack.message_count), (AckType::Poison, 1));
     let cause = ack.poison_cause.unwrap().message.unwrap();
     assert!(cause.contains("blob messages"), "{cause}");
@@ -288,6 +290,7 @@ async fn client_reports_an_undeliverable_message_by_sending_a_poison_ack() {
         sequence == 2 && matches!(kind, AckKind::Undeliverable { .. }),
         "{sequence}: {kind:?}"
     );
+
     // The caller can also report a message as undeliverable.
     let kind = AckKind::Undeliverable {
         reason: "too large".into(),
@@ -321,6 +324,7 @@ async fn client_does_not_keep_browsed_messages_in_memory() {
     peer.respond_ok(&info).await;
     opened.await.unwrap();
     assert_eq!(client.sink.deliveries.lock().unwrap().len(), 1);
+
     let browsed = std::sync::Arc::downgrade(&client.sink.deliveries.lock().unwrap()[0].message);
     client.sink.deliveries.lock().unwrap().clear();
     assert_eq!(browsed.strong_count(), 0);
@@ -374,6 +378,7 @@ async fn redelivery_timer_does_not_reset_inactivity_timeout() {
     peer.send(dispatch(1)).await;
     let start = Instant::now();
     let mut failed = 0;
+
     // Keep releasing the message until the inactivity timeout fires.
     while client.lost_error().is_none() {
         let last = client
@@ -401,6 +406,7 @@ async fn redelivery_timer_does_not_reset_inactivity_timeout() {
             "inactivity timeout never fired"
         );
     }
+
     assert!(
         failed > 2,
         "message should have been redelivered several times"
@@ -429,6 +435,7 @@ async fn client_periodically_makes_a_transacted_send_synchronous() {
         transaction: transaction.clone(),
     });
     assert_eq!(peer.next().await.name(), "TransactionInfo");
+
     for (confirmed, sequence) in (1..=1_000).enumerate() {
         let mut message = CoreMessage::from_bytes(vec![0; 1_000]);
         message.headers_mut().destination = Some(Destination::queue("q").unwrap());
@@ -562,6 +569,7 @@ async fn queued_send_fails_when_connection_is_lost() {
         };
         client.connection.submit(Command::Send(send))
     };
+
     // This send overflows the socket buffers, so the next one stays queued.
     let blocking = send(1, 32 << 20);
     peer.read_large_frame_header().await;
@@ -610,11 +618,13 @@ async fn opening_a_consumer_fails_immediately_if_the_broker_rejects_it() {
     let Structure::ConsumerInfo(info) = peer.next().await else {
         panic!("expected ConsumerInfo")
     };
+
     let extensions =
         crate::extensions::ConsumerExtensions::from_structure(info.additional_predicate.as_ref())
             .unwrap();
     assert_eq!(extensions.extension, Some(0));
     assert_eq!(peer.next().await.name(), "MessagePull");
+
     let exception = Some(Throwable::new(
         JavaException::InvalidDestination,
         "no such queue",
@@ -631,6 +641,7 @@ async fn opening_a_consumer_fails_immediately_if_the_broker_rejects_it() {
         matches!(error, ProviderError::InvalidDestination { .. }),
         "{error}"
     );
+
     let drained = client
         .connection
         .submit(Command::Drain {
@@ -672,6 +683,7 @@ async fn reader_does_not_stall_after_reading_the_maximum_number_of_frames_in_one
     for _ in 0..MAX_READ_BATCH {
         peer.put(KeepAliveInfo::default());
     }
+
     peer.send(dispatch(1)).await;
     while client.sink.deliveries.lock().unwrap().is_empty() {
         sleep(Duration::from_millis(1)).await;

@@ -161,6 +161,7 @@ impl WireFormatOptions {
                 Some(Primitive::Plain(Value::Boolean(true)))
             )
         };
+
         // A missing or non-positive value means no limit. For inactivity, it disables monitoring.
         let limit = |name| match properties.get(name) {
             Some(Primitive::Plain(Value::Long(number))) => {

@@ -101,6 +101,7 @@ fn encoding_matches_known_bytes() {
             Ok(Some(session(true)))
         );
     }
+
     assert_eq!(
         WireFormat::default().decode(&Bytes::from_static(b"\0")),
         Ok(None),
@@ -138,6 +139,7 @@ fn decode_error_reports_field_and_offset() {
              modified UTF-8"
         )
     );
+
     let error = format.decode(&Bytes::new()).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -232,6 +234,7 @@ fn nesting_depth_is_limited() {
         }
         .into();
     }
+
     let error_kind = format.encode(&nested, &mut Vec::new()).unwrap_err().kind;
     assert_eq!(error_kind, EncodeErrorKind::TooDeep { maximum: 16 });
     // A hostile peer can send frames that this encoder rejects: here, deeply nested
@@ -241,12 +244,14 @@ fn nesting_depth_is_limited() {
         format.decode(&forged).unwrap_err().kind,
         DecodeErrorKind::TooDeep { maximum: 16 }
     );
+
     // Deeply nested `BrokerInfo` peers.
     let peers = b"\x02\0\0\0\0\0\0\0\x01\0\x01\x01".repeat(100_000);
     assert_eq!(
         format.decode(&Bytes::from(peers)).unwrap_err().kind,
         DecodeErrorKind::TooDeep { maximum: 16 }
     );
+
     // A `ConnectionError` with a very long cause chain.
     let causes = [
         b"\x10\0\0\0\0\0".to_vec(),
@@ -257,6 +262,7 @@ fn nesting_depth_is_limited() {
         format.decode(&causes.into()).unwrap_err().kind,
         DecodeErrorKind::TooDeep { maximum: 64 }
     );
+
     let chain = |length| {
         let cause = (0..length).fold(None, |cause, _| {
             Some(Box::new(Throwable {
@@ -303,6 +309,7 @@ fn failed_encode_leaves_buffer_unchanged() {
             EncodeErrorKind::Text { length: 65_536 }
         )
     );
+
     let many = BrokerInfo {
         peer_broker_infos: Some(vec![BrokerInfo::default(); 32_768]),
         ..Default::default()
@@ -315,6 +322,7 @@ fn failed_encode_leaves_buffer_unchanged() {
         error_kind(many.into()),
         ("BrokerInfo.peer_broker_infos".to_owned(), length)
     );
+
     let large = Message {
         content: Some(vec![0; 70_000].into()),
         ..Message::default()
@@ -368,12 +376,14 @@ fn only_commands_have_a_command_id_and_a_response_required_flag() {
         ),
         (Some(9), true, "RemoveInfo")
     );
+
     let mut message = Structure::from(Message::default());
     message.set_command_id(3);
     assert_eq!(
         (message.command_id(), message.response_required()),
         (Some(3), false)
     );
+
     let mut id = Structure::from(ConnectionId {
         value: "ID:1".into(),
     });

@@ -40,6 +40,7 @@ pub async fn handshake(
             found: first.name(),
         });
     };
+
     let negotiated = ours.negotiate(&theirs)?;
     // The peer starts its keep-alive timer only after the initial delay, so allow for that.
     let inactivity = negotiated

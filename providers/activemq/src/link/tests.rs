@@ -155,6 +155,7 @@ async fn inactivity_timeout_is_extended_by_the_initial_delay() {
         handshake(&mut their_reader, &mut their_writer, &wire_options),
     );
     assert_eq!(negotiated.unwrap().maximum_inactivity, Some(inactivity));
+
     theirs.unwrap();
     let late = async {
         tokio::time::sleep(inactivity + inactivity / 3).await;
@@ -177,6 +178,7 @@ async fn closed_outbox_flushes_queued_items_and_rejects_new_ones() {
     assert!(outbox.extend([shutdown(1), shutdown(2)]));
     outbox.close();
     assert!(!outbox.push(shutdown(3)));
+
     drain_outbox(&outbox, &mut writer, None, |structure, writer| {
         Ok(writer.put(&structure)?)
     })

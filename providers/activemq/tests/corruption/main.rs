@@ -83,6 +83,7 @@ fn check_frame(format: WireFormat, frame: &Bytes, origin: &str) {
         allocated <= MAX_EXPANSION * frame.len() + BASE_BYTES,
         "{origin}: {allocated} bytes for {frame:x?}"
     );
+
     let Ok(Some(structure)) = structure else {
         return;
     };
@@ -94,6 +95,7 @@ fn check_frame(format: WireFormat, frame: &Bytes, origin: &str) {
         Ok(Some(structure.clone())),
         "{origin}"
     );
+
     let (_, allocated) = measure_peak(|| convert(&structure));
     assert!(
         allocated <= 4 * LIMITS.memory + BASE_BYTES,

@@ -74,6 +74,7 @@ fn recorded_messages_survive_conversion_to_core_messages_and_back() {
         let decoded = round_tripped.to_core(ConversionLimits::default());
         assert_eq!(decoded, Ok(converted));
     }
+
     for kind in ["text", "bytes", "map", "stream", "object"] {
         assert!(
             seen.contains(&(kind, false)) && seen.contains(&(kind, true)),
@@ -103,6 +104,7 @@ fn decoded_headers_and_properties_match_the_values_sent_by_the_java_client() {
         Ok(Some("group".to_owned()))
     );
     assert_eq!(message.properties().len(), 9);
+
     let headers = message.headers();
     assert_eq!(
         headers.destination.as_ref().unwrap().to_string(),
@@ -150,6 +152,7 @@ fn dead_letter_recorded_from_activemq_includes_its_failure_cause() {
             dead = Some((cause, message));
         }
     }
+
     // The Java client redelivers locally after a rollback, so the broker dispatches each message
     // once.
     assert_eq!(counts, BTreeSet::from([1]));

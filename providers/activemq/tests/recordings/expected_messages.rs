@@ -156,6 +156,7 @@ pub(crate) fn check_values(message: &corriere_core::Message) {
         .map(|(name, value)| (*name, value))
         .collect();
     assert_eq!(map.iter().collect::<Vec<_>>(), expected);
+
     let properties = message.properties();
     assert_eq!(
         properties.names().collect::<Vec<_>>(),
@@ -166,6 +167,7 @@ pub(crate) fn check_values(message: &corriere_core::Message) {
         properties.get("long"),
         Some(&Value::from("x".repeat(8_191)))
     );
+
     let inner = Primitive::List(vec![Primitive::from(true)]);
     let list = Primitive::List(vec![Primitive::from("a"), Primitive::from(1), inner]);
     assert_eq!(properties.get("list").and_then(nested_value), Some(list));

@@ -70,6 +70,7 @@ fn recorded_message_bodies_round_trip_through_the_core_message_type() {
             );
         }
     }
+
     let values = recorded(format, "MapMessage-values");
     let converted = values.to_core(ConversionLimits::default()).unwrap();
     expected_messages::check_values(&converted);

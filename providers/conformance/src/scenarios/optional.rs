@@ -112,6 +112,7 @@ pub(super) async fn send_replaces_only_the_waiting_message_with_its_key(
             SendOptions::default().with_delivery_delay(Duration::from_secs(delay_seconds));
         session.send(&queue, &message, &options).await?;
     }
+
     expect(
         &consumer,
         &["other key", "instead of a delayed one", "latest"],
@@ -221,6 +222,7 @@ pub(super) async fn values_keep_their_types(fixture: &Fixture) -> Outcome {
     for (_, value) in &values {
         stream.push(value.clone());
     }
+
     let (queue, consumer) = fixture.consume(Auto, &[]).await?;
     for mut message in [Message::from_map(map), Message::from_stream(stream)] {
         for (name, value) in &values {

@@ -198,12 +198,14 @@ impl Tokens {
                 .map_err(unavailable)?,
             _ => (password, None),
         };
+
         // librdkafka's own check would quote the token in its error.
         if token.0.is_empty() || !token.0.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(unavailable(
                 "the token for Kafka is not one word of printable ASCII".to_owned(),
             ));
         }
+
         let lifetime = lifetime.or_else(|| lifetime_of_jwt(&token.0));
         if lifetime == Some(Duration::ZERO) {
             return Err(unavailable("the token for Kafka has expired".to_owned()));

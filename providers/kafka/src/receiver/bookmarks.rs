@@ -45,6 +45,7 @@ pub(super) async fn write(
     message
         .properties_mut_unchecked()
         .set_unchecked(COMMIT, checkpoint.to_metadata().into());
+
     // A compacted topic requires a key.
     let key = Some(format!("{COMMIT}.{group}").into_bytes());
     let mut record = Record {
@@ -104,6 +105,7 @@ fn search(
     if log.is_empty() {
         return Ok(latest);
     }
+
     let records = reader.split_queue(partition)?;
     let mut decoder = Decoder::new(queue);
     reader.start(&[(partition, log.start)])?;

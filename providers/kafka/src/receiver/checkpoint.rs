@@ -88,6 +88,7 @@ impl Checkpoint {
         if checkpoint.offset < 0 {
             return None;
         }
+
         let mut next_list = || {
             BASE64
                 .decode(parts.next().unwrap_or_default())
@@ -99,6 +100,7 @@ impl Checkpoint {
         while let Some(range) = checkpoint.read_range(&mut settled) {
             checkpoint.settled.push(range);
         }
+
         let unit = retries.take().unwrap_or(1);
         while let Some(retry) = checkpoint.read_retry(&mut retries, unit) {
             checkpoint.retries.push(retry);
@@ -173,6 +175,7 @@ impl Checkpoint {
             );
             settled.truncate(LIST_BYTES);
         }
+
         let room = LIST_BYTES - settled.len();
         let mut retries = Vec::new();
         for unit in TIME_UNITS {
@@ -181,6 +184,7 @@ impl Checkpoint {
                 break;
             }
         }
+
         let mut delivered_end = self.delivered_end;
         if retries.len() > room {
             retries.truncate(room);
@@ -188,6 +192,7 @@ impl Checkpoint {
             delivered_end =
                 delivered_end.max(self.retries.last().map_or(0, |(offset, _)| offset + 1));
         }
+
         let numbers = Self {
             settled: Vec::new(),
             retries: Vec::new(),

@@ -256,6 +256,7 @@ impl KafkaReceiver {
                 }
             }
         }
+
         for incoming in window.take_followers() {
             has_advanced = true;
             if let Some(partition) = self.partition(incoming.tag.partition) {
@@ -391,6 +392,7 @@ impl KafkaReceiver {
             }
             None => vec![None; ids.len()],
         };
+
         // The ends only limit the suspects of a crash.
         let has_crashed = checkpoints
             .iter()
@@ -422,6 +424,7 @@ impl KafkaReceiver {
             self.partitions
                 .push(Partition::new(&self.subscription, id, ledger, records));
         }
+
         self.membership = Membership::Joined;
         // A survey in flight could have an end from before the previous owner's last records.
         self.survey = None;
@@ -457,6 +460,7 @@ impl KafkaReceiver {
         if is_busy && Instant::now() < deadline && !self.is_evicted() {
             return Ok(());
         }
+
         self.handover_deadline = None;
         let mut stopped = Vec::new();
         for partition in self
@@ -467,6 +471,7 @@ impl KafkaReceiver {
             partition.abandon(window);
             stopped.push(partition.id);
         }
+
         self.reader
             .stop(&stopped)
             .map_err(|error| self.failed(&error))?;
@@ -505,6 +510,7 @@ impl KafkaReceiver {
             }
             commit.push((id, checkpoint));
         }
+
         if !timeout(COMMIT_TIMEOUT, self.commit_last(commit))
             .await
             .unwrap_or(Ok(false))?
@@ -530,6 +536,7 @@ impl KafkaReceiver {
         if commit.is_empty() {
             return Ok(true);
         }
+
         while !member.is_evicted() {
             match member.commit(commit.clone()).await {
                 // A deleted topic has no records that a failed commit could repeat.
@@ -603,6 +610,7 @@ impl Receiver for KafkaReceiver {
             self.receive(window).await?;
             self.adjust(window).await?;
         }
+
         self.fill(window)?;
         if !window.has_demand() {
             return Ok(());
@@ -675,6 +683,7 @@ impl Receiver for KafkaReceiver {
         ] {
             result.or_else(|error| self.tolerate(&error))?;
         }
+
         match self.member.as_deref().and_then(Member::pending_rebalance) {
             Some(Rebalance::Assign(ids)) => {
                 Box::pin(self.assign(&ids))
@@ -684,6 +693,7 @@ impl Receiver for KafkaReceiver {
             Some(Rebalance::Revoke(ids)) => Box::pin(self.revoke(&ids, window)).await?,
             None => {}
         }
+
         if now >= self.next_held_update {
             self.next_held_update = now + COMMIT_INTERVAL;
             for partition in self
@@ -720,6 +730,7 @@ impl Receiver for KafkaReceiver {
                 partition.ledger.abandon();
             }
         }
+
         self.hand_over().await?;
         let Some(mut member) = self.member.take() else {
             return Ok(());

@@ -109,6 +109,7 @@ impl Partition {
         if self.followers.is_full() {
             return Ok(false);
         }
+
         let mut incoming = match self.waiting.take() {
             Some(incoming) => incoming,
             None => match self.records.poll() {
@@ -138,6 +139,7 @@ impl Partition {
             self.abandon(window);
             (self.ledger, self.followers, self.progress.reached) = Default::default();
         }
+
         let is_bookmark = bookmarks::is_bookmark(&incoming.message);
         // A reader of dead letters has counted the bookmarks of other groups, and passes over them
         // itself.
@@ -145,6 +147,7 @@ impl Partition {
             self.ledger.advance(offset + 1);
             return Ok(true);
         }
+
         let timestamp = incoming
             .message
             .native_record()
@@ -161,6 +164,7 @@ impl Partition {
             self.seek(reader, self.ledger.next_offset())?;
             return Ok(true);
         }
+
         match self.ledger.offer(offset) {
             Admission::Deliver {
                 retry,

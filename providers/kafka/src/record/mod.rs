@@ -302,11 +302,13 @@ fn complete(message: &mut Message, record: &NativeRecord, is_tombstone: bool) {
             .properties_mut_unchecked()
             .set_unchecked(GROUP_ID, (&*group).into());
     }
+
     let headers = message.headers_mut();
     let stored_at = record.timestamp().unwrap_or_default();
     if headers.timestamp == Timestamp(0) {
         headers.timestamp = stored_at;
     }
+
     if headers.message_id.is_none() {
         // An inbox needs the same id for each delivery. The time distinguishes the records of a
         // recreated topic.

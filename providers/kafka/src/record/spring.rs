@@ -26,6 +26,7 @@ pub(super) fn headers(message: &Message) -> Vec<(&'static str, Vec<u8>)> {
     {
         headers.push((TYPE_ID, Vec::from(type_id)));
     }
+
     if let Some(reply_to) = &jms.reply_to {
         headers.push((REPLY_TOPIC, names::topic(reply_to).into_bytes()));
     }
@@ -53,6 +54,7 @@ pub(super) fn adopt_headers(message: &mut Message) {
     {
         jms.reply_to = Destination::queue(&topic).ok();
     }
+
     if jms.correlation_id.is_none() {
         jms.correlation_id = match id {
             Some(Value::String(text)) => Some(text),

@@ -241,6 +241,7 @@ async fn idle_listener_is_healthy_until_the_cluster_freezes_and_resumes_afterwar
             .connection_error
             .is_some()
     };
+
     // The longer freeze ends the connection, and the shorter one does not.
     for (round, seconds) in [(1, 15), (2, 4), (3, 35)] {
         tokio::time::sleep(secs(12)).await;

@@ -84,6 +84,7 @@ async fn answer_creates_no_topic_even_through_the_outbox() {
             .await
             .unwrap();
     }
+
     assert_eq!(next_text(&answers).await, "2");
     wait_until("the other answer is dropped", || {
         corriere_core::DiscardReason::DestinationDeleted.total() > 0

@@ -149,6 +149,7 @@ async fn listeners_share_a_group_and_an_instance_id() {
     for topic in topics {
         fill(topic, 0, [("key".to_owned(), 1)].into_iter());
     }
+
     let admin: AdminClient<_> = native_client("admin").create().unwrap();
     wait_until("all three are members at once", || {
         let list = admin

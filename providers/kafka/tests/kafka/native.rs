@@ -300,6 +300,7 @@ async fn record_that_fits_only_when_compressed_fits_into_a_dead_letter_topic_wit
             .unwrap(),
     );
     assert!(letter.payload == original.payload);
+
     wait_until("the listener is healthy", || {
         problem(&app, "squeezed").is_none()
     })
@@ -335,6 +336,7 @@ async fn listeners_of_one_topic_have_their_own_groups_and_starts() {
         .set("connection_factories.main.url", url(""))
         .listeners(listeners);
     let app = or_timeout(builder.start()).await.unwrap();
+
     // Startup waits only briefly for a remote broker.
     or_timeout(app.listener_registry().get("latest").unwrap().ready()).await;
     send("2").await;
@@ -393,6 +395,7 @@ async fn queue_without_a_group_fails_startup() {
         error.contains("`kafka.group.id=SERVICE.{destination}`"),
         "{error}"
     );
+
     check("kafka://127.0.0.1:1", listener().topic("orders")).unwrap();
     check(
         "kafka://127.0.0.1:1",
@@ -426,11 +429,13 @@ async fn startup_warns_of_listeners_that_share_a_group() {
         )
     };
     assert_eq!(notices("shop.{destination}", ["jobs", "payments"]), "");
+
     let shared = notices("shop", ["jobs", "payments"]);
     assert!(
         shared.contains("`jobs`, `payments` share the consumer group `shop`"),
         "{shared}"
     );
+
     let divided = notices("shop.{destination}", ["jobs", "jobs"]);
     assert!(
         divided.contains("`first`, `second` divide the records of `jobs`"),

@@ -49,6 +49,7 @@ async fn connection_outlives_the_tokens_of_a_callback() {
         .create_consumer(&queue("oauth.callback"))
         .await
         .unwrap();
+
     // By the fifth token, the first two have expired.
     while calls.load(Ordering::Relaxed) < 5 {
         send(&session, "oauth.callback", "m").await.unwrap();

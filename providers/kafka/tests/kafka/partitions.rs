@@ -176,6 +176,7 @@ async fn restart_with_fewer_redeliveries_passes_a_stuck_record_and_repeats_nothi
     wait_for_commit("stuck", 10_010).await;
     or_timeout(app.stop()).await;
     assert!(RUNS.lock().iter().copied().eq(10_000..10_010));
+
     let letters = native_reader("DLQ.stuck");
     assert_eq!(
         or_timeout(letters.recv()).await.unwrap().payload(),

@@ -89,6 +89,7 @@ async fn refusal_names_the_resource_and_the_permission() {
     ] {
         grant("stranger", permission);
     }
+
     create_topics(&["open", "listed", "hidden"], 1).await;
     let session = connect(&url_of("stranger")).await.unwrap();
     let receive = async |name: &str, group: &str| {
@@ -150,6 +151,7 @@ async fn instances_of_a_team_work_within_its_prefix_and_create_nothing() {
     ] {
         grant_listed("team", task, &names);
     }
+
     create_topics(
         &["team.questions", "team.answers", "team.questions.failed"],
         1,
@@ -189,6 +191,7 @@ async fn instances_of_a_team_work_within_its_prefix_and_create_nothing() {
             (2 * round, 2 * round + 1)
         );
     }
+
     assert!(matches!(
         ask(&apps[1], 7).await,
         Err(TemplateError::ResponderFailed { .. })
@@ -198,6 +201,7 @@ async fn instances_of_a_team_work_within_its_prefix_and_create_nothing() {
         or_timeout(letters.recv()).await.unwrap().payload(),
         Some(&b"7"[..])
     );
+
     for app in apps {
         wait_until("the listener is healthy", || {
             problem(&app, "halve").is_none()

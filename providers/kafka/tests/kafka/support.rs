@@ -139,6 +139,7 @@ pub(crate) async fn create_topics(names: &[&str], partitions: i32) {
     {
         result.unwrap();
     }
+
     for name in names {
         let has_leader = |partition| {
             admin

@@ -203,6 +203,7 @@ mod tests {
                 .properties_mut_unchecked()
                 .set_unchecked(name, value);
         }
+
         let stored = Stored::of(&message);
         assert!(
             stored.headers.is_ascii() && !stored.headers.contains("u0000"),

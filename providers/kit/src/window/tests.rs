@@ -121,6 +121,7 @@ fn consumers_learn_when_retries_fill_the_window_and_when_they_no_longer_do() {
             .policy
             .non_blocking = true;
     }
+
     push(&mut window, &["a"; 1_000]);
     settle(&mut window, 1, 1, retry_in_an_hour());
     assert_eq!(changes(&mut window), []);

@@ -63,6 +63,7 @@ impl Connection {
                 "NATS {version} is too old; 2.12 or later is required"
             )));
         }
+
         endpoint.remember_max_payload(client.max_payload());
         let inbox = client.new_inbox();
         let counter = AtomicU64::new(0);
@@ -78,6 +79,7 @@ impl Connection {
         let inbox = connection
             .subscribe(format!("{}.*", connection.inbox))
             .await?;
+
         // The server reports a refused subscription only now, and the echo must exist by then to be
         // told.
         let echo = if connection.can_echo() {
@@ -336,6 +338,7 @@ async fn client_options(
     } else if let Some(token) = password {
         client = client.token(token);
     }
+
     if let Some(path) = &endpoint.credentials {
         client = client
             .credentials_file(path.clone())
@@ -344,6 +347,7 @@ async fn client_options(
                 reason: format!("`nats.credentials`: {error}"),
             })?;
     }
+
     if endpoint.uses_tls {
         let tls = corriere_tls::client_config(options.tls.clone()).await;
         client = client

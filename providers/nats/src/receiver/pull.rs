@@ -172,11 +172,13 @@ impl PullReceiver {
             unconfirmed_ack: None,
             tasks: JoinSet::new(),
         };
+
         // As long as nobody attends, NATS reports that at once.
         receiver.reclaim(REPLY_TIMEOUT).await;
         if !is_foreign && !subscription.is_private() {
             receiver.tasks.spawn(receiver.consumer.attend().await?);
         }
+
         receiver.tasks.spawn(
             receiver
                 .monitor
@@ -260,6 +262,7 @@ impl PullReceiver {
                 outcome = Break::CulpritRemains;
             }
         }
+
         for Unreadable {
             subject,
             sequence,
@@ -383,6 +386,7 @@ impl PullReceiver {
         } else if self.extended_at.is_none() {
             self.extended_at = Some(Instant::now());
         }
+
         if let Some(crashes) = &mut self.crashes {
             crashes
                 .set_running(window.running_suspect().map(|tag| tag.sequence))
@@ -391,6 +395,7 @@ impl PullReceiver {
         if self.pull.remaining > 0 {
             return Ok(());
         }
+
         self.monitor.set_pulls(
             match (
                 window.has_demand() && self.pull.is_broken,
@@ -717,6 +722,7 @@ impl PullReceiver {
             self.pull.is_broken = true;
             return Ok(None);
         }
+
         self.search.note_arrival(metadata.sequence);
         if let Some(wanted) = &self.wanted
             && !wanted
@@ -730,11 +736,13 @@ impl PullReceiver {
                 self.consumer, reply.subject, self.subscription.destination
             )));
         }
+
         // After a pause or an election, NATS can redeliver a message that is still here. One
         // settlement covers both.
         if !self.held.insert(metadata.sequence) {
             return Ok(None);
         }
+
         let headers = reply.headers.unwrap_or_default();
         Ok(Some(self.incoming(
             &reply.subject,
@@ -798,6 +806,7 @@ impl PullReceiver {
                 self.consumer
             )));
         }
+
         let BatchConfig {
             batch, max_bytes, ..
         } = self.pull.request;

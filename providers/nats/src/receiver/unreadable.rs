@@ -186,12 +186,14 @@ fn unreadable(stored: Stored) -> Result<Option<Unreadable>, Failure> {
             .map_err(|error| rejected(format!("invalid Base64: {error}")))
     };
     let block = decode(&stored.hdrs)?;
+
     // The server's JSON has this character in place of bytes that are not UTF-8.
     let is_utf8_subject = !stored.subject.contains(char::REPLACEMENT_CHARACTER);
     let is_ambiguous_subject = stored.subject.contains(char::is_whitespace);
     if is_utf8_subject && (block.is_empty() || (!is_ambiguous_subject && is_well_formed(&block))) {
         return Ok(None);
     }
+
     let time = stored.time.parse::<jiff::Timestamp>().unwrap_or_default();
     Ok(Some(Unreadable {
         payload: decode(&stored.data)?,
@@ -211,6 +213,7 @@ fn is_well_formed(block: &[u8]) -> bool {
     let Some(status) = lines.next().and_then(|line| line.strip_prefix(VERSION)) else {
         return false;
     };
+
     let code = status.trim().split(' ').next().unwrap_or_default().trim();
     if !code.is_empty() && code.parse::<StatusCode>().is_err() {
         return false;

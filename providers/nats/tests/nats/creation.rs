@@ -79,6 +79,7 @@ async fn answer_to_a_missing_queue_is_dropped_and_creates_nothing() {
         request.headers_mut().reply_to = Some(destination(reply_to));
         send(&session, "questions", &request).await.unwrap();
     }
+
     assert_eq!(next_text(&answers).await, "2");
     assert_eq!(
         app.service()
@@ -91,6 +92,7 @@ async fn answer_to_a_missing_queue_is_dropped_and_creates_nothing() {
             .messages,
         0
     );
+
     for subject in ["gone", "DLQ.questions"] {
         assert!(
             native(&nats)

@@ -41,6 +41,7 @@ async fn held_message_is_extended_until_it_is_acknowledged() {
             "+WPI"
         );
     }
+
     delivery.acknowledge().await.unwrap();
     let stream = native(&nats)
         .await
@@ -164,6 +165,7 @@ async fn subscription_in_use_by_another_connection_is_neither_replaced_nor_delet
         "is in use",
     );
     assert_fails(other.unsubscribe_shared("s").await, "is in use");
+
     consumer.close().await.unwrap();
     wait_until(async || {
         other

@@ -42,6 +42,7 @@ async fn start_team_server() -> (Nats, Stream) {
     for name in ["WORKER", "SENDER", "SERVICE"] {
         users += &format!("{{ user: {name}, password: p, permissions: ${name} }}\n");
     }
+
     let worker = excerpt("WORKER = {", "\n\n").trim_start_matches("WORKER = ");
     for (name, subject) in REVOKED {
         users += &format!(
@@ -49,6 +50,7 @@ async fn start_team_server() -> (Nats, Stream) {
             worker.replace(subject, "other")
         );
     }
+
     let config = format!(
         "{lists}\nno_auth_user: admin\nauthorization {{ timeout: 60, users: [\n{users}] }}"
     );

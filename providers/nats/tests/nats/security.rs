@@ -25,6 +25,7 @@ async fn user_logs_in_with_a_password_and_is_told_the_missing_permission() {
         format!("{}?jms.userName={user}&jms.password={password}", nats.url())
     };
     assert_fails(connect(&url("admin", "wrong")).await, "access denied");
+
     let consumer = consume(&connect(&url("admin", "a")).await.unwrap(), "orders")
         .await
         .unwrap();
@@ -71,6 +72,7 @@ async fn token_logs_in_over_tls_if_the_certificate_is_trusted() {
         connect(&format!("{url}?tls.ca={pem}&jms.password=wrong")).await,
         "access denied",
     );
+
     let session = connect(&format!("{url}?tls.ca={pem}&jms.password=secret"))
         .await
         .unwrap();

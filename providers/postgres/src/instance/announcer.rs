@@ -128,6 +128,7 @@ impl Instance {
                 since: now,
                 next_check,
             });
+
         // A steady stream of sends must not put the next check off for ever.
         *timing = Timing {
             since: now,

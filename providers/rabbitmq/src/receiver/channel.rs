@@ -342,6 +342,7 @@ impl QueueChannel {
         if !may_have_messages || self.consumers_started == 0 || self.is_exclusive {
             return channel.close(REPLY_SUCCESS, "OK".into()).await;
         }
+
         // A quorum queue requeues the messages only after RabbitMQ has confirmed the close, at the
         // moment when it removes the channel's consumers. A consumer that started earlier would get
         // newer messages first.

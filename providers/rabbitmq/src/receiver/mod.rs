@@ -111,6 +111,7 @@ impl Receiver for RabbitReceiver {
             window.push(self.incoming(None, reply));
             return Ok(());
         }
+
         if !self.needs_request(window) {
             let wakeup = match self.returns.fetch_mode {
                 FetchMode::Isolating(until) => Some(until),
@@ -166,6 +167,7 @@ impl Receiver for RabbitReceiver {
                 .await
                 .map_err(|error| self.connector.report(&error))?;
         }
+
         let mut tags: Vec<_> = messages
             .into_iter()
             .filter_map(|incoming| incoming.tag.tag)
@@ -181,6 +183,7 @@ impl Receiver for RabbitReceiver {
                 .await
                 .map_err(|error| self.connector.report(&error));
         }
+
         if !window.has_consumers() {
             tags.extend(self.collect_for_close().await?);
         }
@@ -234,6 +237,7 @@ impl Receiver for RabbitReceiver {
                 .await
                 .map_err(|error| self.connector.report(&error))?;
         }
+
         self.reader
             .close()
             .await
@@ -271,6 +275,7 @@ impl RabbitReceiver {
                 probed = Some(*delivery);
             }
         }
+
         let is_single_active = settings.is_single_active == Some(true);
         reader.refuses_get = is_single_active && settings.kind == Kind::Quorum;
         let is_ordinary =
@@ -283,6 +288,7 @@ impl RabbitReceiver {
             let exclusive = Destination::queue(&format!("{queue}?consumer.exclusive=true"));
             subscription.destination = exclusive.unwrap_or(subscription.destination);
         }
+
         let queue_consumers = Arc::default();
         let stopped = CancellationToken::new();
         if !is_exclusive_queue {
@@ -295,6 +301,7 @@ impl RabbitReceiver {
                 stopped.clone(),
             ));
         }
+
         Ok(Self {
             connector: Arc::clone(connector),
             returns: Returns::new(
@@ -406,6 +413,7 @@ impl RabbitReceiver {
         {
             self.returns.fetch_mode = FetchMode::Single;
         }
+
         if self.is_resizable(window) {
             // A message that has failed did not crash the process, but the process can be killed
             // during its delay.
@@ -423,6 +431,7 @@ impl RabbitReceiver {
             }
             self.follow_listener(window).await?;
         }
+
         let prefetch = self.prefetch(window);
         if prefetch == 0 && self.subscription.destination.is_temporary() {
             // The queue may be deleted next. It does not survive its node, so a cancel cannot
@@ -431,6 +440,7 @@ impl RabbitReceiver {
                 self.accept(delivery, window);
             }
         }
+
         self.is_advancing &= window.prefetch() > 0;
         if !window.has_demand() {
             self.reader.stop_waiting().await?;
@@ -444,6 +454,7 @@ impl RabbitReceiver {
             // A paused listener has no demand, but its subscription must not expire.
             self.reader.add_consumer(prefetch).await?;
         }
+
         if self.needs_request(window) && self.request(window).await? == Supply::Empty {
             if self.is_fixed {
                 self.poll_at = Some(Instant::now() + POLL_INTERVAL);
@@ -536,6 +547,7 @@ impl RabbitReceiver {
             // process's.
             self.queue_consumers.store(0, Ordering::Relaxed);
         }
+
         let is_oversized = usize::from(self.reader.prefetch())
             > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
         let may_refill = !is_oversized && self.returns.fetch_mode == FetchMode::Prefetching;
@@ -545,6 +557,7 @@ impl RabbitReceiver {
         if makes_room && !may_refill && self.reader.is_full() && self.is_resizable(window) {
             self.reader.retire_window();
         }
+
         let prefetch = if self.is_fixed {
             self.reader.prefetch()
         } else {
@@ -607,12 +620,14 @@ impl RabbitReceiver {
             self.reader.retire_window();
             return self.reader.add_consumer(1).await.map(|()| Supply::More);
         }
+
         if prefetch > self.reader.prefetch()
             && !window.has_competing_consumers()
             && self.is_resizable(window)
         {
             self.reader.retire_window();
         }
+
         if self.reader.prefetch() == 0 && prefetch > 0 {
             if self.is_fixed && self.subscription.options.has_default_prefetch {
                 tracing::info!(
@@ -628,6 +643,7 @@ impl RabbitReceiver {
                 .await
                 .map(|()| Supply::More);
         }
+
         let mut supply = Supply::More;
         match self.reader.get().await? {
             Fetched::Message(delivery) => self.accept(*delivery, window),
@@ -645,6 +661,7 @@ impl RabbitReceiver {
                 }
             }
         }
+
         // Workers have been added. A single local consumer gets no second AMQP consumer, because
         // the deliveries to the two would be out of order.
         if prefetch > self.reader.prefetch()
@@ -739,6 +756,7 @@ fn decode(subscription: &Subscription, delivery: &mut Delivery) -> Message {
         properties,
         take(data),
     );
+
     // For a listener, `x-death` is only history, such as a wait in a delay queue.
     let may_read_letters = subscription.redelivery.listener.is_none();
     // A letter that the provider has written keeps the route of its original.

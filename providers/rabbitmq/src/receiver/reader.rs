@@ -154,6 +154,7 @@ impl QueueReader {
                 io::Error::other(format!("queue `{queue}` was deleted or is unavailable")).into(),
             );
         };
+
         self.latest_returns = returns(&delivery);
         if is_pulled {
             self.pull_channel.record(&delivery);
@@ -324,6 +325,7 @@ impl QueueReader {
         if prefetched.is_empty() {
             return Ok(());
         }
+
         // A waiting consumer would compete with the window, and their deliveries could be out of
         // order.
         self.stop_waiting().await?;
@@ -340,6 +342,7 @@ impl QueueReader {
             // The count is 0 if the window has been cancelled and not replaced.
             self.window.unacked = self.window.unacked.saturating_sub(freed);
         }
+
         if prefetched.iter().any(|tag| *tag <= self.retired_until) {
             self.cancel_retired().await?;
         }
@@ -355,12 +358,14 @@ impl QueueReader {
         if is_whole_window && !self.pull_channel.may_hold_acks() {
             return self.close_window(deadline).await;
         }
+
         // Closing the channel would requeue messages that the application holds, or put them ahead
         // of pulled messages. A cancel requeues the messages in transit first, so wait for them.
         self.stop_waiting().await?;
         while let Some((tag, _)) = self.next_in_transit(deadline).await? {
             tags.push(tag);
         }
+
         tags.extend(self.cancel_window().await?.into_iter().map(|(tag, _)| tag));
         if self.pull_channel.may_hold_acks() {
             // Any request flushes the acks. After the requeues, it would take the oldest message

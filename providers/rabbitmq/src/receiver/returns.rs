@@ -84,6 +84,7 @@ impl Returns {
         } else {
             None
         };
+
         // A fixed window could not grow after the isolation.
         let isolates = is_listener && queue.kind == Kind::Quorum && !is_fixed;
         let dead_letter_threshold = match queue.delivery_limit {
@@ -152,6 +153,7 @@ impl Returns {
                  set `rabbitmq.deliveryLimit` in the URL, or give the queue a dead-letter exchange"
             );
         }
+
         let isolation_phase_end = *self
             .isolation_phase_end
             .get_or_insert_with(|| Instant::now() + ISOLATION_PHASE);

@@ -148,6 +148,7 @@ fn subscription_is_not_created_if_it_cannot_be_stored() {
         None,
         "the response should wait for the write"
     );
+
     harness.step(Input::Command {
         connection: client,
         request_id: RequestId::ONE_WAY,
@@ -219,6 +220,7 @@ fn neither_name_can_be_used_while_a_rename_is_being_stored() {
             );
         }
     }
+
     harness.store_paused = false;
     harness.step(Input::Tick);
     let consumer = harness.durable(new, "d");

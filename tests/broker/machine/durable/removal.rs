@@ -87,6 +87,7 @@ fn unsubscribe_discards_the_backlog_of_a_durable_subscription() {
         None,
         "the response should wait for the write"
     );
+
     let removed =
         |operation: &StoreOperation| matches!(operation, StoreOperation::RemoveSubscription(_));
     assert!(removed(harness.operations.last().unwrap()));
@@ -102,12 +103,14 @@ fn unsubscribe_discards_the_backlog_of_a_durable_subscription() {
         (3, 0)
     );
     assert!(harness.machine.durable_subscriptions().is_empty());
+
     harness.operations.clear();
     harness.publish(sender, [4]);
     assert!(
         harness.operations.is_empty(),
         "topic messages should no longer be stored"
     );
+
     let rejected = harness.call(sender, unsubscribe("d"));
     assert_eq!(
         rejected,

@@ -24,6 +24,7 @@ fn offline_subscription_retains_all_messages_in_order() {
         (info.is_active, info.counts.pending, info.topic),
         (false, 3, prices())
     );
+
     let client = harness.connect_as(Some("c"));
     let consumer = harness.durable(client, "d");
     assert!(harness.durable_info("d").is_active);
@@ -55,11 +56,13 @@ fn message_is_stored_once_but_acknowledged_separately_by_each_subscription() {
     else {
         panic!("{:?}", harness.operations)
     };
+
     let names: Vec<&str> = recipients
         .iter()
         .map(|to| &*to.subscription.as_ref().unwrap().name)
         .collect();
     assert_eq!(names, ["a", "b", "c"]);
+
     let second = stored.nth(1);
     let size = message(&prices(), 1).size() as u64;
     assert_eq!(
@@ -67,6 +70,7 @@ fn message_is_stored_once_but_acknowledged_separately_by_each_subscription() {
         size,
         "a shared body should be charged once"
     );
+
     let client = harness.connect_as(Some("c"));
     let consumer = harness.durable(client, "b");
     harness.operations.clear();
@@ -135,6 +139,7 @@ fn failing_message_blocks_its_subscription_until_the_message_is_dead_lettered() 
         );
         harness.advance(Duration::from_secs(1));
     }
+
     assert_eq!(harness.pending(&queue("DLQ.topic.prices")), [1]);
     assert_eq!(sequences(&harness.received(consumer)), [2]);
     let counts = harness.stats(&prices());
@@ -179,6 +184,7 @@ fn durable_subscription_rejects_a_second_consumer_and_names_the_active_consumer(
             holder
         })
     );
+
     let other = harness.connect_as(Some("other"));
     let same_name = harness.durable(other, "d");
     harness.publish(other, [1]);
@@ -273,6 +279,7 @@ fn backlog_of_many_offline_subscriptions_is_paged_out() {
         let consumer = harness.durable(client, &format!("d{number}"));
         harness.close(consumer, 0);
     }
+
     harness.checks_counters = true;
     let sender = harness.connect();
     harness.publish(sender, 1..=50);
@@ -282,6 +289,7 @@ fn backlog_of_many_offline_subscriptions_is_paged_out() {
         "{} bytes",
         harness.machine.memory_used()
     );
+
     let consumer = harness.durable_with_page_in(client, "d1999");
     assert_eq!(
         sequences(&harness.received(consumer)),

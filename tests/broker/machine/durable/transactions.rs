@@ -26,11 +26,13 @@ fn transacted_message_is_not_delivered_to_a_subscription_created_after_the_send(
     harness.create_offline_durable("c", "late");
     let client = harness.connect_as(Some("c"));
     harness.call_ok(client, unsubscribe("goes"));
+
     // A new subscription with the same name does not inherit the messages.
     harness.call_ok(client, Command::Close);
     harness.create_offline_durable("c", "goes");
     let committed = harness.commit(sender, 1);
     assert_eq!(harness.outcome(committed), Some(&Ok(Confirmation::Done)));
+
     let pending = |name| harness.durable_info(name).counts.pending;
     assert_eq!(
         (pending("stays"), pending("goes"), pending("late")),
@@ -128,12 +130,14 @@ fn recovery_restores_backlog_and_prepared_transaction() {
         (found.totals.enqueued, harness.stats(&prices()).recovered),
         (5, 2)
     );
+
     let client = harness.connect_as(Some("c"));
     let rejected = harness.call(client, unsubscribe("d"));
     assert!(
         matches!(&rejected, Err(ProviderError::SubscriptionInUse { holder, .. }) if holder.contains("prepared")),
         "{rejected:?}"
     );
+
     let xid = Xid {
         format: 1,
         global: vec![1].into(),
@@ -192,6 +196,7 @@ fn message_in_a_prepared_transaction_is_dropped_if_its_subscription_is_removed()
         },
     );
     assert_eq!(vote, Ok(Confirmation::Prepared { must_commit: true }));
+
     let client = harness.connect_as(Some("c"));
     harness.call_ok(client, unsubscribe("d"));
     harness.call_ok(

@@ -93,6 +93,7 @@ impl Harness {
             .pop()
             .expect("admin request completes immediately");
         assert_eq!(response_id, request_id);
+
         let outcome = outcome.unwrap();
         let Managed {
             matched,

@@ -186,6 +186,7 @@ impl Harness {
             self.operations.extend(operations);
             self.batch_ends.push(self.operations.len());
         }
+
         self.loads.extend(effects.load);
         self.scans.extend(effects.scan);
         self.quarantined_pages += effects.quarantined_pages.len();
@@ -221,6 +222,7 @@ impl Harness {
                     .push(dispatch);
             }
         }
+
         for key in effects.browse_ends {
             let browser = self
                 .browsers
@@ -234,6 +236,7 @@ impl Harness {
             );
             self.browse_ends.push((browser, browsed));
         }
+
         for (request_id, outcome) in effects.confirmations {
             assert!(
                 self.outcomes.insert(request_id, outcome).is_none(),

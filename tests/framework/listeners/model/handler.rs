@@ -20,6 +20,7 @@ pub(super) async fn follow_script(
             .await
             .inspect_err(|error| call.refuse(error))?;
     }
+
     if call.earlier_failures() < script.failures {
         call.end(CallResult::Failed);
         match script.failure {
@@ -29,6 +30,7 @@ pub(super) async fn follow_script(
             Failure::Hang => std::future::pending().await,
         }
     }
+
     let (result, reply) = match script.ending {
         Ending::NoReply => (CallResult::Succeeded, None),
         Ending::Acknowledge => {

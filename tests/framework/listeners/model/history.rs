@@ -82,6 +82,7 @@ impl fmt::Display for History {
                 "call {index}: message {message}, delivery {delivery_count}, {result:?}"
             )?;
         }
+
         let outputs: Vec<_> = self
             .outputs
             .iter()

@@ -195,6 +195,7 @@ impl Scenario {
                 script.ending = Ending::Reply;
             }
         }
+
         for (_, fault) in &mut scenario.faults {
             let interruption = pick(random, &[Interruption::Pause, Interruption::Stop]);
             *fault = Fault {
@@ -270,6 +271,7 @@ impl Scenario {
         if let Some(non_blocking) = self.non_blocking {
             text += &format!("redelivery.non_blocking = {non_blocking}\n");
         }
+
         if let Some(prefetch) = self.prefetch {
             text += &format!("prefetch = {prefetch}\n");
         }

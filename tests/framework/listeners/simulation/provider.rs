@@ -188,17 +188,20 @@ impl<'a> Provider<'a> {
         if failure.is_none() || !self.scenario.setup.has_atomic_commits {
             self.trace.extend(outputs.into_iter().map(Event::Accepted));
         }
+
         let Some(error) = failure else {
             for message in acks {
                 self.settle(*message, &AckKind::Standard)?;
             }
             return Ok(());
         };
+
         if !self.is_consumer_open {
             for message in acks {
                 self.fail(*message, CauseKind::Overtaken, Some(Duration::ZERO));
             }
         }
+
         Err(JmsError::transaction_rolled_back(
             error.to_string(),
             error.is_full(),

@@ -174,6 +174,7 @@ impl Judge<'_> {
             })?;
             message.call = Some(self.calls.len());
         }
+
         self.window.push(self.calls.len());
         self.calls.push(Call {
             messages: messages.to_vec(),
@@ -230,6 +231,7 @@ impl Judge<'_> {
         let Some(call) = self.messages[message].call.map(|call| &self.calls[call]) else {
             return Ok(());
         };
+
         let script = &self.scenario.scripts[message];
         let is_discarded =
             script.failure == Failure::Error(corriere::listener::Disposition::Discard);
@@ -238,6 +240,7 @@ impl Judge<'_> {
                 format!("message {message} was given up, but has not failed")
             });
         }
+
         ensure(call.is_complete(), || {
             format!("message {message} was acknowledged before its outputs")
         })?;
@@ -274,6 +277,7 @@ impl Judge<'_> {
         })?;
         self.messages[message].was_postponed |= kind == CauseKind::Postponed;
         let is_own = call.is_some_and(|call| call.is_at_fault() && call.messages.len() == 1);
+
         // Back pressure on the message's own output flags nothing, because the broker has seen no
         // effect.
         self.messages[message].has_succeeded =

@@ -117,6 +117,7 @@ impl Scenario {
                 faults.push((calls + random.below(4) as usize, *random.pick(&kinds)));
             }
         }
+
         faults.sort_by_key(|(calls, _)| std::cmp::Reverse(*calls));
         Self {
             setup,

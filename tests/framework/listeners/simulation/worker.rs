@@ -139,6 +139,7 @@ impl Worker<'_> {
             }
             self.active.push((fault, *self.random.pick(&[3, 30, 300])));
         }
+
         for (_, rounds) in &mut self.active {
             *rounds -= 1;
         }
@@ -262,6 +263,7 @@ impl Worker<'_> {
             }
             return;
         }
+
         if !self
             .machine
             .has_room(self.scenario.prefetch, self.provider.now)
@@ -271,6 +273,7 @@ impl Worker<'_> {
         let Some(first) = self.provider.receive(!self.machine.has_earlier()) else {
             return;
         };
+
         let mut messages = vec![first.message];
         while self.scenario.setup.is_batch
             && !first.is_redelivered
@@ -279,6 +282,7 @@ impl Worker<'_> {
         {
             messages.push(next.message);
         }
+
         let waited = match &self.step {
             Some(PendingStep {
                 step: Step::Send(run) | Step::Commit(run),
@@ -334,6 +338,7 @@ impl Worker<'_> {
         let Some(&operation) = handler.operations.front() else {
             return self.finish(handler);
         };
+
         match self.perform(&mut handler, operation) {
             Ok(is_done) => {
                 if is_done {
@@ -391,6 +396,7 @@ impl Worker<'_> {
             self.record(Event::TookSession { call: handler.call });
             return Ok(true);
         }
+
         let output = self.produce(handler, operation, false);
         match operation {
             Operation::Send => self.send_in_session(output)?,
@@ -466,6 +472,7 @@ impl Worker<'_> {
         {
             self.failures[message] += 1;
         }
+
         match scripted {
             Some(Failure::Crash) => {
                 self.record(Event::Ended {
@@ -489,6 +496,7 @@ impl Worker<'_> {
             }
             Some(Failure::Participant) | None => {}
         }
+
         self.record(Event::Ended {
             call: handler.call,
             result: CallResult::Succeeded,
@@ -497,6 +505,7 @@ impl Worker<'_> {
             let reply = self.produce(&mut handler, Operation::Send, true);
             self.machine.on_output(reply, reply.bytes);
         }
+
         self.machine
             .newest()
             .expect("the handler has a job")
@@ -562,6 +571,7 @@ impl Worker<'_> {
             }
             self.provider.is_consumer_open = false;
         }
+
         let may_block = matches!(pending.step, Step::Send(run) if run.len == 1)
             && self.scenario.blocks_when_full;
         let is_blocked = may_block && self.provider.room == Some(0) && !self.random.one_in(50);
@@ -701,6 +711,7 @@ impl Worker<'_> {
             };
             rejections = (0..count).map(lost).collect();
         }
+
         match step {
             Step::Send(_) => self.machine.on_sent(rejections),
             Step::Prepare => self.prepare(),

@@ -138,6 +138,7 @@ async fn ack_without_a_subscription_selects_one_of_two_queues_with_the_same_pres
             .unwrap();
         last_id = peer.message(name).await.header("message-id").to_owned();
     }
+
     peer.request(&format!("ACK\nmessage-id:{last_id}")).await;
     assert_eq!(
         [server.stats("a").pending, server.stats("b").pending],

@@ -96,6 +96,7 @@ async fn transaction_with_a_refused_send_cannot_commit_and_its_acknowledged_mess
     peer.send("in", &["order"]).await;
     peer.subscribe("in\nack:client").await;
     let mut order = peer.message("order").await;
+
     // The acceptor refuses the first kind of send, and the broker the second.
     for (refused, acknowledges_first) in [
         ("out\npriority:high", true),
@@ -120,6 +121,7 @@ async fn transaction_with_a_refused_send_cannot_commit_and_its_acknowledged_mess
         order = peer.message("order").await;
         assert_eq!(order.header("redelivered"), "true");
     }
+
     peer.settle("ACK", &order).await;
     assert_eq!(
         (server.stats("in").pending, server.stats("out").enqueued),
@@ -225,12 +227,14 @@ async fn handshake_answers_the_request_id_and_lists_the_supported_versions() {
             .header("response-id"),
         "7"
     );
+
     peer.write("DISCONNECT\nreceipt:r\n\n\0").await;
     assert_eq!(
         peer.rest().await,
         "\nRECEIPT\nreceipt-id:r\n\n\0\n",
         "a line feed follows each frame"
     );
+
     let error = Peer::open(server.url())
         .await
         .exchange("CONNECT\naccept-version:9.0", "")

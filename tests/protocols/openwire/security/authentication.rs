@@ -63,6 +63,7 @@ async fn failed_logins_are_throttled_per_user_and_address() {
             .iter()
             .all(Result::is_ok)
     );
+
     let guesses = join_all(wrong.iter().map(|guess| attempt("ada", guess, 1))).await;
     assert!(
         guesses
@@ -155,6 +156,7 @@ async fn changes_to_the_users_file_apply_without_a_restart() {
     for user in ["removed", "rotated"] {
         assert_fails(connect_as(&app, user).await, "password is invalid");
     }
+
     connect_as(&app, "added").await.unwrap();
     connect(&app, "jms.userName=rotated&jms.password=new")
         .await

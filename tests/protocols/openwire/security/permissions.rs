@@ -122,6 +122,7 @@ async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
     send_text(&session, &source, "failed").await;
     session.commit().await.unwrap();
     assert_eq!(text(next(&admin_consumer).await.message()), "expired");
+
     let consumer = session.create_consumer(&source).await.unwrap();
     next(&consumer).await;
     session.rollback().await.unwrap();
@@ -295,6 +296,7 @@ async fn users_with_the_same_connection_and_message_ids_do_not_affect_each_other
         message.user_id = Some("system".into());
         client.request(message).await;
     }
+
     attacker.request(wire::FlushCommand::default()).await;
     victim.consumer((1, 1), &orders, 2).await;
     let received = victim.dispatches(&["user", "system"]).await;

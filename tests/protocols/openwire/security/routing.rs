@@ -43,6 +43,7 @@ async fn user_needs_permission_for_every_destination_that_a_name_can_match() {
         sent,
         "no write permission on queue://shop.secret (rule `secret`)",
     );
+
     for (name, reason) in [
         ("shop.a,shop.secret", "rule `secret`"),
         ("shop.*", "rule `secret`"),
@@ -62,6 +63,7 @@ async fn user_needs_permission_for_every_destination_that_a_name_can_match() {
             reason,
         );
     }
+
     assert_eq!(app.broker().unwrap().destinations(), []);
     let allowed = queue("shop.eu.>,flat.*,Consumer.a.VirtualTopic.public.*");
     let consumer = session.create_consumer(&allowed).await.unwrap();
@@ -95,6 +97,7 @@ async fn user_cannot_access_the_shared_subscription_of_another_user() {
             .unwrap();
         assert!(consumer.receive_no_wait().await.unwrap().is_none());
     }
+
     assert_eq!(
         app.broker()
             .unwrap()

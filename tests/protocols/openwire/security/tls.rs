@@ -42,6 +42,7 @@ async fn broker_with_a_client_ca_requires_a_valid_client_certificate() {
         connect(&app, &format!("tls.ca={ca}")).await,
         "CertificateRequired",
     );
+
     for (name, error) in [
         ("expired", "CertificateExpired"),
         ("untrusted", "UnknownCA"),
@@ -56,6 +57,7 @@ async fn broker_with_a_client_ca_requires_a_valid_client_certificate() {
             error,
         );
     }
+
     let url = &app.listen_urls()[0];
     let keys = format!(
         "[connection_factories.remote]\nurl = '{url}'\ntls = {{ ca = '{ca}', certificate = '{valid}', private_key = '{valid}' }}"

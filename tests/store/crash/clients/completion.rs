@@ -84,6 +84,7 @@ impl Harness {
         let Some((connection, transaction, name)) = self.end_transaction(session) else {
             return Ok(());
         };
+
         self.command(
             connection,
             Command::End {
@@ -170,6 +171,7 @@ impl Harness {
                 dispatch.delivery_count,
             );
         }
+
         let close = Command::CloseSubscription {
             subscription: state.subscription,
             last_delivered: last,
@@ -237,6 +239,7 @@ impl Harness {
                 self.oracle.record_rollback(&name, request_id);
             }
         }
+
         self.clients
             .connections
             .retain(|other| other.key != connection);

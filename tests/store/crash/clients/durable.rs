@@ -83,6 +83,7 @@ impl Harness {
         else {
             return Ok(());
         };
+
         let from = Origin {
             destination: definition.topic,
             durable: Some((name, generation)),

@@ -221,6 +221,7 @@ impl Harness {
                 batch.apply_to(&mut state);
             }
         }
+
         Err(Violation(format!(
             "recovered state matches no prefix of {confirmed_len} (confirmed) to {} (submitted) batches:\n{}",
             batches.len(),
@@ -267,6 +268,7 @@ impl Harness {
                 .max();
             return (failed..=failed.max(max.unwrap_or_default())).contains(&found);
         }
+
         // The crash may have interrupted the last write.
         let before = &self.attempt_writes[..self.attempt_writes.len().saturating_sub(1)];
         [recorded(&self.attempt_writes), recorded(before)]
@@ -308,6 +310,7 @@ impl Harness {
                 .totals
                 .insert(queue.destination.clone(), queue.totals);
         }
+
         for found in &recovered.subscriptions {
             let definition = Definition {
                 topic: found.topic.clone(),
@@ -332,6 +335,7 @@ impl Harness {
                 .subscriptions
                 .insert(found.subscription.clone(), backlog.collect());
         }
+
         for branch in &recovered.prepared {
             let (mut sends, mut copies) = (Vec::new(), Vec::new());
             let read = self.read(

@@ -205,6 +205,7 @@ impl Ledger {
                 record.state = State::Gone;
             }
         }
+
         for change in std::mem::take(&mut self.interrupted) {
             let sends = change
                 .sends

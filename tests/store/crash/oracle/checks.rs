@@ -93,6 +93,7 @@ impl Oracle {
                 )));
             }
         }
+
         self.check_copies(snapshot, &copies, now, guarantees, &outcomes)?;
         self.check_delivery_counts(snapshot, guarantees)?;
         check_order(snapshot)?;
@@ -260,6 +261,7 @@ impl Oracle {
             }
             outcomes.insert(name.clone(), *outcome);
         }
+
         for branch in &snapshot.prepared {
             if !self
                 .transactions
@@ -319,6 +321,7 @@ impl Oracle {
         {
             *copies.entry(found.id()).or_default() += 1;
         }
+
         for (id, (known, request_ids)) in &mut self.topic_dead_letters {
             let confirmed = request_ids
                 .iter()
@@ -333,6 +336,7 @@ impl Oracle {
             }
             (*known, *request_ids) = (actual, Vec::new());
         }
+
         for (id, actual) in copies {
             self.topic_dead_letters.entry(id).or_default().0 = actual;
         }
@@ -416,6 +420,7 @@ impl Oracle {
             record.counts.recorded.clear();
             record.dlq_counts.recorded.clear();
         }
+
         for (destination, found) in &snapshot.queues {
             for found in found {
                 let Some(record) = self.records.get_mut(&found.id()) else {
@@ -426,6 +431,7 @@ impl Oracle {
                 }
             }
         }
+
         self.transactions.retain(|name, transaction| {
             let is_prepared = snapshot
                 .prepared
@@ -449,6 +455,7 @@ impl Oracle {
                 }
             }
         }
+
         self.rebase_copies(snapshot, copies);
         self.responses = Responses::default();
         self.seen.clear();

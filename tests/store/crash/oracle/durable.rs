@@ -208,6 +208,7 @@ impl Oracle {
             state.request = LastRequest::Subscribe(request_id);
             return Some(state.generation);
         }
+
         self.durable.last_generation += 1;
         let generation = self.durable.last_generation;
         match self.durable.states.get_mut(name).filter(|_| exists) {
@@ -374,12 +375,14 @@ impl Oracle {
         else {
             return Ok(());
         };
+
         let Some(tracked) = self.durable.copies.get_mut(&copy) else {
             return Err(Violation(format!(
                 "{id} was delivered to {}, which did not exist when it was sent",
                 copy.1
             )));
         };
+
         tracked.record.check(Location::Queue, &dispatch.message)?;
         let delivered = tracked.record.counts.delivered;
         if dispatch.delivery_count > tracked.record.counts.max_count() {
@@ -388,6 +391,7 @@ impl Oracle {
                 dispatch.delivery_count, copy.1
             )));
         }
+
         tracked.is_required = true;
         tracked
             .record
@@ -476,6 +480,7 @@ impl Oracle {
             }
             (state.exists, state.request) = (is_found, LastRequest::Idle);
         }
+
         self.durable.pending.clear();
         if let Some(name) = snapshot
             .subscriptions
@@ -484,6 +489,7 @@ impl Oracle {
         {
             return Err(Violation(format!("{name} was recovered but never created")));
         }
+
         let DurableState { states, copies, .. } = &mut self.durable;
         let is_live =
             |copy: &CopyKey| states[&copy.1].exists && states[&copy.1].generation == copy.2;
@@ -606,6 +612,7 @@ impl Oracle {
                 )));
             }
         }
+
         for (name, found) in &snapshot.subscriptions {
             for item in found {
                 let copy = (
@@ -654,6 +661,7 @@ impl Oracle {
                 }
             }
         }
+
         for (name, transaction) in &mut self.transactions {
             transaction
                 .copies

@@ -192,6 +192,7 @@ impl MessageRecord {
                 }
             };
         }
+
         if self.may_be_dead_lettered(now, max_redeliveries) {
             locations.after_move(Location::Queue, Location::Dlq, None)
         } else {

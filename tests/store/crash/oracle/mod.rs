@@ -167,6 +167,7 @@ impl Oracle {
             }
             None => record.events.push(Event::Sent { request_id }),
         }
+
         if record.queue.is_topic() && record.is_persistent() {
             self.record_publish(&id, &record, request_id, transaction_key, sender);
         }
@@ -195,6 +196,7 @@ impl Oracle {
         if record.queue.is_topic() {
             return Ok(());
         }
+
         let location = record.location(from).ok_or_else(|| {
             Violation(format!(
                 "{id} was delivered from unexpected destination {from}"
@@ -418,6 +420,7 @@ impl Oracle {
                 location_set::LocationSet::union,
             );
         }
+
         let max_redeliveries = self.max_redeliveries.get(&record.queue).copied();
         record.possible_locations(now, max_redeliveries, &self.responses, guarantees, |name| {
             outcomes[name]
@@ -457,6 +460,7 @@ impl MessageRecord {
                 )))
             };
         }
+
         let same = actual.body() == sent.body()
             && actual.headers().destination.as_ref() == Some(&self.dlq)
             && sent
@@ -468,6 +472,7 @@ impl MessageRecord {
                 "dead letter of {id} differs from the original: got {actual:?}, sent {sent:?}"
             )));
         }
+
         let text = |name: &str| {
             actual
                 .property::<String>(name)

@@ -70,6 +70,7 @@ impl Transaction {
         if self.was_dispatched {
             return vec![Outcome::Committed];
         }
+
         match (took_effect(self.commit), took_effect(self.rollback)) {
             (Some(Some(true)), _) => vec![Outcome::Committed],
             (Some(None), _) => [vec![Outcome::Committed], before].concat(),

@@ -49,6 +49,7 @@ impl StoreModel {
                 &mut report,
             );
         }
+
         self.compare_subscriptions(recovered, &allowed, &mut report);
         self.compare_prepared(recovered, &mut report);
         if recovered.last_id < self.last_id {
@@ -58,6 +59,7 @@ impl StoreModel {
                 recovered.last_id, self.last_id
             );
         }
+
         for (producer, stored) in &self.producers {
             let actual = recovered
                 .producers
@@ -111,6 +113,7 @@ impl StoreModel {
             );
             return;
         }
+
         for (actual, expected) in recovered.subscriptions.iter().zip(&self.subscriptions) {
             compare_messages(
                 &expected.name.to_string(),
@@ -136,6 +139,7 @@ impl StoreModel {
             );
             return;
         }
+
         for prepared in &recovered.prepared {
             let name = StoreTransaction::Xa(prepared.xid.clone());
             let (mut sends, mut acknowledged) = (Vec::new(), Vec::new());
@@ -187,6 +191,7 @@ fn compare_messages(
         let _ = writeln!(report, "{label}: holds {ids:?}, expected {expected_ids:?}");
         return;
     }
+
     for (message, model) in messages.iter().zip(expected) {
         let count_is_valid = allowed(model.stored, model.state, message.state);
         let state = DeliveryState {

@@ -80,6 +80,7 @@ impl Instance {
         options.max_file_length = 1 << 20;
         options.checkpoint_size = 4 << 20;
         options.cleanup_interval = Duration::from_secs(1);
+
         // Fsync acks before confirming them, so that a power failure cannot lose a confirmed ack.
         options.ack_sync = true;
         let store = Arc::new(files.clone());

@@ -101,6 +101,7 @@ impl Oracle {
                 summary.acks_lost += redelivered.count() as u64;
             }
         }
+
         summary.subscriptions_removed = state.subscribed.iter().map(|item| item.removals).sum();
         let in_doubt = state
             .transactions
@@ -122,6 +123,7 @@ impl Oracle {
         {
             return Some("has a delivery count that is too high");
         }
+
         let was_delivered = entry
             .copies
             .iter()
@@ -135,6 +137,7 @@ impl Oracle {
             SendOutcome::InDoubt if !entry.was_observed() => return None,
             SendOutcome::InDoubt | SendOutcome::Sent => {}
         }
+
         let may_be_dead_lettered = |enqueued: &QueueCopy| {
             enqueued.may_be_dead_lettered(self.queues[enqueued.queue].maximum_redeliveries)
         };
@@ -147,12 +150,14 @@ impl Oracle {
         {
             return Some("has more dead letters than expected");
         }
+
         // A non-persistent message may be lost in a restart or with its sender's connection.
         let may_be_lost =
             self.generation() != Some(entry.sender.generation) || entry.sender.is_lost();
         if may_be_lost && !entry.is_persistent {
             return None;
         }
+
         let dead = entry
             .copies
             .iter()
@@ -161,6 +166,7 @@ impl Oracle {
         if entry.dead_letters < dead && entry.is_persistent {
             return Some("is missing from the DLQ");
         }
+
         let required = entry
             .copies
             .iter()
@@ -168,6 +174,7 @@ impl Oracle {
         let unhandled: Vec<&QueueCopy> = required
             .filter(|enqueued| !enqueued.may_be_handled())
             .collect();
+
         // Non-persistent messages are discarded instead of dead-lettered.
         let is_lost = entry.is_persistent && unhandled.len() > entry.dead_letters
             || unhandled
@@ -221,6 +228,7 @@ impl State {
                 evidence.not_applied.push(*name);
             }
         }
+
         for delivery in &transaction.deliveries {
             let name = delivery.name;
             let entry = self.entry(name);

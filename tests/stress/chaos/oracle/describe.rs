@@ -63,6 +63,7 @@ impl Oracle {
                 ));
             }
         }
+
         if entry.dead_letters > 0 {
             lines.push(format!(
                 "             found in the DLQ {} times",

@@ -298,6 +298,7 @@ impl Oracle {
                 is_last_attempt: false,
             };
         };
+
         let problem = match limit {
             _ if is_stale => None,
             _ if state.is_removed(name, queue) => Some("survived the removal of its subscription"),
@@ -327,6 +328,7 @@ impl Oracle {
         if let Some(TransactionNumber(number)) = transaction {
             state.transactions[number].deliveries.push(handle);
         }
+
         if let Some(problem) = problem {
             self.push_violation(&mut state, name, problem);
         }

@@ -34,6 +34,7 @@ impl Oracle {
                 }
             }
         }
+
         for (queue, earlier, later) in inversions {
             let text = format!(
                 "{later} overtook {earlier} on {}, which has one consumer:\n{}\n{}",

@@ -240,6 +240,7 @@ impl QueueCopy {
         {
             return Some("was redelivered after a confirmed settlement");
         }
+
         let last = self
             .deliveries
             .iter()

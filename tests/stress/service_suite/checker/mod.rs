@@ -227,6 +227,7 @@ impl Checker<'_> {
         let Some(stall) = &self.history.stall else {
             return;
         };
+
         self.report_at_end(
             Rule::Progress,
             &format!("gave up waiting for {}", stall.awaited),

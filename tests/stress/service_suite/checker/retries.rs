@@ -115,6 +115,7 @@ impl<'a> Checker<'a> {
         {
             return;
         }
+
         // An instance that has lost the job can go on retrying it, in turns with its successor.
         let subject = if previous.instance == next.instance {
             Subject::Job(job)

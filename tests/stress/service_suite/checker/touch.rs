@@ -65,6 +65,7 @@ impl Observation<'_> {
         if !is_recent || !is_near(self.sent_millis, self.done_millis) {
             return None;
         }
+
         let mut calls = self
             .calls
             .iter()

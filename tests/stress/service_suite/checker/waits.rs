@@ -238,6 +238,7 @@ impl Checker<'_> {
         {
             return false;
         }
+
         let current = || occupations.iter().filter(|it| it.millis.contains(&millis));
         if self
             .scenario
@@ -246,6 +247,7 @@ impl Checker<'_> {
         {
             return false;
         }
+
         self.history
             .started_at
             .iter()
@@ -329,6 +331,7 @@ impl Checker<'_> {
         else {
             return 0;
         };
+
         let deadline = call.began.millis.max(first + self.scenario.linger_millis());
         let mut held_groups = BTreeSet::new();
         for other in &self.history.calls {
@@ -336,6 +339,7 @@ impl Checker<'_> {
                 held_groups.extend(other.jobs.iter().filter_map(|job| self.group_of(*job)));
             }
         }
+
         let mut available = 0;
         for wait in waits
             .iter()

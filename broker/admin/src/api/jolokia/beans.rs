@@ -61,12 +61,14 @@ impl<'a> Beans<'a> {
                 .or_default()
                 .push((name, it));
         }
+
         let mut producers = HashMap::new();
         for (sender, _) in caller.broker().senders(None) {
             if sender.connection.is_some() {
                 *producers.entry(sender.destination).or_default() += 1;
             }
         }
+
         Self {
             caller,
             health: broker.clone().with("service", "Health"),
@@ -170,6 +172,7 @@ impl<'a> Beans<'a> {
                 lists.push((list, members.map(|(name, _)| reference(name)).collect()));
             }
         }
+
         for list in Subscription::LISTS
             .into_iter()
             .filter(|list| is_wanted(list))

@@ -148,6 +148,7 @@ impl Agent<'_> {
                 "proxy requests are not available".to_owned(),
             ));
         }
+
         self.patterns += usize::from(request.mbean.contains(['*', '?']));
         if self.patterns > MAX_PATTERNS || request.attributes().len() > MAX_ATTRIBUTES {
             let reason = format!(
@@ -155,6 +156,7 @@ impl Agent<'_> {
             );
             return Err(Failure::Invalid(reason));
         }
+
         match request.kind.to_lowercase().as_str() {
             "version" => Ok(
                 json!({ "agent": env!("CARGO_PKG_VERSION"), "protocol": "7.2", "info": { "product": "corriere" } }),
@@ -192,6 +194,7 @@ impl Agent<'_> {
             let values = self.values_of(&unused, wanted)?;
             return self.select(request, values);
         }
+
         self.count(found.len())?;
         let mut by_name = Map::new();
         for (name, bean) in found {

@@ -52,6 +52,7 @@ pub(super) fn from_url(path: &str) -> Value {
         request["operation"] = json!(parts.next().unwrap_or_default());
         return request;
     }
+
     if let Some(list) = parts.next() {
         let names: Vec<_> = list.split(',').collect();
         request["attribute"] = if names.len() == 1 {
@@ -60,6 +61,7 @@ pub(super) fn from_url(path: &str) -> Value {
             json!(names)
         };
     }
+
     let rest: Vec<_> = parts
         .map(|part| part.replace('!', "!!").replace('/', "!/"))
         .collect();

@@ -37,6 +37,7 @@ impl Subscription {
             .into_iter()
             .map(|it| Self::Durable(Box::new(it)))
             .collect();
+
         // A consumer's name reveals its connection.
         if !caller.principal.is_monitor() {
             return found;

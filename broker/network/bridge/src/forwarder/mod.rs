@@ -126,6 +126,7 @@ impl OpenRoute<'_> {
                 Cause::failure(format!("the bridge's target rejected the message: {error}"));
             return (Reason::DeadLettered, Some(AckKind::Poison { cause }));
         }
+
         self.problem = Some(format!(
             "cannot forward messages from {destination}: {error}"
         ));
@@ -346,6 +347,7 @@ impl<'a> Forwarder<'a> {
         if self.retiring.get(&id) == Some(&Retirement::Settling) {
             return Ok(());
         }
+
         open.last_delivered = open.last_delivered.max(dispatch.number);
         open.received += weight;
         let from = open.from;
@@ -371,6 +373,7 @@ impl<'a> Forwarder<'a> {
             self.settle(&transfer, AckKind::Redelivered { delay: None, cause });
             return Ok(());
         };
+
         let (
             Settings {
                 source,
@@ -401,6 +404,7 @@ impl<'a> Forwarder<'a> {
             };
             transfer = first;
         }
+
         let mut message = provenance::forwarded(
             &original,
             &origin.name,
@@ -412,6 +416,7 @@ impl<'a> Forwarder<'a> {
         {
             self.check_virtual_topic(&destination);
         }
+
         if let Some(reply_to) = headers
             .reply_to
             .as_ref()
@@ -419,6 +424,7 @@ impl<'a> Forwarder<'a> {
         {
             message.headers_mut().reply_to = Some(self.reply_queue(reply_to)?);
         }
+
         message.headers_mut().destination = Some(destination);
         if let Some(open) = self.routes.get_mut(&id) {
             let receipt = to.send(&mut open.producer, message);
@@ -507,6 +513,7 @@ impl<'a> Forwarder<'a> {
             self.close(route);
             drop(self.target.submit(Command::DeleteTemporary { destination }));
         }
+
         // If the creation fails, subscribing to the queue fails too.
         let (queue, _) = self.target.create_temporary_queue(self.last_route)?;
         let kind = RouteKind::Reply(requester.clone());
@@ -576,6 +583,7 @@ impl<'a> Forwarder<'a> {
             self.mark_existing(id);
             return Ok(());
         };
+
         let destination = &open.route.destination;
         match open.route.kind {
             RouteKind::Static => return Err(error),

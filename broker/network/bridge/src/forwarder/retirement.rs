@@ -51,6 +51,7 @@ impl Forwarder<'_> {
                 self.retiring.entry(id).or_insert(Retirement::Owning);
             }
         }
+
         // Messages must be collected before a marker attracts them.
         let (collectors, markers): (Vec<_>, Vec<_>) = wanted
             .into_iter()
@@ -67,6 +68,7 @@ impl Forwarder<'_> {
             }
             self.open(route);
         }
+
         for marker in queues {
             if self.created_queues.insert(marker.destination.clone()) {
                 self.create_queue(marker.destination, marker.distance);
@@ -197,6 +199,7 @@ impl Forwarder<'_> {
                 "the target has no durable subscription left; deleting the bridge's subscription and its backlog"
             );
         }
+
         let source = self.source;
         self.operations.push(Box::pin(async move {
             loop {

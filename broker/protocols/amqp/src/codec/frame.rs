@@ -66,6 +66,7 @@ impl Frame {
         if input.len() < size {
             return Ok(None);
         }
+
         input.advance(offset);
         Ok(Some(Self {
             channel,

@@ -117,6 +117,7 @@ impl<'a> Encoded<'a> {
         if code >= BINARY8 {
             take_size(code, &mut rest)?;
         }
+
         let mut bytes = rest;
         Some(match code {
             NULL => Value::Null,
@@ -327,6 +328,7 @@ fn validate_elements(code: u8, mut bytes: &[u8], depth: usize) -> Result<()> {
         }
         _ => return Ok(()),
     }
+
     if bytes.is_empty() {
         Ok(())
     } else {

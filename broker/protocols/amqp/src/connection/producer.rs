@@ -107,12 +107,14 @@ impl Producer {
         if let Some(DeliveryState::TransactionalState(state)) = &transfer.state {
             delivery.transaction = Some(TransactionNumber::parse(&state.txn_id));
         }
+
         self.incomplete = None;
         if transfer.aborted {
             self.payload = Vec::new();
             self.confirm();
             return Ok(None);
         }
+
         if transfer.more || !self.payload.is_empty() {
             self.payload.extend_from_slice(payload);
         }
@@ -120,6 +122,7 @@ impl Producer {
             self.incomplete = Some(delivery);
             return Ok(None);
         }
+
         let message: Cow<'_, _> = if self.payload.is_empty() {
             payload.into()
         } else {

@@ -87,6 +87,7 @@ impl Sessions {
                 "channel {channel} is in use or exceeds the channel-max of {MAX_CHANNEL}"
             )));
         }
+
         let session = Session {
             next_incoming_id: begin.next_outgoing_id,
             client_window: begin.incoming_window,
@@ -141,6 +142,7 @@ impl Sessions {
                 "a connection can have at most {MAX_LINKS} links"
             )));
         }
+
         let charge = if self.links.len() < FREE_LINKS {
             None
         } else {
@@ -385,6 +387,7 @@ mod tests {
                 false,
             );
         }
+
         let settled = std::iter::from_fn(|| {
             session
                 .first_unsettled(u32::MAX, 0)

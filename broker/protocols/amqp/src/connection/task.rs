@@ -168,6 +168,7 @@ impl Connection {
         if let Err(error) = &result {
             tracing::warn!(peer = %client.address(), "a pending send or commit failed while closing the AMQP connection: {error}");
         }
+
         let _ = self.upstream.submit(Command::Close).await;
         // Closing has cancelled the sends that were still blocked.
         while let Some((operation, outcome)) = self.driver.try_next_completed() {

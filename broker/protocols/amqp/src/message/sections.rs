@@ -63,6 +63,7 @@ impl<'a> Sections<'a> {
         let (encoded_annotations, immutable) = (cursor.consumed_of(from_annotations), cursor.rest);
         let properties = cursor.list(PROPERTIES)?;
         let application_properties = cursor.map(APPLICATION_PROPERTIES)?;
+
         // The JavaScript client rhea writes the footer before the body.
         cursor.map(FOOTER)?;
         let from_body = cursor.rest;
@@ -73,6 +74,7 @@ impl<'a> Sections<'a> {
             return Err(Condition::DECODE_ERROR
                 .error("message has an unknown, repeated or misplaced section"));
         }
+
         Ok(Self {
             header,
             annotations,

@@ -81,6 +81,7 @@ async fn idle_timeout_closes_a_connection_that_sends_a_frame_too_slowly() {
     .await;
     peer.find(|it, _| matches!(it, Performative::Begin(_)).then_some(()))
         .await;
+
     // Each heartbeat is answered with one more byte of a frame.
     for (heartbeats, byte) in frame(&[0; 1_000]).into_iter().enumerate() {
         let body = peer.read_body().await;

@@ -23,6 +23,7 @@ async fn drain_delivers_the_whole_backlog_before_discarding_unused_credit() {
     for _ in 0..100 {
         assert!(matches!(peer.next().await.0, Performative::Transfer(_)));
     }
+
     let Performative::Flow(flow) = peer.next().await.0 else {
         panic!("expected a flow")
     };
@@ -285,6 +286,7 @@ async fn incomplete_messages_stay_charged_and_do_not_block_a_message_within_the_
         start_message(peer, 1, &data(10)).await;
         assert!(peer.request(transfer(1, 1), &[]).await.is_accepted());
     }
+
     let mut bystander = Peer::open(&server).await;
     start_message(&mut bystander, 0, &data(900_000)).await;
     assert!(bystander.request(transfer(0, 0), &[]).await.is_accepted());

@@ -45,6 +45,7 @@ async fn declare(peer: &mut Peer) -> (DeliveryState, Vec<u8>) {
     let DeliveryState::Declared(declared) = response else {
         panic!("{response:?}")
     };
+
     let commit = encode(&AmqpValue(Discharge {
         txn_id: declared.txn_id.clone(),
         fail: None,
@@ -174,6 +175,7 @@ async fn malformed_message_rolls_back_its_transaction() {
         "Rollback",
     );
     assert_rejected(peer.request(enlisted(4), &data(1)).await, "UnknownId");
+
     let (orders, emails) = (server.stats("orders"), server.stats("emails"));
     assert_eq!(
         (orders.pending, orders.in_flight, emails.enqueued),

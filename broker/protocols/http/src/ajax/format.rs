@@ -39,6 +39,7 @@ pub(super) fn take_commands(parameters: &mut Parameters) -> Result<Vec<Command>>
             "`poll` is not supported; poll with a GET request",
         ));
     }
+
     let mut commands = Vec::new();
     loop {
         let names = match commands.len() {
@@ -77,6 +78,7 @@ pub(super) fn take_commands(parameters: &mut Parameters) -> Result<Vec<Command>>
             text,
         });
     }
+
     if !commands.iter().any(|command| command.verb == Verb::Send) {
         std::mem::take(parameters).finish()?;
     }

@@ -152,6 +152,7 @@ impl Session {
         if exists {
             return Ok(());
         }
+
         let _permit = Arc::new(caller.context.registry.reserve(caller.user.user())?);
         let consumer = Box::pin(caller.subscribe(destination.clone(), selector)).await?;
         let mut listeners = self.listeners.lock();
@@ -159,11 +160,13 @@ impl Session {
         if rename(&mut listeners, id, &destination, consumer.selector.as_ref()) {
             return Ok(());
         }
+
         listeners.retain(|it| it.destination != destination);
         if listeners.len() == MAX_MESSAGES {
             let reason = format!("the session has reached the limit of {MAX_MESSAGES} listeners");
             return Err(Error::new(StatusCode::TOO_MANY_REQUESTS, reason));
         }
+
         listeners.push_back(Listener {
             id: id.into(),
             destination,

@@ -215,6 +215,7 @@ impl Call {
         if is_for_broker && !id.is_empty() {
             return Err(Fault::new(FaultCode::Sender, "send this request to `/wsn`").into());
         }
+
         let unknown = || {
             let reason = "the subscription or pull point has ended or does not exist";
             fault("wsrf-r:ResourceUnknownFault", *now, reason)
@@ -336,6 +337,7 @@ impl Call {
                 }
             }
         }
+
         let receipts: Vec<_> = taken
             .0
             .drain(..)

@@ -256,6 +256,7 @@ mod tests {
         ] {
             origins.target(allowed, Version::V11).unwrap();
         }
+
         for denied in [
             "http://erp.example/",
             "https://erp.example:444/",
@@ -269,6 +270,7 @@ mod tests {
         ] {
             assert!(origins.target(denied, Version::V11).is_err(), "{denied}");
         }
+
         for invalid in [
             "",
             "*",

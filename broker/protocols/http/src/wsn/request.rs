@@ -89,6 +89,7 @@ fn read_notify(request: &Element<'_>, now: Timestamp) -> Result<Operation, Fault
             "`Notify` must have 1 to {MAX_NOTIFICATIONS} messages"
         )));
     }
+
     let mut notifications = Vec::new();
     for holder in &request.children {
         let (Some(topic), Some(message)) = (
@@ -122,6 +123,7 @@ fn read_subscribe(request: &Element<'_>, now: Timestamp) -> Result<Operation, Fa
             "`ReferenceParameters` are not supported; identify the consumer in its address";
         return Err(fault("wsnt:SubscribeCreationFailedFault", now, reason));
     }
+
     if child("SubscriptionPolicy").is_some_and(|it| !it.children.is_empty()) {
         return Err(fault(
             "wsnt:UnsupportedPolicyRequestFault",
@@ -129,6 +131,7 @@ fn read_subscribe(request: &Element<'_>, now: Timestamp) -> Result<Operation, Fa
             "subscription policies are not supported",
         ));
     }
+
     let topic = match child("Filter").map(|filter| filter.children.as_slice()) {
         Some([topic]) if topic.is(NOTIFICATION, "TopicExpression") => read_topic(topic, now)?,
         _ => {
@@ -164,6 +167,7 @@ fn read_topic(expression: &Element<'_>, now: Timestamp) -> Result<Destination, F
             reason,
         ));
     }
+
     let path = expression.text.trim();
     let rejected = |reason: &str| {
         fault(
@@ -175,6 +179,7 @@ fn read_topic(expression: &Element<'_>, now: Timestamp) -> Result<Destination, F
     if path.len() > MAX_TOPIC_BYTES {
         return Err(rejected("the name is too long"));
     }
+
     let names: Vec<_> = path
         .split('/')
         .map(|step| step.split_once(':').map_or(step, |(_, name)| name))

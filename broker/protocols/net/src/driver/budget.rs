@@ -91,6 +91,7 @@ impl Budgets {
             pools.output.set_limit(limit);
             return Budget(pools);
         }
+
         // Pruning only a full table keeps the average cost of a login constant.
         if by_user.len() == by_user.capacity() {
             by_user.retain(|_, pools| pools.strong_count() > 0);

@@ -331,6 +331,7 @@ impl<T> Driver<T> {
             self.stall = None;
             return Poll::Ready(Ok(Event::Completed(operation, outcome)));
         }
+
         let needed_bytes = demand.needed_bytes(reader);
         // The pending commands must be charged before their frames are released.
         self.charge(queued_bytes);
@@ -341,6 +342,7 @@ impl<T> Driver<T> {
                 .poll_stall(cx, pause, write_count, has_unacked)
                 .map(Err),
         };
+
         // Input comes first, so that a socket which is always writable cannot starve the acks.
         if input.is_pending() && written.is_ready() {
             return Poll::Ready(Ok(Event::Writable));
@@ -438,6 +440,7 @@ impl<T> Driver<T> {
         let Demand::Input { assembled } = demand else {
             return Poll::Ready(Ok(Event::Input));
         };
+
         let received = reader.buffer().len() + assembled;
         let deadline = if received > 0 {
             Some(self.frame_deadline.get())

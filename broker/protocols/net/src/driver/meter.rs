@@ -188,6 +188,7 @@ impl Meter {
                 None => {}
             }
         }
+
         match decision {
             Decision::Wait => return Poll::Pending,
             Decision::Overflow => {
@@ -195,6 +196,7 @@ impl Meter {
             }
             Decision::Grant => {}
         }
+
         let poll = if self.has_overflow_slot {
             state.poll_turn(cx, self.reserved, growth)
         } else {
@@ -206,6 +208,7 @@ impl Meter {
             state.report_usage();
             self.reserved += growth;
         }
+
         if let Some(ticket) = self.ticket.take() {
             state.waiters.remove(&ticket);
             state.wake_waiters();

@@ -123,6 +123,7 @@ impl State {
         if self.needs_headroom {
             limit = limit.min(MIN_INPUT_BYTES.max(self.limit / INPUT_DIVISOR));
         }
+
         limit = limit
             .saturating_sub(self.held_by_others)
             .max(limit.min(GUARANTEED_BYTES));

@@ -631,6 +631,7 @@ async fn input_is_read_to_its_end_after_a_write_has_failed() {
                 .await,
         );
     }
+
     assert!(
         matches!(
             events[..],

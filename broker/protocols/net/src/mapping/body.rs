@@ -102,6 +102,7 @@ fn decode_json(body_type: BodyType, bytes: &[u8]) -> Result<Body, String> {
             "the JSON exceeds {MAX_JSON_BYTES} bytes; send it as text instead"
         ));
     }
+
     let value = |json| {
         from_json(json).ok_or(
             "each value must be null, a boolean, a signed 64-bit number, a string or an array of bytes",

@@ -119,6 +119,7 @@ impl Protocols {
         let Some((scheme, _)) = address.split_once("://") else {
             return Err(BindError::Address { url });
         };
+
         let mut factories = self.enabled(|_| true);
         factories.extend(self.datagram_factories.iter().cloned());
         if let Some(factory) = factories
@@ -130,6 +131,7 @@ impl Protocols {
         if schemes::<Auto>().contains(&scheme) {
             return self.select_auto(address, query);
         }
+
         let known: Vec<_> = factories
             .iter()
             .flat_map(|factory| factory.schemes())
@@ -138,6 +140,7 @@ impl Protocols {
         if let Some(feature) = linked::missing_feature(scheme, &known) {
             return Err(BindError::Feature { url, feature });
         }
+
         Err(BindError::Scheme {
             url,
             scheme: scheme.to_owned(),
@@ -172,6 +175,7 @@ impl Protocols {
                 )));
             }
         }
+
         let constructors = enabled.into_iter().map(|factory| {
             factory.configure(
                 address,

@@ -152,6 +152,7 @@ impl Security {
         if text.is_empty() {
             return Err(file_error(path, "the file is empty"));
         }
+
         let users = self.with_fixed_users(Users::parse(path, &text)?)?;
         let mut accounts = self.accounts.lock();
         let mut revoked = Vec::new();
@@ -163,6 +164,7 @@ impl Security {
             tracing::info!(target: "corriere::audit", user = name, "user was removed, or their groups changed");
             revoked.push(account);
         }
+
         let mut has_changed = !revoked.is_empty();
         for (name, user) in users.iter() {
             let previous = accounts.get(name);
@@ -177,6 +179,7 @@ impl Security {
                 has_changed = true;
             }
         }
+
         drop(accounts);
         for account in revoked {
             account.principal.revoke();
@@ -251,6 +254,7 @@ impl Security {
                 .map(|certificate| self.admit(certificate.user(), None, peer))
                 .transpose();
         };
+
         #[cfg(feature = "ldap")]
         if let Some(ldap) = &self.external.ldap
             && !self.accounts.lock().contains_key(user)
@@ -276,6 +280,7 @@ impl Security {
         if !is_valid_name(&user) || password.len() > MAX_PASSWORD_BYTES {
             return Err(AuthenticationError::Invalid);
         }
+
         let mut failures = self
             .attempts
             .lock((source(peer), format!("ldap:{user}")))
@@ -326,6 +331,7 @@ impl Security {
         }
         let mut failures = self.attempts.lock((source(peer), user.to_owned())).await;
         let account = self.accounts.lock().get(user).cloned();
+
         // A password is known to be wrong only until the user gets a new one.
         let fingerprint = self
             .fingerprints

@@ -68,6 +68,7 @@ impl AuthorizedConnection {
             .principal
             .rules()
             .add_connection(connection.key(), weak);
+
         // A revocation during the login could not find this connection.
         if connection.principal.is_revoked() {
             connection.reauthorize();
@@ -210,6 +211,7 @@ impl AuthorizedConnection {
         if let Some(Ok(request)) = SchedulerRequest::of(message) {
             return self.check_scheduler_request(&request, destination);
         }
+
         self.check_write(destination)?;
         // A bridge speaks for other senders, so an imitation could make their messages look like
         // duplicates.
@@ -336,6 +338,7 @@ impl AuthorizedConnection {
             }
             return Err(denial.into());
         }
+
         if let Command::DeleteDestination { destination } = command {
             tracing::info!(target: "corriere::audit", %user, %peer, %destination, "deletion requested");
         }

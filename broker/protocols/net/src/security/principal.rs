@@ -146,6 +146,7 @@ impl Principal {
                 "must be in the group `{ADMINS}` to use {destination}"
             )));
         }
+
         destination.members().try_for_each(|member| {
             self.check_rules(permission, &member)?;
             // Any use of a consumer queue creates the queue, which subscribes it to the topic.

@@ -53,6 +53,7 @@ impl Rule {
         {
             return None;
         }
+
         // A dot within a level of an MQTT topic is a slash too.
         let template = self.pattern.as_destination();
         let name = template

@@ -198,6 +198,7 @@ impl AsyncRead for Stream {
             buffer.put_slice(&std::mem::replace(unread, rest));
             return Poll::Ready(Ok(()));
         }
+
         match transport {
             Transport::Tcp(socket) => Pin::new(socket).poll_read(cx, buffer),
             #[cfg(feature = "tls")]

@@ -142,6 +142,7 @@ impl AsyncRead for Framed {
             }
             _ => {}
         }
+
         let start = buffer.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(cx, buffer)?;
         let input = &mut buffer.filled_mut()[start..];
@@ -160,6 +161,7 @@ impl AsyncRead for Framed {
         if length > 0 || is_at_end {
             return Poll::Ready(Ok(()));
         }
+
         if read.is_ready() {
             // Yielding instead of reading on keeps a flood of empty frames from evading the
             // reader's timeouts.

@@ -85,11 +85,13 @@ impl Decoder {
         let Some((header, length)) = parsed else {
             return Ok(());
         };
+
         self.header.clear();
         self.mask = header.mask.ok_or("the frame is not masked")?;
         if header.rsv1 || header.rsv2 || header.rsv3 {
             return Err("a reserved bit is set");
         }
+
         match header.opcode {
             OpCode::Control(_) if !header.is_final || length > MAX_CONTROL_PAYLOAD_BYTES => {
                 return Err("a control frame is fragmented or too long");

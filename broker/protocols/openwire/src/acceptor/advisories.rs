@@ -372,6 +372,7 @@ mod tests {
                 topics: true
             })
         );
+
         for name in [
             "ActiveMQ.Advisory.TempQueue,orders",
             "ActiveMQ.Advisory.Queue",
@@ -395,6 +396,7 @@ mod tests {
         assert!(
             watchers.change(&queue, true).is_empty() && watchers.change(&topic, true).is_empty()
         );
+
         let consumer = wire::ConsumerId::default();
         let replayed = watchers.add(
             &consumer,
@@ -448,6 +450,7 @@ mod tests {
         let Structure::MessageDispatch(dispatch) = dispatch else {
             panic!("expected MessageDispatch")
         };
+
         let message = dispatch.message.unwrap();
         let Some(Structure::DestinationInfo(info)) = message.data_structure else {
             panic!("expected DestinationInfo")

@@ -298,6 +298,7 @@ impl Connection {
             }
             Event::Writable | Event::HeartbeatDue | Event::Idle => return Ok(()),
         }
+
         if let Some(send) = self.inflating.take() {
             self.continue_inflating(send);
             if self.inflating.is_some() {
@@ -305,6 +306,7 @@ impl Connection {
             }
             return Ok(());
         }
+
         let result = self.handle_buffered(reader, filter).await;
         self.flush_acks();
         result?;
@@ -481,6 +483,7 @@ impl Connection {
             Err(error) if error.ends_connection() => self.close_output(),
             _ => {}
         }
+
         match action {
             PendingAction::Respond(responder) => self.respond(responder, outcome),
             PendingAction::SessionOpened {

@@ -408,6 +408,7 @@ impl DeliverySink for Deliveries {
         if state.is_closed {
             return;
         }
+
         for dispatch in batch {
             // The consumer was removed. The provider requeues its deliveries.
             let Some(consumer) = state.consumers.get_mut(&dispatch.subscription) else {

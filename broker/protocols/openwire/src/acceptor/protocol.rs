@@ -161,6 +161,7 @@ mod tests {
             ("tcp://127.0.0.1:61616", "127.0.0.1:61616")
         );
         assert_eq!(address.options.maximum_connections, Some(1_000));
+
         let wire_options = address.options.protocol;
         assert_eq!(
             (
@@ -241,6 +242,7 @@ mod tests {
         ] {
             assert_eq!(ListenAddress::parse(url).unwrap_err().to_string(), message);
         }
+
         for url in [
             "",
             "tcp://",
@@ -289,6 +291,7 @@ mod tests {
         };
         assert!(errors("tcp://127.0.0.1:0?maximumConnections=5").is_empty());
         assert!(errors("tcp://[::1]:0?wireFormat.maxFrameSize=65536").is_empty());
+
         // Host names are not resolved during validation.
         assert!(errors("tcp://broker.invalid:0").is_empty());
         let found = errors("tpc://h:1?maximumConnections=0&trace=true&wireFormat.maxFrameSize=1");

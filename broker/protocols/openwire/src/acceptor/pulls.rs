@@ -382,11 +382,13 @@ mod tests {
                 && grants.request(Request::Drain)
         );
         assert_eq!(actions(&mut grants, 4), []);
+
         (0..4).for_each(|_| grants.on_delivery());
         grants.on_drained();
         assert_eq!(actions(&mut grants, 4), [], "no delivery is written yet");
         (0..4).for_each(|_| _ = grants.on_written(4));
         assert_eq!(actions(&mut grants, 4), [grant(2), DRAIN]);
+
         grants.on_delivery();
         grants.on_drained();
         assert_eq!(

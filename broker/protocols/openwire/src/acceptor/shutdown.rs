@@ -37,6 +37,7 @@ impl Connection {
         let mut rejection = None;
         // `None` unless the client initiated the disconnect.
         let mut is_graceful = None;
+
         // Closing a socket with unread input resets it, which can discard the last bytes written.
         let mut discard_input = true;
         match close_reason {
@@ -120,12 +121,14 @@ impl Connection {
                     .await;
             }
         }
+
         if let Some(rejection) = rejection {
             self.send_connection_error(&rejection);
             self.abandon_inflating(&rejection);
             self.process_acks_only(&mut reader, &rejection, Instant::now() + close_linger)
                 .await;
         }
+
         self.abandon_inflating(&Rejection::illegal_state(
             "the connection closed while the send waited for memory",
         ));
@@ -349,11 +352,13 @@ impl Connection {
                 });
             }
         }
+
         if let Some(upstream) = &self.upstream {
             commands
                 .into_iter()
                 .for_each(|command| upstream.provider.submit_oneway(command));
         }
+
         if has_orphaned_sends && (self.is_closed || self.close_all(LAST_DELIVERED_UNKNOWN).is_ok())
         {
             // The sends can stay blocked indefinitely, which must not keep a restarted client out.
@@ -364,6 +369,7 @@ impl Connection {
             }
             return;
         }
+
         self.upstream = None;
         let consumers = std::mem::take(&mut self.deliveries.lock().consumers);
         for (subscription, consumer) in consumers {

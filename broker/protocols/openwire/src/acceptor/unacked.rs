@@ -113,6 +113,7 @@ impl UnackedDeliveries {
             self.epoch = dispatch.epoch;
             self.remove_after(self.last_delivered);
         }
+
         let id = dispatch.message.headers().message_id.clone();
         let is_redelivery = dispatch.delivery_count > 1;
         let entry = Entry {
@@ -226,6 +227,7 @@ impl UnackedDeliveries {
         let Some(duplicates) = duplicates else {
             return Some(*oldest);
         };
+
         let first = self.deliveries.get(*oldest);
         if first.is_some_and(|first| first.sequence == id.broker_sequence_id) {
             return Some(*oldest);
@@ -233,6 +235,7 @@ impl UnackedDeliveries {
         if let Some(number) = duplicates.by_sequence.get(&id.broker_sequence_id) {
             return Some(*number);
         }
+
         let is_free = *oldest >= from && first.is_some_and(|first| first.transaction.is_none());
         let next_free = || duplicates.unlocked.range(from..).next().copied();
         Some(if is_free {

@@ -63,6 +63,7 @@ impl FrameDecoder {
                 "frame exceeds the limit of {limit} bytes (wireFormat.maxFrameSize)"
             )));
         }
+
         match buffer.get(end) {
             None => return Ok(None),
             Some(0) => {}
@@ -72,12 +73,14 @@ impl FrameDecoder {
                 ));
             }
         }
+
         let bytes = buffer.split_to(end).freeze();
         buffer.advance(1);
         if end > SMALL_FRAME_BYTES {
             // Otherwise the connection would keep the large allocation for as long as it is open.
             *buffer = BytesMut::from(&buffer[..]);
         }
+
         self.progress = Progress::default();
         Ok(Some(RawFrame {
             bytes,
@@ -102,6 +105,7 @@ impl FrameDecoder {
             }
             check_command(buffer)?;
         }
+
         while body_offset.is_none() {
             let found = memchr2(b'\n', 0, &buffer[*scanned..]).map(|at| *scanned + at);
             *scanned = found.map_or(buffer.len(), |end| end + 1);

@@ -72,6 +72,7 @@ impl RawFrame {
                 .headers
                 .push((unescape(name, version), unescape(value, version)));
         }
+
         // STOMP 1.0 clients pad values with spaces. In later versions, the spaces belong to the
         // value.
         if version == Version::V1_0 && frame.get("accept-version").is_none() {

@@ -136,6 +136,7 @@ impl Session {
         if let Some(name) = frame.get("reply-to").filter(|name| !name.is_empty()) {
             headers.reply_to = Some(self.destinations.target(name, &self.upstream).await?);
         }
+
         // A timeout would lose the message, unless the client waits for a receipt or a commit.
         let timeout = (frame.get("receipt").is_none() && transaction.is_none())
             .then_some(SendMessage::NO_TIMEOUT);
@@ -220,6 +221,7 @@ impl Session {
             self.network.count_late_acknowledgement();
             return Ok(None);
         }
+
         let (subscription, deliveries) = self.subscriptions.take(frame)?;
         let ack = match subscription.mode {
             Mode::Browse => return Ok(None),
@@ -240,6 +242,7 @@ impl Session {
                 None => self.upstream.submit_oneway(command),
             }
         }
+
         if let Some(transaction) = transaction {
             subscription.update_transacted(&self.upstream, |count| count + deliveries.len());
             transaction.settlements.push(Settlement {
@@ -306,6 +309,7 @@ impl Session {
                 nacks.extend(subscription.settle(&deliveries, &kind, None));
             }
         }
+
         nacks
             .into_iter()
             .for_each(|command| self.upstream.submit_oneway(command));
@@ -321,6 +325,7 @@ impl Session {
             };
             return Ok(Receipt::ready(Err(error)));
         }
+
         Ok(self.upstream.submit(if is_commit {
             Command::Commit {
                 transaction: id,

@@ -76,6 +76,7 @@ pub(super) fn translate(
             excerpt(name)
         )));
     }
+
     if let Some(limit) = frame.get(PENDING_LIMIT)
         && limit != "0"
     {
@@ -86,6 +87,7 @@ pub(super) fn translate(
         )
         .into());
     }
+
     let mode = match frame.get("ack").unwrap_or("auto") {
         "auto" | "" => Mode::Auto,
         "client" => Mode::Client,
@@ -121,6 +123,7 @@ pub(super) fn translate(
             },
         ));
     }
+
     let requested = frame
         .parsed(PREFETCH, PREFETCH_RANGE)?
         .or(destination.consumer_prefetch());
@@ -128,6 +131,7 @@ pub(super) fn translate(
     if prefetch == 0 {
         return Err(MappingError::value(PREFETCH, "0", PREFETCH_RANGE).into());
     }
+
     let state = Subscription::new(subscription, name, destination.clone(), mode, prefetch);
     let subscribe = Subscribe {
         subscription,

@@ -49,6 +49,7 @@ impl Subscriptions {
                 excerpt(name)
             )));
         }
+
         self.last_id += 1;
         let id = SubscriptionId(self.last_id);
         let (subscription, command) = subscribe::translate(frame, name, id, destination)?;

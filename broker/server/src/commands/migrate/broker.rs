@@ -29,6 +29,7 @@ impl Translator {
                 "the scheduler is always on, so `AMQ_SCHEDULED_*` takes effect",
             );
         }
+
         if let Some(timeout) = self.positive(broker, "offlineDurableSubscriberTimeout") {
             self.set(
                 broker,
@@ -144,6 +145,7 @@ impl Translator {
             );
             return None;
         };
+
         bean.is_read.set(true);
         let mut jdbc = self
             .text(bean, "url")
@@ -159,6 +161,7 @@ impl Translator {
                 self.text(bean, "databaseName").unwrap_or_default()
             );
         }
+
         let (address, options) = split_query(&jdbc);
         let (scheme, address) = match address.split_once("://") {
             // Other forms can have a password in the address.
@@ -189,12 +192,14 @@ impl Translator {
                 );
             }
         }
+
         let Some(user) = self
             .text(bean, "username")
             .or_else(|| self.text(bean, "user"))
         else {
             return Some(format!("{scheme}://{address}{query}"));
         };
+
         let password = self
             .password_placeholder(bean, "database")
             .map(|it| format!(":{it}"))

@@ -86,6 +86,7 @@ impl Translator {
             );
             self.ask_for_export(source, "keyStore", &command);
         }
+
         if verifies_clients {
             lines = format!("{lines}\nclient_ca = {}", quote(&ca.to_string_lossy()));
             if !ca.exists() {
@@ -237,6 +238,7 @@ impl Translator {
             );
             return None;
         }
+
         let mut url = address.to_owned();
         for (name, value) in options {
             if ["group", "interface", "timeToLive"].contains(&name) {
@@ -315,6 +317,7 @@ impl Translator {
                           broker with `direction = \"both\"` here";
             self.change(connector, "", advice);
         }
+
         for Bridge {
             connector,
             name,
@@ -371,6 +374,7 @@ impl Translator {
                 .map(|agent| vec![("discovered".to_owned(), format!("discovery:({agent})"))])
                 .unwrap_or_default();
         };
+
         let (members, options) = split_composite(rest);
         self.report_options(connector, options);
         let groups = if scheme == "masterslave" {
@@ -432,6 +436,7 @@ impl Translator {
         {
             dynamic = everything();
         }
+
         if self.is_set(connector, "staticBridge") {
             dynamic.clear();
         }
@@ -444,6 +449,7 @@ impl Translator {
                 .any(|other| other.matches(it.as_destination()))
         });
         excluded.retain(|it| overlaps_any(&dynamic, it));
+
         // A message travels only as far as both it and the demand for it may. -1 means no limit.
         let both = self.number(connector, "networkTTL").unwrap_or(1);
         let [messages, consumers] =
@@ -460,6 +466,7 @@ impl Translator {
                 "`max_hops` is limited to the range from 1 to 16",
             );
         }
+
         if !self.is_set(connector, "decreaseNetworkConsumerPriority") {
             let advice = "local consumers always come first, and the bridge takes what exceeds their prefetch";
             self.change(connector, "decreaseNetworkConsumerPriority", advice);
@@ -535,6 +542,7 @@ impl BridgeKeys {
         if !everything().iter().all(|it| self.dynamic.contains(it)) {
             lines.push(format!("destinations = {}", names(&self.dynamic)));
         }
+
         for (key, patterns) in [
             ("excluded_destinations", &self.excluded),
             ("static_destinations", &self.always),
@@ -543,6 +551,7 @@ impl BridgeKeys {
                 lines.push(format!("{key} = {}", names(patterns)));
             }
         }
+
         lines.push(format!(
             "max_hops = {}\nprefetch = {}",
             self.max_hops, self.prefetch

@@ -165,11 +165,13 @@ fn write_private_files(translator: &Translator, terminal: Terminal) -> Result<Ve
     if translator.users.is_some() {
         paths.push(&users_file);
     }
+
     if !paths.is_empty() {
         let directory = &translator.directory;
         fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
     }
+
     let existing: Vec<_> = paths
         .iter()
         .filter(|path| fs::symlink_metadata(path).is_ok())
@@ -177,6 +179,7 @@ fn write_private_files(translator: &Translator, terminal: Terminal) -> Result<Ve
     for path in &existing {
         terminal.confirm(&format!("replace {}", path.display()))?;
     }
+
     // A file that is replaced in place would keep its permissions.
     for path in existing {
         fs::remove_file(path).with_context(|| format!("cannot replace {}", path.display()))?;
@@ -187,6 +190,7 @@ fn write_private_files(translator: &Translator, terminal: Terminal) -> Result<Ve
         file.write_all(secret.as_bytes()).with_context(failed)?;
         file.persist_noclobber(path).with_context(failed)?;
     }
+
     if let Some(users) = &translator.users {
         users.save(&users_file)?;
     }

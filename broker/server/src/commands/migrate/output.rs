@@ -67,12 +67,14 @@ pub(super) fn check(configuration: &str) -> Result<(), String> {
         Application::from_document(document).check()
     });
     let Err(error) = result else { return Ok(()) };
+
     let error = error.to_string();
     let first = error
         .lines()
         .find(|line| !line.ends_with("errors:"))
         .unwrap_or_default();
     let first = first.trim_start_matches("- ");
+
     // The position refers to a text that the user never sees.
     let Some((key, rest)) = first.split_once(" (output:") else {
         return Err(first.to_owned());
@@ -94,6 +96,7 @@ pub(super) fn render(settings: &[Setting]) -> String {
             None => tables.push((setting.table.as_str(), vec![setting])),
         }
     }
+
     let mut lines = Vec::new();
     for (table, members) in tables {
         let is_unused = table != BROKER && members.iter().all(|it| it.is_rejected);

@@ -24,6 +24,7 @@ impl Translator {
                     .map(|pattern| (pattern, entry)),
             );
         }
+
         if let Some(entry) = map.first("defaultEntry/policyEntry") {
             // The default entry applies wherever no other does, whatever these attributes say.
             entry.attribute("queue");
@@ -34,6 +35,7 @@ impl Translator {
                 }
             }
         }
+
         for (index, (pattern, entry)) in entries.iter().enumerate() {
             self.policy(entry, pattern);
             for (other, _) in &entries[..index] {
@@ -144,6 +146,7 @@ impl Translator {
             self.set(strategy, table, "dead_letter_strategy = \"discard\"");
             return;
         }
+
         if strategy.name.starts_with("individual") {
             let for_queues = self.individual_name(strategy, "queue", "ActiveMQ.DLQ.Queue.");
             let for_topics = self.individual_name(strategy, "topic", "ActiveMQ.DLQ.Topic.");
@@ -178,6 +181,7 @@ impl Translator {
                 );
             }
         }
+
         if self.is_set(strategy, "processNonPersistent") {
             self.set(strategy, table, "dead_letter_non_persistent = true");
         }

@@ -99,6 +99,7 @@ impl Translator {
                 "is not available, so consumers must use queue names without it",
             );
         }
+
         let mut lines = format!("topic = {}\nprefix = {}", quote(&topics), quote(&prefix));
         if self.is_set(element, "selectorAware") {
             lines.push_str("\nselector_aware = true");
@@ -122,6 +123,7 @@ impl Translator {
         if selects_everything {
             rules.push((composite, unfiltered, String::new()));
         }
+
         for filter in composite.all("forwardTo/filteredDestination") {
             let targets = self.patterns(filter);
             match self.text(filter, "selector") {
@@ -133,6 +135,7 @@ impl Translator {
                 None => self.change(filter, "", "is left out; expected a `selector`"),
             }
         }
+
         // With `sendWhenNotMatched`, ActiveMQ ignores `forwardOnly`.
         let keeps_unselected = self.is_set(composite, "sendWhenNotMatched");
         let forward_only = self.flag(composite, "forwardOnly") != Some(false) || keeps_unselected;
@@ -141,6 +144,7 @@ impl Translator {
                           there, or limit the source with `max_messages` and `full_policy = \"drop_oldest\"`";
             self.change(composite, "", advice);
         }
+
         for source in self.patterns_in(composite, "name", composite.name == "compositeTopic") {
             let (kind, name) = (
                 source.as_destination().kind().scheme(),

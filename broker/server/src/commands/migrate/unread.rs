@@ -330,6 +330,7 @@ impl Translator {
                 &attribute.name,
             );
         }
+
         if !element.text.trim().is_empty() {
             self.change(element, "", "its text is ignored; use attributes");
         }
@@ -364,6 +365,7 @@ pub(super) fn unknown_plugin(broker: &Element) -> Option<&Element> {
             return Some(broker);
         }
     }
+
     if let Some(policy) = broker
         .children
         .iter()
@@ -371,6 +373,7 @@ pub(super) fn unknown_plugin(broker: &Element) -> Option<&Element> {
     {
         return Some(policy);
     }
+
     let mut plugins = broker
         .all("plugins")
         .into_iter()
@@ -388,6 +391,7 @@ fn verdict_on(element: &Element) -> Verdict {
     {
         return *verdict;
     }
+
     match element.name.as_str() {
         "import"
             if element

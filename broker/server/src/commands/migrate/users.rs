@@ -37,11 +37,13 @@ impl Translator {
         if simple.is_empty() && jaas.is_empty() {
             return None;
         }
+
         if let [_, second, ..] = [simple.as_slice(), jaas.as_slice()].concat()[..] {
             let advice = "ActiveMQ asks only one authentication plugin, but the users of all can log in now; remove \
                           the others with `corriere user remove`";
             self.change(second, "", advice);
         }
+
         let mut accounts = Vec::new();
         for source in simple
             .into_iter()
@@ -58,6 +60,7 @@ impl Translator {
                 groups,
             });
         }
+
         for plugin in jaas {
             if plugin.name == "jaasDualAuthenticationPlugin" {
                 self.change(

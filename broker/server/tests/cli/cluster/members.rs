@@ -180,6 +180,7 @@ impl Members {
             &format!("127.0.0.1:{}", ports.admin),
         ]);
         command.arg(format!("--listen=mqtt://127.0.0.1:{}", ports.mqtt));
+
         // Proton's blocking producer sends no heartbeats while it waits for the end of a long
         // fault.
         command.arg(format!(
@@ -192,6 +193,7 @@ impl Members {
         if self.namespaces.is_some() {
             command.args(["--cluster-ca=ca.pem", &format!("--cluster-cert={name}.pem")]);
         }
+
         command.env("CORRIERE__MANAGEMENT__LISTEN", self.management(index));
         command
             .current_dir(self.directory.path())

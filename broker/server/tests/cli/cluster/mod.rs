@@ -69,6 +69,7 @@ fn rolling_restart_fails_no_send_and_only_the_leader_is_ready() {
         wait_until("the sends have finished", || clients.outstanding() == 0);
         members.start_all();
     }
+
     let status =
         |index: usize, path| get(members.ports[index].management, path).map(|(status, _)| status);
     let metrics = wait_for("only the leader is ready", || {
@@ -215,6 +216,7 @@ fn unusable_replication_settings_are_rejected() {
         )
     };
     assert!(check("--node a --member a=127.0.0.1:1", 0).contains("a=127.0.0.1:1"));
+
     std::fs::write(
         directory.path().join("unsynced.toml"),
         "[broker]\nsync_on_write = false",

@@ -62,6 +62,7 @@ fn damage_without_a_good_copy_is_reported_by_queue_and_is_no_configuration_error
         answer.contains("Getting Worried") && answer.contains("the store is damaged"),
         "{answer}"
     );
+
     let (code, output) = members.operate("status");
     assert!(code == Some(3) && output.contains("damaged"), "{output}");
     members.terminate(0);

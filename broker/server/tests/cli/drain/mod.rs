@@ -306,6 +306,7 @@ fn import_of_a_drain_respects_auto_create() {
             "{answer}"
         );
     }
+
     let answer = import("import/declared", r#"{"queue": {"name": "orders.eu"}}"#);
     assert!(answer.contains(r#""queues":1"#), "{answer}");
     // Restoring an export still creates every queue.

@@ -55,6 +55,7 @@ fn copy_rebound(file: &Path, directory: &Path) {
             fs::copy(&neighbour, directory.join(neighbour.file_name().unwrap())).unwrap();
         }
     }
+
     let mut xml = fs::read_to_string(file).unwrap();
     for (from, to) in [
         ("0.0.0.0:61616", "127.0.0.1:0"),

@@ -368,6 +368,7 @@ fn stock_connectors_are_all_translated() {
     for url in urls {
         migration.assert_has(&format!("\"{}\",", url.replace("0.0.0.0", "127.0.0.1")));
     }
+
     migration.assert_changes(&[
         "1 <transportConnector> uri: listens on 127.0.0.1",
         "2 <transportConnector> uri: listens on 127.0.0.1",
@@ -412,6 +413,7 @@ fn static_connectors_to_one_broker_become_one_bridge_that_needs_no_editing() {
         "{}",
         migration.settings
     );
+
     migration.assert_changes(&[
         "2 <networkConnector>: ActiveMQ cannot open a bridge",
         "5 <networkConnector> uri: if one of these addresses",

@@ -78,6 +78,7 @@ impl JournalBackup {
             ));
             parts.push_back(Part::Bytes(contents.into()));
         }
+
         let bases: HashMap<_, _> = segments
             .live()
             .into_iter()
@@ -101,6 +102,7 @@ impl JournalBackup {
             let base = bases.get(&file.path).copied();
             parts.push_back(Part::File(file.path, 0..file.used, base));
         }
+
         parts.extend([Part::Bytes(Bytes::from_static(&[0])), Part::Checksum]);
         parts.retain(|part| part.bytes() > 0);
         let (files, verifier) = (segments.file_system(), Verifier::new(segments, snapshot));

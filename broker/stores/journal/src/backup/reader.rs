@@ -50,6 +50,7 @@ impl<R: Read> Reader<R> {
                 "it is not a backup; use `corriere import` for the output of `corriere export`",
             ));
         }
+
         let version = u32::from_le_bytes(reader.array()?);
         if version < STORE_VERSION {
             return Err(invalid(
@@ -83,6 +84,7 @@ impl<R: Read> Reader<R> {
                 "the backup contains the unexpected file {path:?}"
             )));
         }
+
         let (stored, length) = (
             u64::from_le_bytes(self.array()?),
             u64::from_le_bytes(self.array()?),
@@ -100,6 +102,7 @@ impl<R: Read> Reader<R> {
                 "the backup has an invalid length for {path}"
             )));
         }
+
         Ok(Some(Entry {
             path,
             stored,

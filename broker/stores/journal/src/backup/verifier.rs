@@ -42,6 +42,7 @@ impl Verifier {
                 references.push((stored, reference));
             }
         }
+
         pages.sort_by_key(|(_, page)| Reverse(page.pins().min()));
         Self {
             segments,
@@ -62,6 +63,7 @@ impl Verifier {
             self.messages
                 .extend(entries.into_iter().map(|it| (it.1.lsn, it)));
         }
+
         while let Some(entry) = self.messages.first_entry()
             && *entry.key() < end
         {

@@ -61,6 +61,7 @@ impl Checkpointer {
         let size = changes.size;
         self.dead_large.append(&mut changes.dead_large);
         let dead_segments = std::mem::take(&mut changes.dead_segments);
+
         // The checkpoint must not refer to records that a power failure could lose.
         sync_journal(tail)?;
         if tail != self.position.tail || !changes.is_empty() || self.checkpoint.has_unwritten() {
@@ -81,6 +82,7 @@ impl Checkpointer {
             self.status.checkpointed.store(tail.0, Ordering::Relaxed);
             self.reserve.finish_checkpoint(size, None);
         }
+
         self.reclaim(&dead_segments);
         if let Err(error) = self.adjust_reserve(size) {
             tracing::debug!(%error, "cannot resize the checkpoint file");
@@ -126,6 +128,7 @@ impl Checkpointer {
                 }
             }
         }
+
         self.dead_large.retain(|stored| {
             let removed = self.segments.remove_large(*stored);
             if let Err(error) = &removed {

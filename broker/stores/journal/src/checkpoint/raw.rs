@@ -43,6 +43,7 @@ impl RawFile<'_> {
         if definition.get(TABLE_ROOT_OFFSET - 1) == Some(&0) {
             return Vec::new();
         }
+
         let (mut rows, mut visited) = (Vec::new(), HashSet::new());
         let mut pending = vec![page_at(definition, TABLE_ROOT_OFFSET)];
         while let Some(range) = pending.pop() {
@@ -150,6 +151,7 @@ fn read_leaf(table: Table, leaf: &[u8]) -> Vec<Option<Row>> {
     if leaf.len() > MAX_CORRECTED_BYTES {
         return rows;
     }
+
     let mut copy = leaf.to_vec();
     for bit in 0..8 * copy.len() {
         copy[bit / 8] ^= 1 << (bit % 8);

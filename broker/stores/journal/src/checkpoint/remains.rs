@@ -42,6 +42,7 @@ impl Remains {
                 page.fill(0);
             }
         }
+
         let (file, mut remains) = (RawFile(&contents), Self::default());
         let row = file.rows(Table::Position).into_iter().flatten().next();
         let found = row
@@ -77,6 +78,7 @@ impl Remains {
                 .iter()
                 .fold(digest, |all, it| all ^ stored_checksum(&it.sealed))
         });
+
         // One bit differs if a row was replaced while a bit of its checksum was flipped.
         if mismatch.is_some_and(|bits| bits.count_ones() <= 1) {
             gaps.clear();
@@ -87,12 +89,14 @@ impl Remains {
                 found.clear();
             }
         }
+
         // A change misses a row whose key is damaged, and adds a second one, which is newer.
         found.sort_by_key(|row| !row.is_corrected);
         let mut rows: BTreeMap<_, _> = found.into_iter().map(|row| (row.key, row.sealed)).collect();
         for gap in &gaps {
             self.report_gap(table, gap);
         }
+
         // The journal may no longer have these, and a backlog is of no use without its subscription
         // or session.
         if !gaps.is_empty() && matches!(table, Table::Queues | Table::Subscriptions | Table::Facts)
@@ -104,6 +108,7 @@ impl Remains {
                 rows.entry(row.key).or_insert(row.sealed);
             }
         }
+
         let mut orphans = 0;
         for (key, sealed) in rows {
             let value = table.unseal(&key, &sealed).unwrap_or_default();
@@ -112,6 +117,7 @@ impl Remains {
                 self.doubt(table, Some(&key), Some(&key));
             }
         }
+
         if orphans > 0 {
             self.lost.push(format!(
                 "{orphans} rows of table `{}` depend on a lost row",
@@ -145,6 +151,7 @@ impl Remains {
                 }
             }
         }
+
         self.lost.push(format!(
             "rows of table `{}`{place} are unreadable; {consequence}",
             table.name()
@@ -181,6 +188,7 @@ impl Remains {
             pages,
             ..
         } = &mut self.snapshot;
+
         // A name that was deleted and created again has a higher number.
         let mut names = HashSet::new();
         queues.reverse();
@@ -224,12 +232,14 @@ fn find_gaps(rows: &[Option<Row>]) -> Vec<Gap> {
         }
         previous = Some(&row.key);
     }
+
     if is_open {
         gaps.push(Gap {
             after: previous.cloned(),
             before: None,
         });
     }
+
     // A damaged branch can lead anywhere, and then the neighbours mean nothing.
     if !gaps.is_empty() && !rows.iter().flatten().is_sorted_by_key(|row| &row.key) {
         return vec![Gap::default()];

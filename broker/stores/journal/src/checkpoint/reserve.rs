@@ -96,6 +96,7 @@ impl CheckpointReserve {
             *budget -= requested;
             return Ok(());
         }
+
         let target = |size| {
             let needed = self.required_bytes(size) + requested;
             needed + if is_send { headroom(needed) } else { 0 }
@@ -107,6 +108,7 @@ impl CheckpointReserve {
             needed = target(self.index_size());
             self.grow(needed, is_send)?;
         }
+
         // Only a send may refresh the budget, because other writes do not account for the headroom.
         *budget = if is_send {
             self.extent.physical_len().saturating_sub(needed)
@@ -225,6 +227,7 @@ impl CheckpointReserve {
         if is_send {
             self.segments.admit_checkpoint(target)?;
         }
+
         let reserve = |bytes| {
             if is_send {
                 self.segments.admit_checkpoint(bytes)?;

@@ -138,12 +138,14 @@ impl<'a> Writer<'a> {
                 },
             )?;
         }
+
         for ((queue, first), page) in &changes.pages {
             let key = [&queue.to_be_bytes()[..], &first.to_be_bytes()[..]].concat();
             self.set(Table::Pages, &key, page.as_ref(), |out, page| {
                 out.extend(values::encode_page(page))
             })?;
         }
+
         for (number, owner, state) in &changes.queues {
             let table = match owner {
                 Owner::Queue(_) => Table::Queues,
@@ -153,6 +155,7 @@ impl<'a> Writer<'a> {
                 values::put_owner(out, owner, state)
             })?;
         }
+
         for number in &changes.removed_queues {
             self.remove(Table::Queues, &number.to_be_bytes())?;
             self.remove(Table::Subscriptions, &number.to_be_bytes())?;
@@ -168,6 +171,7 @@ impl<'a> Writer<'a> {
                 },
             )?;
         }
+
         for (key, fact) in &changes.facts {
             self.set(Table::Facts, key.as_bytes(), fact.as_ref(), put_fact_value)?;
         }
@@ -236,6 +240,7 @@ pub(super) fn read(
             ));
         }
     }
+
     let mut found = None;
     for_each_row(transaction, Table::Position, |_, value| {
         found = Some(values::position(value)?);

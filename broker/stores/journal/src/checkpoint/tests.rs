@@ -303,6 +303,7 @@ fn retrying_a_failed_checkpoint_write_persists_the_journal_position_and_id_count
         .write(index.take_changes(), position(3, 100))
         .unwrap_err();
     checkpoint.retry_write().unwrap();
+
     // Nothing is left to write.
     checkpoint.retry_write().unwrap();
     let (_, snapshot, found) = open(&files.crash(CrashMode::OnlySynced)).unwrap();
@@ -457,6 +458,7 @@ fn checkpoint_uses_reserved_space_when_the_disk_is_full() {
         "{pages}, {:?}",
         index.size()
     );
+
     for stored in 1..=3_000 {
         let change = Change::DeliveryState {
             stored: StoredId(stored),
@@ -468,11 +470,13 @@ fn checkpoint_uses_reserved_space_when_the_disk_is_full() {
             change,
         });
     }
+
     assert_eq!(
         write(&mut index, 200),
         pages,
         "updating delivery state should not grow any row"
     );
+
     (1..=3_000).for_each(|stored| {
         let change = remove(stored, RemoveReason::Acknowledged, None);
         index.apply(Entry {

@@ -112,6 +112,7 @@ pub(crate) fn probe(bytes: &[u8], lsn: Lsn) -> BatchProbe {
     let Some(length) = length_at(header, lsn) else {
         return BatchProbe::Absent;
     };
+
     let epoch = read_u64(header, 8);
     let complete = bytes
         .get(..length as usize)
@@ -122,6 +123,7 @@ pub(crate) fn probe(bytes: &[u8], lsn: Lsn) -> BatchProbe {
     if header[4] != VERSION {
         return BatchProbe::NewerFormat(header[4]);
     }
+
     BatchProbe::Valid(BatchHeader {
         epoch,
         lsn,

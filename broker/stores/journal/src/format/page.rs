@@ -77,6 +77,7 @@ impl IndexPage {
         if !(1..=MAX_SPAN).contains(&span) || rows.iter().any(|row| u64::from(row.slot) >= span) {
             return Err("invalid index page range");
         }
+
         Ok(Self {
             queue,
             first,

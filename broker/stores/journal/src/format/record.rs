@@ -632,6 +632,7 @@ fn put_message(
             bytes: payload,
         });
     }
+
     let headers = message.headers();
     let appended = AppendMeta {
         stored,

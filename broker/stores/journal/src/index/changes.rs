@@ -92,6 +92,7 @@ impl Index {
         for base in segments {
             index.add_segment(base);
         }
+
         for (number, owner, state) in snapshot.queues {
             index.restore_queue(number, owner, state);
         }
@@ -102,6 +103,7 @@ impl Index {
             }
             index.size.references += size_estimate::of_reference(reference);
         }
+
         snapshot
             .pages
             .into_iter()
@@ -113,6 +115,7 @@ impl Index {
         for (name, producer) in snapshot.producers {
             index.producers.restore(&name, producer);
         }
+
         for TransactionSnapshot {
             number,
             id,
@@ -177,11 +180,13 @@ impl Index {
                 .pages
                 .push((key, self.pages.summaries.get(&key).cloned()));
         }
+
         for stored in std::mem::take(&mut self.changed).into_keys() {
             changes
                 .references
                 .push((stored, self.references.get(&stored).copied()));
         }
+
         for (number, queue) in &mut self.queues {
             if std::mem::take(&mut queue.changed) {
                 changes
@@ -189,6 +194,7 @@ impl Index {
                     .push((*number, queue.owner.clone(), queue.state));
             }
         }
+
         for (id, transaction) in &mut self.transactions {
             if std::mem::take(&mut transaction.changed) {
                 let has_moved = transaction.update_locations(&self.uncommitted);
@@ -207,6 +213,7 @@ impl Index {
                 transaction.checkpointed_ops = Some(transaction.operations.len());
             }
         }
+
         // Hash order is random. Sort to keep test runs reproducible.
         changes
             .producers

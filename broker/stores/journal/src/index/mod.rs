@@ -404,6 +404,7 @@ impl Index {
             let highest = deliveries.entry(stored).or_default();
             *highest = delivery.max(*highest);
         }
+
         let mut operations: Vec<_> = self
             .open_transactions()
             .into_iter()
@@ -450,6 +451,7 @@ impl Index {
                 self.pages.recovered(*number, queue.state.last_sequence),
             );
         }
+
         recovered
             .queues
             .sort_unstable_by(|left, right| left.destination.cmp(&right.destination));
@@ -684,6 +686,7 @@ impl Index {
                 operations,
             });
         }
+
         for operation in &transaction.operations {
             if let Operation::Send { stored, .. } = operation {
                 self.uncommitted.remove(stored);

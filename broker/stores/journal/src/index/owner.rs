@@ -197,6 +197,7 @@ impl Index {
                 .and_modify(|queue| queue.state.is_rescued = true);
             return Some(number);
         }
+
         known.filter(|number| {
             let owner = self.queues.get(number).map(|queue| &queue.owner);
             let same_topic =
@@ -258,6 +259,7 @@ impl Index {
         let Some(&number) = number.filter(|_| !range.sequences.is_empty()) else {
             return Ok(Vec::new());
         };
+
         let mut pages = self.pages.overlapping(number, range.sequences.clone());
         if let Some(priority) = range.priority {
             pages.retain(|key| self.pages.summaries[key].counts[usize::from(priority.level())] > 0);
@@ -269,6 +271,7 @@ impl Index {
         for key in pages {
             found.extend(self.paged(&[key])?.into_iter().filter_map(select));
         }
+
         found.extend(
             self.resident(number, range.sequences.clone())
                 .filter_map(select),

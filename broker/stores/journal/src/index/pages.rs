@@ -197,6 +197,7 @@ impl Pages {
         else {
             return;
         };
+
         let mut rows: Vec<_> = page
             .rows
             .iter()
@@ -208,6 +209,7 @@ impl Pages {
             rows.truncate(share);
             rows.sort_unstable_by_key(|row| row.stored);
         }
+
         self.excerpts.insert(
             page.key(),
             IndexPage {
@@ -451,6 +453,7 @@ impl Index {
         let Some(page) = self.pages.summaries.get_mut(&key) else {
             return Ok(());
         };
+
         page.toggle(&row);
         page.counts[usize::from(row.priority.level())] -= 1;
         let segment = page.segments.partition_point(|(base, _)| *base <= row.lsn) - 1;
@@ -463,6 +466,7 @@ impl Index {
         } else {
             self.adjust_live_count(row.lsn, 1);
         }
+
         self.pages.messages -= 1;
         self.pages.changed.insert(key);
         self.insert_reference(stored, row.reference(key));
@@ -516,6 +520,7 @@ impl Index {
         {
             return;
         }
+
         let mut page = Page {
             lsn,
             length,
@@ -544,6 +549,7 @@ impl Index {
                 *segments.entry(base).or_default() += u64::from(row.length);
             }
         }
+
         if page.count() > 0 {
             self.insert_page(
                 record.key(),
@@ -611,6 +617,7 @@ impl Index {
         if excess == 0 || self.pages.new_residents <= self.references.len() / 16 {
             return planned;
         }
+
         let mut queues: Vec<_> = self.queues.iter().collect();
         queues.sort_by_key(|(_, queue)| Reverse(queue.messages.len()));
         for (&number, queue) in queues {

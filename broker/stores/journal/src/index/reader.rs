@@ -189,6 +189,7 @@ pub(crate) fn read_record(
     if segment.length < offset.saturating_add(length.into()) {
         return Err(read_error("record extends past the end of the file".into()));
     }
+
     let file = segments
         .file(segment.base)
         .map_err(|error| read_error(error.into()))?;

@@ -54,6 +54,7 @@ impl Index {
                 live.entry(base).or_default().resident += u64::from(reference.length);
             }
         }
+
         let mut by_owner = LookupMap::<_, u64>::new();
         for ((number, _), page) in self.pages() {
             if let Some(base) = self.segment_of(page.lsn) {
@@ -63,6 +64,7 @@ impl Index {
                 *by_owner.entry((base, number)).or_default() += bytes;
             }
         }
+
         for ((base, _), owned) in by_owner {
             let bytes = live.entry(base).or_default();
             bytes.min_paged = bytes.min_paged.max(owned);

@@ -74,6 +74,7 @@ impl CorruptPage {
         let Some(queue) = index.queues.get_mut(&number) else {
             return 0;
         };
+
         let count = self.candidates.len() as u64;
         // Surplus candidates also use the page's vacant slots, and then the end of the queue.
         let mut sequences = (0..page.span)
@@ -88,6 +89,7 @@ impl CorruptPage {
             queue.changed = true;
             sequences.push(queue.state.last_sequence);
         }
+
         for ((stored, reference), sequence) in self.candidates.into_iter().zip(sequences) {
             index.retain_record(&reference);
             index.insert_reference(

@@ -143,6 +143,7 @@ impl SharedIndex {
             }
             state.index.apply_resident(entry);
         }
+
         state.end = end;
         let mut inbox = self.inbox.lock();
         inbox.added -= added;
@@ -228,6 +229,7 @@ impl SharedIndex {
                 .collect()
         };
         let mut span = Span::default();
+
         // The recipients of one record must share its body, or one request could need many times
         // the memory limit.
         let mut shared = LookupMap::<Lsn, Decoded>::new();

@@ -62,6 +62,7 @@ pub(super) fn reference_json(
         }
         None => {}
     }
+
     line.insert("lsn".to_owned(), json!(reference.lsn.0));
     line.insert(
         "failed_deliveries".to_owned(),
@@ -82,6 +83,7 @@ pub(super) fn reference_json(
         };
         line.insert("hold".to_owned(), json!(hold));
     }
+
     if let Some(not_before) = state.not_before {
         line.insert("not_before".to_owned(), json!(not_before.0));
     }

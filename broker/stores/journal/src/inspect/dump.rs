@@ -70,6 +70,7 @@ pub fn dump(
             write(*stored, reference, Some(&owner), None)?;
         }
     }
+
     for transaction in &snapshot.transactions {
         let name = describe::transaction_name(&transaction.id);
         for operation in &transaction.operations {
@@ -86,6 +87,7 @@ pub fn dump(
             }
         }
     }
+
     for fact in &snapshot.facts {
         writeln!(out, "{}", describe::fact_json(fact)).map_err(InspectError::Output)?;
     }

@@ -125,6 +125,7 @@ impl SegmentReport<'_> {
         if subscriptions > 0 {
             writeln!(out, "         {subscriptions} durable subscriptions")?;
         }
+
         if !self.snapshot.facts.is_empty() {
             writeln!(out, "         {} facts", self.snapshot.facts.len())?;
         }
@@ -148,6 +149,7 @@ impl SegmentReport<'_> {
                 torn_tail_finding(tail_write)
             )?;
         }
+
         for (number, segment) in live.iter().enumerate() {
             let name = segment
                 .path
@@ -192,12 +194,14 @@ impl SegmentReport<'_> {
                 writeln!(out, "        the first is message {} at {lsn}", stored.0)?;
             }
         }
+
         if segment.end() > self.position.tail {
             writeln!(out, "  kept: extends past the checkpoint")?;
         }
         if is_last {
             writeln!(out, "  kept: active segment")?;
         }
+
         if usage.is_none() && segment.end() <= self.position.tail && !is_last {
             writeln!(out, "  obsolete: will be reclaimed at the next checkpoint")?;
         }

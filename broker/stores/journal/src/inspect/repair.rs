@@ -70,12 +70,14 @@ pub fn repair(
         let journal = Salvage::run(&view, Remains::default(), &mut RepairReport::default())?;
         add_doubtful(&mut snapshot, journal, &doubtful, &view, &mut report);
     }
+
     // So far, a loss may be a subscription's latest settings. What follows loses only messages.
     if !report.lost.is_empty() {
         for (_, owner, state) in &mut snapshot.queues {
             state.is_rescued = matches!(owner, Owner::Subscription { .. });
         }
     }
+
     drop_unowned_retained(&mut snapshot, &view, &mut report);
     target.write(&view, snapshot, &mut report)?;
     if let Err(error) = verify_copy(files, dest) {
@@ -241,6 +243,7 @@ impl Salvage {
                 });
             }
         }
+
         let journal_error = |error| InspectError::scan(error, view.directory.root());
         self.epoch = walked.map_err(journal_error)?.max(self.epoch);
         if self.has_checkpoint
@@ -285,6 +288,7 @@ impl Salvage {
                 description,
             });
         }
+
         let file = view.directory.journal();
         let note = |name: &SubscriptionName| {
             let description = format!(
@@ -346,6 +350,7 @@ fn expand_pages(
             }
         }
     }
+
     if !corrupt.is_empty() {
         let from = WalkStart {
             lsn: view.first_lsn(),
@@ -366,6 +371,7 @@ fn expand_pages(
         });
         walked.map_err(|error| InspectError::scan(error, view.directory.root()))?;
     }
+
     for page in corrupt {
         let (file, offset) = view.location(page.summary.lsn);
         let (queue, expected) = (names.queue_name(page.key.0), page.summary.count());
@@ -407,6 +413,7 @@ fn add_doubtful(
     {
         found.remove(&stored);
     }
+
     let mut added = BTreeMap::<u32, Vec<_>>::new();
     for (stored, reference) in found {
         if doubtful.iter().any(|ids| ids.contains(&stored)) {
@@ -416,6 +423,7 @@ fn add_doubtful(
                 .push((stored, reference));
         }
     }
+
     for (number, messages) in added {
         let Some(owner) = journal.owner(number) else {
             continue;
@@ -495,6 +503,7 @@ fn drop_unowned_retained(snapshot: &mut Snapshot, view: &DirectoryView, report: 
     else {
         return;
     };
+
     let owned: HashSet<_> = snapshot
         .facts
         .iter()
@@ -595,6 +604,7 @@ impl Target {
                 directory: dest.to_owned(),
             });
         }
+
         let directory = Directory::new(dest);
         let state = directory.checkpoint();
         for path in [dest, &directory.journal(), state.parent().unwrap_or(&state)] {
@@ -609,6 +619,7 @@ impl Target {
                 Err(error) => return Err(OpenError::io(path)(error).into()),
             }
         }
+
         let lock = directory.lock(&**files)?;
         mark_unfinished(&**files, &directory, source).map_err(OpenError::io(dest))?;
         let journal = directory.journal();
@@ -648,6 +659,7 @@ impl Target {
         for (stored, reference) in &references {
             copier.copy_message(*stored, reference, None, &snapshot, report)?;
         }
+
         for transaction in &snapshot.transactions {
             for operation in &transaction.operations {
                 if let Operation::Send {
@@ -664,6 +676,7 @@ impl Target {
                 }
             }
         }
+
         copier.write()?;
         let end = copier.writer.sync().map_err(write_error)?;
         let locations = copier.locations;
@@ -698,6 +711,7 @@ impl Target {
                     Operation::Remove { .. } => true,
                 });
         }
+
         report.messages = (snapshot.references.len() + uncommitted_sends(&snapshot).count()) as u64;
         let path = self.directory.checkpoint();
         let failed = |error| OpenError::checkpoint(error, &path, self.directory.root());
@@ -786,6 +800,7 @@ impl Copier<'_> {
                 description,
             });
         }
+
         if self.bytes >= Target::CHUNK_BYTES {
             self.write()
         } else {
@@ -823,6 +838,7 @@ impl Copier<'_> {
         if encoded.records() > 1 {
             return Err("its recipients do not fit in one record of the new journal".to_owned());
         }
+
         self.bytes += encoded.len();
         self.buffered.push(encoded);
         self.source_lsns.push(reference.lsn);

@@ -251,6 +251,7 @@ pub(super) fn corruption_finding(range: &CorruptRange) -> Finding {
             record.length, record.offset
         );
     }
+
     Finding {
         file: file.clone(),
         offset: Some(*offset),

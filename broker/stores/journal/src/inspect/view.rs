@@ -62,6 +62,7 @@ impl DirectoryView {
                 io::Error::other("a restore was interrupted; start the broker to finish it");
             return Err(OpenError::io(root)(error).into());
         }
+
         directory.check_entries(&**files)?;
         let segments = Segments::open_read_only(Arc::clone(files), &journal, length)
             .map_err(OpenError::io(&journal))?;

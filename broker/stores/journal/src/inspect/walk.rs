@@ -111,6 +111,7 @@ pub(super) fn walk(
             walk.epoch = batch.epoch;
         }
     }
+
     if reached < walk.durable {
         visit(Piece::Intact(submission));
         walk.salvage_gap(reached, walk.durable, &mut visit)?;
@@ -243,6 +244,7 @@ impl<'a> Walk<'a> {
                 visit(Piece::Corrupt(range));
             }
         }
+
         if expected < to {
             visit(Piece::Missing {
                 file: missing_path(segments, expected, from),
@@ -276,6 +278,7 @@ impl<'a> Walk<'a> {
             entries: Vec::new(),
             lost: Vec::new(),
         };
+
         // Beyond the damaged batch, stale records of a reused segment could be corrected by chance.
         let correctable = if let BatchProbe::Torn { length, .. } = probe {
             length as usize

@@ -233,6 +233,7 @@ pub(super) fn reject_old_format(
         let file = files.open(&directory.journal().join(&segment.name), OpenMode::ReadOnly);
         let _ = file.and_then(|file| file.read_exact_at(&mut header, 0));
     }
+
     let is_old = if batch::has_magic(&header) {
         batch::is_old_format(&header)
     } else {
@@ -279,6 +280,7 @@ fn open_checkpoint(
     if !is_unusable || directory.any_data_file(&**files)?.is_some() {
         return Err(open_error(error));
     }
+
     // With no data files, the directory is new, or a crash interrupted its creation.
     directory.remove_spares(&**files)?;
     let created = Checkpoint::create(files, &path, crashed).map_err(open_error)?;
@@ -305,6 +307,7 @@ fn verify(index: &Index, segments: &Segments, directory: &Directory) -> Result<(
             });
         }
     }
+
     for (stored, reference) in index.live() {
         let before = live.partition_point(|segment| segment.base <= reference.lsn);
         let end = reference.lsn.0 + u64::from(reference.length);

@@ -135,6 +135,7 @@ impl ReadBuffer {
                 error,
             });
         };
+
         let (mut offset, end) = (self.start, self.start + self.bytes.len() as u64);
         while offset < end {
             let block = offset - offset % Self::BLOCK_BYTES;

@@ -75,6 +75,7 @@ pub(crate) fn scan(
             submission.drain(..).for_each(&mut visit);
         }
     }
+
     let trailing = TrailingData::inspect(segments, scanned.end, chain.position, scanned.epoch)?;
     scanned.durable = scanned.durable.max(trailing.durable);
     if scanned.durable > scanned.end {
@@ -85,6 +86,7 @@ pub(crate) fn scan(
             &trailing,
         ));
     }
+
     scanned.epoch = scanned.epoch.max(trailing.epoch);
     scanned.torn_tail = trailing.first.map(|(file, offset)| {
         let reason = match trailing.at_position {
@@ -316,6 +318,7 @@ fn corruption_error(
     {
         return corrupt(segment, lsn, probe);
     }
+
     // The unreadable batch ends at the next valid batch's `previous` LSN.
     let lost = trailing.first_valid.map_or(position, |next| {
         Lsn(next.previous.0.saturating_sub(1)).max(position)
@@ -324,6 +327,7 @@ fn corruption_error(
         let lsn = segment.base.max(position);
         return corrupt(segment, lsn, trailing.at_position);
     }
+
     let file = match segments.locate(position) {
         Ok(current) => segments.path(segments.nominal_end(&current).0),
         Err(expected) => expected,

@@ -120,6 +120,7 @@ impl Segments {
         else {
             return Ok(());
         };
+
         let state = self.state.lock();
         let reserved = overhead
             + checkpoint_bytes
@@ -129,6 +130,7 @@ impl Segments {
         if bytes + reserved + added <= limit {
             return Ok(());
         }
+
         let reason = format!(
             "{bytes} bytes in use and {reserved} reserved; the store limit is {limit} (`store_limit`)"
         );

@@ -130,6 +130,7 @@ impl Segments {
                 segments.files.remove(&directory.join(entry.name))?;
             }
         }
+
         let mut state = segments.state.lock();
         let spares = std::mem::take(&mut state.spares);
         for spare in spares {
@@ -180,6 +181,7 @@ impl Segments {
                 _ => {}
             }
         }
+
         Ok(Self {
             dir_lock: OnceLock::new(),
             files,
@@ -309,6 +311,7 @@ impl Segments {
         let Some(length) = self.forget(base) else {
             return Ok(());
         };
+
         let archived = archive::archive(
             &*self.files,
             &self.path(base.0),

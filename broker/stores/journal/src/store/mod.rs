@@ -478,6 +478,7 @@ impl Core {
                 break;
             }
         }
+
         if !batch.waiters.is_empty()
             && let Some(mut rejected) = self
                 .write_queue
@@ -509,12 +510,14 @@ impl Core {
         if let Err(error) = self.segments.trim_spares(0) {
             tracing::debug!(%error, "cannot delete spare segment");
         }
+
         self.preallocate_spares(Segments::RESERVED_SPARES);
         if !self.status.has_failed()
             && let Err(error) = self.reserve.prepare()
         {
             tracing::debug!(%error, "cannot reserve space for the checkpoint");
         }
+
         self.preallocate_spares(Segments::RESERVED_SPARES + extra);
         self.report_reserve();
         if self.segments.has_space() && self.reserve.has_space() {
@@ -555,6 +558,7 @@ impl Core {
         {
             return false;
         }
+
         let dead = self.shared_index.lock_current().index.dead_segments();
         let mut obsolete = self.segments.live();
         // Skip the active segment.

@@ -79,6 +79,7 @@ impl JournalStore {
         if dir_lock.is_released() {
             return Err(StoreError::Closed);
         }
+
         let export = self.export()?;
         let snapshot =
             Scratch::verify(export.checkpoint.clone(), export.position).map_err(|error| {
@@ -121,6 +122,7 @@ impl JournalStore {
                 length: segment.length,
             });
         }
+
         for (stored, length) in segments.large_files() {
             files.push(ExportedFile {
                 path: segments.large_path(stored),
@@ -128,6 +130,7 @@ impl JournalStore {
                 length,
             });
         }
+
         Ok(Export {
             checkpoint,
             files,

@@ -166,6 +166,7 @@ fn run_housekeeper(core: &Core) {
         }
         core.housekeep();
     };
+
     // Users who have filled their share of the reserve write nothing that would request a
     // checkpoint.
     let interval = || {

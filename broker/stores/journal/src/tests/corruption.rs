@@ -51,6 +51,7 @@ fn write_fixture() -> Fixture {
             journal.writer.sync().unwrap();
         }
     }
+
     let confirmed = journal.writer.durable().0;
     assert!(known_durable < confirmed || confirmed < journal.writer.end().0);
     Fixture {
@@ -163,6 +164,7 @@ fn check_bit_flips(bits_per_byte: u32) {
             flip();
         }
     }
+
     assert!(
         rejections > 125 * bits_per_byte,
         "only {rejections} flips were reported"
@@ -203,6 +205,7 @@ fn check_truncations(step: u32) {
             assert_writing_resumes(&fixture, lsn);
         }
     }
+
     assert!(
         rejections > 100 / step,
         "only {rejections} truncations were reported"
@@ -272,6 +275,7 @@ fn replay_fails_if_a_segment_is_missing() {
             "{error}"
         );
     }
+
     let fixture = write_fixture();
     let last = fixture.journal.segments.live()[count - 1].clone();
     fixture.journal.files.remove_now(&last.path);
@@ -318,6 +322,7 @@ fn corrupt_length_fields_are_rejected_without_a_huge_allocation() {
     let entry = &result.entries[0];
     let file = journal.files.open(&segment(0), OpenMode::Existing).unwrap();
     let is_corrupt = |error| matches!(error, StoreError::Corrupt { .. });
+
     // Trusting any of these lengths would allocate 4 GiB.
     let reference = reference(entry);
     let long = Reference {
@@ -326,6 +331,7 @@ fn corrupt_length_fields_are_rejected_without_a_huge_allocation() {
     };
     let read = read_message(&journal.segments, StoredId(1), &long);
     assert!(is_corrupt(read.unwrap_err()));
+
     file.write_all_at(&u32::MAX.to_le_bytes(), entry.lsn.0 + 4)
         .unwrap();
     let read = read_message(&journal.segments, StoredId(1), &reference);

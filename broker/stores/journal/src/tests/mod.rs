@@ -168,6 +168,7 @@ fn reference(entry: &Entry) -> Reference {
     else {
         panic!("not a message record: {entry:?}")
     };
+
     let (lsn, length, state) = (entry.lsn, entry.length, DeliveryState::default());
     Reference {
         lsn,

@@ -376,6 +376,7 @@ fn delivery_count_header_is_not_written_to_the_journal() {
     else {
         unreachable!()
     };
+
     let message = Arc::new(received.clone());
     let operation = StoreOperation::Append {
         stored,

@@ -20,6 +20,7 @@ fn transaction_spanning_segments_is_replayed() {
             .write(&[vec![append_in(&transaction, stored, 500)]])
             .unwrap();
     }
+
     journal
         .write(&[vec![StoreOperation::Commit(transaction.clone())]])
         .unwrap();
@@ -29,6 +30,7 @@ fn transaction_spanning_segments_is_replayed() {
         "{:?}",
         journal.segments.live()
     );
+
     let (entries, scanned) = journal.read(Tail::default()).unwrap();
     assert_eq!(appended_ids(&entries), (1..=30).collect::<Vec<_>>());
     assert_eq!(
@@ -53,6 +55,7 @@ fn write_that_fits_in_one_segment_is_not_split_across_segments() {
         1,
         "the three submissions should share one batch"
     );
+
     let submission = (4..8).map(|stored| append(stored, 700)).collect::<Vec<_>>();
     let written = journal.write(&[submission]).unwrap();
     assert!(
@@ -116,6 +119,7 @@ fn write_that_spans_several_segments_is_atomic_across_a_crash() {
             assert_eq!(replayed, [found, vec![200]].concat(), "crash at {crash}");
         }
     }
+
     seen.sort_unstable();
     seen.dedup();
     assert!(
@@ -137,16 +141,19 @@ fn large_body_is_stored_in_its_own_file_and_verified_when_read() {
     else {
         panic!("{entry:?}")
     };
+
     assert!(entry.length < 200);
     assert_eq!(
         journal.segments.large_files(),
         [(StoredId(1), large.length)]
     );
+
     let read = || read_message(&journal.segments, StoredId(1), &reference(entry));
     assert_eq!(
         read().unwrap().as_text().unwrap().map(str::len),
         Some(100_000)
     );
+
     let file = journal.segments.large_path(StoredId(1));
     journal.files.flip(&file, 70_000, 3);
     assert_eq!(
@@ -156,6 +163,7 @@ fn large_body_is_stored_in_its_own_file_and_verified_when_read() {
             reason: "large message file checksum mismatch".to_owned(),
         }
     );
+
     journal.files.truncate(&file, 9);
     assert!(matches!(read(), Err(StoreError::Corrupt { .. })));
     journal.segments.remove_large(StoredId(1)).unwrap();
@@ -305,12 +313,14 @@ fn journal_can_be_reopened_and_written_with_a_different_segment_size() {
     journal.writer.sync().unwrap();
     let (mut longer, entries, _) = Journal::resume(journal.files, 16_384, Tail::default());
     assert_eq!(appended_ids(&entries), (1..=12).collect::<Vec<_>>());
+
     for stored in 13..=40 {
         longer.write(&[vec![append(stored, 900)]]).unwrap();
     }
     longer.writer.sync().unwrap();
     let (mut shorter, entries, _) = Journal::resume(longer.files, 4_096, Tail::default());
     assert_eq!(appended_ids(&entries), (1..=40).collect::<Vec<_>>());
+
     for stored in 41..=60 {
         shorter.write(&[vec![append(stored, 900)]]).unwrap();
     }
@@ -333,6 +343,7 @@ fn only_inactive_segments_can_be_recycled_or_archived() {
         journal.segments.recycle(last, None).unwrap_err().kind(),
         io::ErrorKind::InvalidInput
     );
+
     let spares = journal.segments.spares();
     journal.segments.recycle(live[0].base, None).unwrap();
     assert_eq!(journal.segments.spares(), spares + 1);

@@ -112,6 +112,7 @@ impl Committer {
         if let Some(error) = self.context.status.failed() {
             return CommitResult::failed(batch, &error);
         }
+
         if !batch.has_rejected
             && self.has_no_failed_transactions()
             && self.context.status.send_rejection().is_none()
@@ -134,6 +135,7 @@ impl Committer {
                 WriteOutcome::Failed(error) => return CommitResult::failed(batch, &error),
             }
         }
+
         let outcomes = self.write_partial(batch, is_last_try);
         self.write_pending_rollbacks();
         let mut done = Vec::with_capacity(outcomes.len());
@@ -206,6 +208,7 @@ impl Committer {
                 candidates.extend(parts.next().map(|part| (Some(owner), part)));
             }
         }
+
         loop {
             let (mut owners, mut accepted) = self.admit(candidates, &mut outcomes);
             if self.context.status.full().is_some() {
@@ -353,11 +356,13 @@ impl Committer {
         {
             return false;
         }
+
         let (state, mut has_discarded) = (self.context.index.lock_current(), false);
         // The update of a recurring job must stay atomic with the message that the job delivers.
         for part in parts.iter_mut().filter(|part| !part.has_message()) {
             has_discarded |= part.discard_page_ins(|stored| state.index.find(stored).is_some());
         }
+
         drop(state);
         if has_discarded
             && self
@@ -538,6 +543,7 @@ impl Committer {
             self.context.status.fail(&error);
             return WriteOutcome::Failed(error);
         }
+
         let spares = if class == WriteClass::Removal {
             self.context.segments.spares()
         } else {

@@ -282,6 +282,7 @@ impl WriteQueue {
             // The producer that this thread has just woken may be waiting for the same core.
             MutexGuard::unlocked(&mut state, std::thread::yield_now);
         }
+
         loop {
             let sync_at = state.unsynced_since.map(|since| since + LINGER);
             let write_at = state.staged_since.map(|since| since + LINGER);

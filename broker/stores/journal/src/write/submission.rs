@@ -83,6 +83,7 @@ impl Submission {
                 .iter()
                 .try_for_each(|half| self.encode(half, large_threshold, last_transaction));
         }
+
         let length = u32::try_from(length).map_err(|_| too_large("record exceeds 4 GiB"))?;
         self.size_estimate += max_change_size(&change);
         let transaction = change.opened_transaction();
@@ -93,6 +94,7 @@ impl Submission {
                 .unwrap_or_default();
             *last_transaction = transaction;
         }
+
         self.records.push(RecordSpan {
             start,
             length,

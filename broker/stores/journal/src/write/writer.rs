@@ -116,6 +116,7 @@ impl Writer {
                 segments.retire(segment.base)?;
             }
         }
+
         let mut active = None;
         if let Some(segment) = segments.containing(end)
             && end <= segments.nominal_end(&segment)
@@ -132,6 +133,7 @@ impl Writer {
             }
             active = Some((segment, file));
         }
+
         let mut writer = Self {
             segments,
             epoch,
@@ -161,6 +163,7 @@ impl Writer {
             allowed
                 .map_err(|error| self.classify_error(self.segments.directory().into(), error))?;
         }
+
         // The journal's first segment can be used before the reserved segments are allocated.
         let reserved = if class == WriteClass::Removal || self.active.is_none() {
             0
@@ -170,6 +173,7 @@ impl Writer {
         let mut spares = Vec::new();
         let must_check_reserve =
             self.end >= self.messages_until && parts.iter().any(Submission::has_message);
+
         // Large message files must not use the disk space that the reserved segments need.
         if segments > 0
             || (class != WriteClass::Removal && (must_check_reserve || (large > 0 && reserved > 0)))
@@ -182,6 +186,7 @@ impl Writer {
             self.segments.return_spares(spares);
             return Err(error);
         }
+
         let mut entries = Vec::with_capacity(parts.iter().map(Submission::records).sum());
         for batch in &plan {
             let spare = if batch.in_new_segment {
@@ -197,6 +202,7 @@ impl Writer {
                 return Err(error);
             }
         }
+
         if segments > 0 || must_check_reserve {
             self.messages_until = self.messages_until();
         }
@@ -226,6 +232,7 @@ impl Writer {
         let Ok(mut spares) = self.segments.take_spares(1, Segments::RESERVED_SPARES) else {
             return Ok(None);
         };
+
         let mut entries = Vec::new();
         let empty = PlannedBatch {
             in_new_segment: true,
@@ -236,6 +243,7 @@ impl Writer {
             Err(WriteError::Full { .. }) => return Ok(None),
             written => written?,
         }
+
         self.messages_until = self.messages_until();
         // Record that the rejected write no longer needs a new segment.
         let _ = self.segments.admit(0, large);
@@ -383,12 +391,14 @@ impl Writer {
             })?);
             lsn = Lsn(base);
         }
+
         let first = entries.len();
         self.buffer.clear();
         self.buffer.resize(batch::HEADER_BYTES, 0);
         for (part, records) in &planned.parts {
             parts[*part].write_records(records.clone(), lsn, &mut self.buffer, entries);
         }
+
         let batch = BatchHeader {
             epoch: self.epoch,
             lsn,
@@ -403,6 +413,7 @@ impl Writer {
         let Some((segment, file)) = &self.active else {
             return Ok(());
         };
+
         let offset = lsn.0 - segment.base.0;
         file.write_all_at(&self.buffer, offset)
             .map_err(|error| WriteError::Io {

@@ -154,6 +154,7 @@ impl Connection {
                 "the peer does not use the replication protocol, or only one side uses TLS",
             ));
         }
+
         let (mut data, began) = (Vec::with_capacity(length), Instant::now());
         if (&mut self.stream)
             .take(length as u64)
@@ -163,6 +164,7 @@ impl Connection {
         {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         if !is_last {
             self.stream
                 .write_u8(u8::try_from(began.elapsed().as_millis()).unwrap_or(u8::MAX))

@@ -176,6 +176,7 @@ impl Peer {
                 return Ok(response);
             }
         }
+
         self.heartbeat = None;
         let mut peer = self.peers.new_client(self.id, &self.member).await;
         peer.idle = self.idle.take();
@@ -288,6 +289,7 @@ impl Peer {
         {
             return Err(io::Error::other("another member has become the leader"));
         }
+
         let bytes = outgoing.bytes();
         tracing::info!(
             "sending a snapshot of {bytes} bytes to member `{}`",
@@ -314,6 +316,7 @@ impl Peer {
             self.copied_bytes += chunk_bytes;
             self.peers.progress.advance(self.id, self.copied_bytes);
         }
+
         drop((outgoing, exporting));
         self.peers.progress.begin_installation(self.id);
         match self

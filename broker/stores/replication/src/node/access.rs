@@ -56,6 +56,7 @@ impl Credentials {
         {
             return Ok(());
         }
+
         // This node may have missed the entry that added the caller, and the caller may need its
         // vote to deliver that entry. The word of a known member is enough.
         known.retain(|it| it.name != context.options.name);
@@ -65,6 +66,7 @@ impl Credentials {
         for member in &known {
             reports.push(context.dialer.report(member, REPORT_TIMEOUT));
         }
+
         while let Some(report) = reports.next().await {
             if let Ok(report) = report
                 && report.cluster.as_ref() == Some(&running.cluster())

@@ -40,6 +40,7 @@ pub(super) async fn find_cluster(
         check_entries(context, storage, &reports).await?;
         return Ok((cluster, false));
     }
+
     tracing::info!(
         "member `{}` has no cluster yet; looking for the other members",
         state.name
@@ -277,6 +278,7 @@ fn check_cluster(
             _ => {}
         }
     }
+
     match foreign {
         Some(member) if !has_ally => Err(Error::ForeignData {
             directory,
@@ -386,6 +388,7 @@ mod tests {
             check_cluster(Path::new("/data"), &old, Some(11), &reports),
             Ok(())
         );
+
         for empty_id in [None, Some(12)] {
             let result = check_cluster(Path::new("/data"), &old, empty_id, &reports);
             assert!(

@@ -38,6 +38,7 @@ pub(super) async fn append(
     if !is_heartbeat {
         running.acknowledged.lock().writing_bytes = request.entries.iter().map(entry_bytes).sum();
     }
+
     let mut appending = pin!(running.raft.append_entries(request));
     // Most of the leader's time for a heartbeat must remain for the network.
     let response = match timeout(running.election_timeout / 16, &mut appending).await {

@@ -131,6 +131,7 @@ async fn recover(
     if running.health.lock().is_stalled {
         return Ok(None);
     }
+
     // Once this entry is applied, so is every entry of an earlier broker that will ever be.
     if !propose(
         running,
@@ -144,6 +145,7 @@ async fn recover(
     {
         return Ok(None);
     }
+
     let (machine, mut encoded) = (&running.storage.machine, Vec::new());
     let (operations, registers) = machine.recovery().await?;
     encode_operations(&mut encoded, &operations, context.journal.max_file_length)
@@ -163,6 +165,7 @@ async fn recover(
     {
         return Ok(None);
     }
+
     let recovered = machine.recovered().await?;
     Ok(Some(Session::new(
         machine.clone(),

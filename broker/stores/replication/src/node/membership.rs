@@ -45,6 +45,7 @@ pub(super) async fn apply(context: &Context, running: &Running, change: Change) 
     if !view.has_majority() {
         return Err("this member is not the leader".to_owned());
     }
+
     let membership = &view.metrics.membership_config;
     match change {
         Change::Join { id, .. } if membership.get_node(&id).is_some() => Ok(()),
@@ -118,6 +119,7 @@ async fn permit_repair(
             return Err(format!("member `{}` must catch up first", other.name));
         }
     }
+
     // This check keeps repeated requests from filling the log while a member is behind.
     let expected_entries = running.health.lock().expected_entries.max(1);
     if !is_stored_without(view, &voters, expected_entries) {
@@ -125,12 +127,14 @@ async fn permit_repair(
             "without member `{name}`, the members that have caught up are not a majority"
         ));
     }
+
     verify_own_copy(running)?;
     let Ok(probed) = timeout(PROBE_TIMEOUT, Box::pin(probe_without(running, &voters))).await else {
         return Err(format!(
             "without member `{name}`, the members that store new entries are not a majority"
         ));
     };
+
     probed?;
     *last = voters.first().map(|&voter| RepairPermit {
         voter,
@@ -200,11 +204,13 @@ fn find(view: &View, name: &str) -> Reply<(Member, BTreeSet<NodeId>, BTreeSet<No
             "`{name}` is not a member; `corriere cluster add` adds one"
         ));
     };
+
     if nodes.iter().any(|(id, _)| **id == view.metrics.id) {
         return Err(format!(
             "member `{name}` is the leader; run `corriere cluster transfer` first"
         ));
     }
+
     let (voters, learners) = nodes
         .iter()
         .map(|(id, _)| **id)
@@ -261,6 +267,7 @@ pub(super) async fn transfer(
     if target == this {
         return Ok(());
     }
+
     running
         .raft
         .trigger()
@@ -306,6 +313,7 @@ fn next_change(view: &View, committed: u64) -> Option<Members> {
     {
         return None;
     }
+
     // A change was interrupted between its two entries.
     if let [_, voters] = &membership.get_joint_config()[..] {
         return Some(Members::ReplaceAllVoters(voters.clone()));

@@ -130,6 +130,7 @@ impl Node {
                 OpenError::LimitTooSmall { limit, minimum }.to_string(),
             ));
         }
+
         let service = service::Service::bind(&options)?;
         let context = Arc::new(Mutex::new(Context::new(
             options,

@@ -45,6 +45,7 @@ pub(super) fn add_findings(context: &Context, status: &mut ClusterStatus) {
         status.integrity.hash = storage.machine.summary().history.hash();
         status.integrity.damage = storage.damage();
     }
+
     for member in &mut status.members {
         let known = if member.name == status.node {
             Some(&status.integrity)
@@ -117,6 +118,7 @@ pub(super) async fn set_files_aside(
         }
         sleep(POLL_INTERVAL).await;
     }
+
     let target = blocking(move || damaged::set_aside(&*files, &directory, &reason)).await?;
     context.findings.lock().own.damage = None;
     tracing::error!(
@@ -201,6 +203,7 @@ async fn hand_over(context: &Context, running: &Running) -> Reply<()> {
             address: it.address,
         })
         .collect();
+
     // Under load, no follower ever has the newest entry.
     sleep(POLL_INTERVAL).await;
     for (member, report) in discovery::poll(context, &followers).await {

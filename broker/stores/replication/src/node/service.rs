@@ -147,6 +147,7 @@ async fn greet(
         connection.write(&Reply::<()>::Err(reason.clone())).await?;
         return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
     }
+
     let hello: Hello = connection.read(HELLO_BYTES).await?;
     let verdict = check_target(context, &hello, &credentials).await;
     connection.write(&verdict).await?;
@@ -177,6 +178,7 @@ async fn check_target(context: &Context, hello: &Hello, credentials: &Credential
     if cluster.id != running.cluster().id {
         return Err("the member belongs to another cluster".to_owned());
     }
+
     if id != running.raft.node_id() {
         return Err(
             "the member has a new data directory, and replaces its old self when it has caught up"

@@ -229,6 +229,7 @@ fn move_files(files: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> 
             files.rename(&from.join(&file.name), &to.join(&file.name))?;
         }
     }
+
     for directory in files.list_non_files(from)? {
         move_files(
             files,

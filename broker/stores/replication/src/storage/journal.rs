@@ -140,6 +140,7 @@ pub(super) async fn read_all(
             read(journal, &messages, &mut visit).await?;
         }
     }
+
     for transaction in &contents.prepared {
         let sends: Vec<_> = transaction
             .sends

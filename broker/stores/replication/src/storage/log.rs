@@ -118,6 +118,7 @@ impl Log {
                 format!("cannot decode the replication log: {error}"),
             ));
         }
+
         slots.sort_by_key(|slot| slot.stored);
         slots.dedup_by_key(|slot| slot.stored);
         contents.bytes = slots.iter().map(|slot| slot.bytes).sum();
@@ -490,6 +491,7 @@ impl RaftLogStorage<Types> for Log {
             contents.slots.push_back(slot);
             contents.cache.push_back(entry);
         }
+
         contents.trim_cache(StoredId(self.0.durable.load(Ordering::Acquire)));
         let (durable, last_id) = (Arc::clone(&self.0.durable), contents.last_id);
         let completion = Completion::new(move |outcome| {

@@ -108,6 +108,7 @@ impl Machine {
         if unreadable.is_some() {
             journal.scrub_now();
         }
+
         let (summary, state) = (
             Mutex::new(state.summary()),
             Arc::new(tokio::sync::Mutex::new(state)),

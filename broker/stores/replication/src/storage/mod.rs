@@ -236,12 +236,14 @@ impl Storage {
                 .await
                 .map_err(Error::io);
         }
+
         if owner.is_empty() {
             let claimed = self
                 .log
                 .update(|state| (state.name, state.id) = (name.to_owned(), random_id()));
             return claimed.await.map_err(Error::io);
         }
+
         if owner != name {
             let directory = self.machine.options().directory.display();
             return Err(Error::Options(format!(
@@ -323,6 +325,7 @@ impl Storage {
         let (Some(membership), Some(cluster)) = (state.founding, state.cluster) else {
             return Ok(());
         };
+
         if machine.cluster().await != Some(cluster.id) {
             // The old leader may have confirmed entries without telling this node that they are
             // committed.
@@ -352,6 +355,7 @@ impl Storage {
                 )
                 .await?;
         }
+
         let first = machine
             .meta()
             .await
@@ -427,6 +431,7 @@ pub async fn promote(
     if files.list(&directory.join(JOURNAL_DIRECTORY)).is_err() {
         return Err(no_member());
     }
+
     if let Some(length) = segment_length(&*files, &directory) {
         options.max_file_length = length;
     }

@@ -103,6 +103,7 @@ impl State {
                     .insert(name.parse().map_err(io::Error::other)?, integer);
             }
         }
+
         if let Some(hash) = hash {
             state.history.recent.insert(state.index, hash);
         }
@@ -177,6 +178,7 @@ impl State {
         {
             self.mark(operations);
         }
+
         match entry.payload {
             EntryPayload::Blank => {}
             EntryPayload::Membership(membership) => {
@@ -200,6 +202,7 @@ impl State {
                 }
             }
         }
+
         if header_changed {
             operations.push(self.header_operation()?);
         }

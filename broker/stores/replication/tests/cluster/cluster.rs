@@ -118,11 +118,13 @@ impl Cluster {
                 .with(filter)
                 .try_init();
         }
+
         let network = Arc::new(Network(Mutex::default()));
         let machines: Vec<_> = (0..size)
             .map(|index| Machine::new(&format!("{name}-{index}")))
             .collect();
         let mut options = Options::new("", machines.iter().map(|it| it.member.clone()).collect());
+
         // A member that misses a few dozen entries needs a snapshot.
         (options.election_timeout, options.retained_log_bytes) = (Duration::from_secs(1), 16 << 10);
         options.link_faults = Some(network.clone());

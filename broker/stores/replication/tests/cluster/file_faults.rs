@@ -129,6 +129,7 @@ pub(crate) fn inject(
             bed.serve();
         }
     }
+
     bed.start(other);
     // On a busy machine, the victim can give up before the others have a leader.
     wait_until("the victim runs on intact files", || {

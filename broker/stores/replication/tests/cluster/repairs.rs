@@ -303,6 +303,7 @@ fn snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely() {
     for _ in 0..=capacity >> 20 {
         confirm(send_bulk(&cluster.broker_urls(), 1 << 20));
     }
+
     cluster.wipe(victim);
     let files = cluster.machines[victim].files.clone();
     files.limit(Some(capacity as u64));
@@ -314,6 +315,7 @@ fn snapshot_that_does_not_fit_is_removed_and_sent_ever_more_rarely() {
         files.operations() == operations
     });
     assert!(!cluster.has_failed(victim) && cluster.status(victim).applied == 0);
+
     wait_until("the partial copy is removed", || {
         !has_partial_snapshot(&files)
     });

@@ -494,6 +494,7 @@ fn operation_that_no_replica_could_store_fails_only_its_transaction() {
     ));
     assert!(!write(&store, StoreOperation::Commit(transaction)));
     assert!(write(&store, append(3, Message::from_text("order"), None)));
+
     drop(store);
     let recovered = RUNTIME
         .block_on(node.lead())
@@ -541,6 +542,7 @@ fn leader_reports_a_full_store_until_the_messages_are_removed() {
             append(stored, Message::from_bytes(vec![1; 10_000]), None)
         ));
     }
+
     assert!(matches!(
         events.recv_timeout(DEADLINE),
         Ok(StoreEvent::Full { .. })
@@ -574,6 +576,7 @@ fn leader_compacts_a_full_store_without_waiting_for_the_cleanup_interval() {
             append(2 * stored + 1, Message::from_text("stays"), None)
         ));
     }
+
     assert!(matches!(
         events.recv_timeout(DEADLINE),
         Ok(StoreEvent::Full { .. })
@@ -589,6 +592,7 @@ fn leader_compacts_a_full_store_without_waiting_for_the_cleanup_interval() {
             }
         ));
     }
+
     assert_eq!(
         events.recv_timeout(DEADLINE),
         Ok(StoreEvent::SpaceAvailable)
@@ -616,6 +620,7 @@ fn full_store_rejects_the_copies_of_a_repeating_schedule() {
             append(stored, Message::from_bytes(vec![1; 10_000]), None)
         ));
     }
+
     assert!(matches!(
         events.recv_timeout(DEADLINE),
         Ok(StoreEvent::Full { .. })
@@ -650,6 +655,7 @@ fn leader_reports_when_it_starts_and_stops_using_its_reserve() {
             append(stored, Message::from_bytes(vec![1; 10_000]), None)
         ));
     }
+
     assert_eq!(events.recv_timeout(DEADLINE), Ok(Some(128 << 10)));
     assert!(write(
         &store,

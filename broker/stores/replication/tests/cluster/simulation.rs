@@ -247,6 +247,7 @@ fn simulated_cluster_keeps_its_guarantees_despite_faults() {
         env_u64("CORRIERE_FAULTS"),
     );
     let mut cluster = Cluster::new("simulation", 3);
+
     // Most of the test's time passes in elections, and it tolerates those that no fault has caused.
     cluster.options.election_timeout = Duration::from_millis(600);
     cluster.journal.scrub_interval = Duration::from_millis(500);
@@ -291,6 +292,7 @@ fn simulated_cluster_keeps_its_guarantees_despite_faults() {
             );
         }
     }
+
     let Simulation {
         mut cluster,
         clients,

@@ -57,6 +57,7 @@ impl Uplinks {
             };
             relays.spawn_on(accept, RUNTIME.handle());
         }
+
         Self {
             links,
             _relays: relays,

@@ -24,6 +24,7 @@ fn caller_with_another_protocol_version_is_told_why_it_is_refused() {
     });
     let mut socket = TcpStream::connect(address).unwrap();
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
+
     // Two frames of one byte: the version 99, and a greeting that this version could not decode.
     let mut frames = Vec::new();
     for value in [99_u8, 0xc0] {
@@ -31,6 +32,7 @@ fn caller_with_another_protocol_version_is_told_why_it_is_refused() {
         frames.extend(crc32c::crc32c(&[value]).to_le_bytes());
         frames.push(value);
     }
+
     socket.write_all(&frames).unwrap();
     let mut reply = Vec::new();
     socket.read_to_end(&mut reply).unwrap();

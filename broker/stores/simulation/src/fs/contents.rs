@@ -180,11 +180,13 @@ impl Contents {
                 None => {}
             }
         }
+
         let length = source
             .lengths
             .get(choose(source.lengths.len() + 1))
             .copied()
             .unwrap_or(source.length);
+
         // Force a truncation, because an older sector version may extend past the chosen length.
         self.length = u64::MAX;
         self.set_length(length);

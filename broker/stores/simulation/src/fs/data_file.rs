@@ -57,6 +57,7 @@ impl DataFile for SimFile {
         if self.node.lock().read(buffer, offset) {
             return Ok(());
         }
+
         let message = format!(
             "{} ends before {offset} + {}",
             self.path.display(),
@@ -81,6 +82,7 @@ impl DataFile for SimFile {
         if !matches!(admitted, Err(InjectedFailure::AlreadyCrashed)) {
             state.check_space(&self.node, end)?;
         }
+
         let mut contents = self.node.lock();
         match admitted {
             Ok(()) => contents.write(bytes, offset),

@@ -107,6 +107,7 @@ impl Faults {
             self.panic_on.take_if(|next| *next == operation).is_none(),
             "injected panic"
         );
+
         if operation != Operation::Read {
             self.operations += 1;
         }

@@ -76,11 +76,13 @@ impl FileSystem for SimFileSystem {
             let directory = format!("{} is a directory", path.display());
             return Err(io::Error::new(io::ErrorKind::IsADirectory, directory));
         }
+
         if mode != OpenMode::ReadOnly
             && (mode != OpenMode::Existing || state.names.get(path).is_some())
         {
             state.check_writable(path)?;
         }
+
         let node = match (state.names.get(path), mode) {
             (Some(_), OpenMode::CreateNew) => {
                 let message = format!("{} already exists", path.display());

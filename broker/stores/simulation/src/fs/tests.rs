@@ -241,6 +241,7 @@ fn all_operations_fail_after_crash() {
         files.lock(Path::new("/data/lock"), "again"),
         Err(LockError::Io(_))
     ));
+
     drop(
         next.lock(Path::new("/data/lock"), "the next process")
             .unwrap(),

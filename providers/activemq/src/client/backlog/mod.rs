@@ -171,6 +171,7 @@ impl Source {
                 "listing durable subscriptions needs ActiveMQ 5.14 or later",
             ));
         };
+
         let mut subscriptions = Vec::new();
         for info in listed {
             let ConsumerInfo {

@@ -94,6 +94,7 @@ impl Reader {
                 ..MessagePull::default()
             });
         }
+
         let is_empty = loop {
             if let Structure::MessageDispatch(dispatch) = self.wire.next().await?
                 && dispatch.consumer_id == probe
@@ -200,6 +201,7 @@ impl Reader {
                 ..ack
             });
         }
+
         let operation = TransactionOperation::CommitOnePhase;
         self.wire.send(TransactionInfo {
             response_required: true,

@@ -67,6 +67,7 @@ impl Scheduler {
             destination: Some(replies.clone()),
             ..DestinationInfo::default()
         });
+
         // With synchronous dispatch, the replies to a request precede its response.
         wire.subscribe(ConsumerInfo {
             destination: Some(replies.clone()),
@@ -93,6 +94,7 @@ impl Scheduler {
                 (DELAY, Value::Long(MARKER_DELAY_MILLIS)),
             ],
         )?;
+
         // Without a scheduler, ActiveMQ ignores the delay.
         let mut is_delivered = false;
         scheduler
@@ -103,6 +105,7 @@ impl Scheduler {
             scheduler.wire.close().await;
             return Ok(None);
         }
+
         let mut now = None;
         let far = MARKER_DELAY_MILLIS.cast_unsigned();
         scheduler
@@ -129,6 +132,7 @@ impl Scheduler {
                 .properties_mut_unchecked()
                 .set_unchecked(name, value);
         }
+
         let content = Message::from_core(&content).map_err(|error| rejected(&error.to_string()))?;
         let producer_id = Some(self.producer.clone());
         let producer_sequence_id = self.wire.next_number().into();
@@ -278,6 +282,7 @@ fn to_transfer(mut job: Message, due: Timestamp) -> Result<(Transfer, Schedule),
     let Ok(Some(id)) = message.property::<String>(JOB_ID) else {
         return Err("a job has no id".to_owned());
     };
+
     let problem = |reason: &str| format!("job {id}: {reason}");
     if message
         .headers()
@@ -287,12 +292,14 @@ fn to_transfer(mut job: Message, due: Timestamp) -> Result<(Transfer, Schedule),
     {
         return Err(problem("its destination is temporary"));
     }
+
     let schedule = Schedule::of(&message)
         .map_err(|error| problem(&error.to_string()))?
         .unwrap_or_default();
     let deliveries =
         past_deliveries(&schedule, message.headers().timestamp, due).map_err(problem)?;
     let headers = message.headers_mut();
+
     // The listing has replaced the id, the delivery mode and the type. Applications cancel a job by
     // its job id.
     headers.preserved_id = Some(id.as_str().into());
@@ -328,6 +335,7 @@ fn past_deliveries(
     if sent == Timestamp(0) {
         return Err("its remaining repeats are unknown, because it has no timestamp");
     }
+
     let delay = match schedule.delay {
         Some(delay) if !delay.is_zero() => delay,
         _ => schedule.period,

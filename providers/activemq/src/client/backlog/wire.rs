@@ -51,6 +51,7 @@ impl Wire {
             mut writer,
             negotiated,
         } = Box::pin(open_link(address, &mut options)).await?;
+
         // A broker that is drained into itself would drop each message as a duplicate.
         if extensions::is_supported_by(&negotiated.properties) {
             return Err(address.unreachable("the broker is Corriere, not ActiveMQ"));
@@ -80,6 +81,7 @@ impl Wire {
         if let Some(greeting) = greeting {
             wire.send(greeting);
         }
+
         wire.send(ConnectionInfo {
             response_required: true,
             connection_id: id.clone(),
@@ -173,6 +175,7 @@ impl Wire {
         ) {
             self.unanswered = self.unanswered.saturating_sub(1);
         }
+
         let exception = match structure {
             Structure::ExceptionResponse(response) => response.exception,
             Structure::ConnectionError(failed) => failed.exception,

@@ -259,6 +259,7 @@ impl Subscription {
         if entry.postponed_until.is_some() {
             self.prefetched_turns.insert(entry.number);
         }
+
         let is_last_attempt = match &self.redelivery {
             Redelivery::Client(policy) => {
                 policy.is_exhausted(entry.attempts.failures().saturating_add(1))
@@ -408,6 +409,7 @@ impl Subscription {
             }
             count += 1;
         }
+
         self.delivered_up_to = number;
         self.in_progress += count;
         self.prefetched = self.prefetched.saturating_sub(count);
@@ -431,6 +433,7 @@ impl Subscription {
         else {
             return None;
         };
+
         let bound = extension.map_or(usize::MAX, |bound| {
             usize::try_from(bound).unwrap_or(usize::MAX)
         });
@@ -442,6 +445,7 @@ impl Subscription {
         if !is_due {
             return None;
         }
+
         let oldest = || {
             self.unacked
                 .iter()
@@ -615,6 +619,7 @@ impl Subscription {
                 self.requeue(arrival);
             }
         }
+
         // The recalled messages have not run, so their turns do not count.
         self.retries.end_delays(|| now, &mut self.ready);
         let first = failed
@@ -626,6 +631,7 @@ impl Subscription {
             released.returned = self.release_to_broker(&failed);
             return released;
         };
+
         let mut retained = Vec::new();
         let mut exhausted = Vec::new();
         for &arrival in &failed {
@@ -639,11 +645,13 @@ impl Subscription {
             }
             released.due.extend(entry.not_before);
         }
+
         if !self.is_closed {
             for arrival in failed {
                 self.requeue(arrival);
             }
         }
+
         for arrival in &exhausted {
             self.ready.remove(arrival);
         }
@@ -697,12 +705,14 @@ impl Subscription {
         let Some(change) = &request.change else {
             return (retries, Vec::new());
         };
+
         for &arrival in &arrivals {
             self.end_delay(arrival, now);
             if !matches!(change, RetryChange::RunNow) {
                 self.ready.remove(&arrival);
             }
         }
+
         let ranges = match change {
             RetryChange::RunNow => Vec::new(),
             RetryChange::Delete => self.untrack(&arrivals),

@@ -126,6 +126,7 @@ fn released_messages_are_redelivered_in_their_original_order() {
     for range in subscription.settle(2, 2) {
         list.settle(&range);
     }
+
     let released = subscription.release(1, 3, None, &failure(), Instant::now());
     assert_eq!(
         released
@@ -136,6 +137,7 @@ fn released_messages_are_redelivered_in_their_original_order() {
         2
     );
     assert!(released.exhausted.is_empty() && released.returned.is_none());
+
     let redelivered = delivered(&mut subscription);
     let texts: Vec<_> = redelivered
         .iter()
@@ -150,6 +152,7 @@ fn released_messages_are_redelivered_in_their_original_order() {
             (10, "6", 1, 1)
         ]
     );
+
     // The application has been holding message 4 throughout.
     for range in subscription.settle(4, 10) {
         list.settle(&range);
@@ -178,6 +181,7 @@ fn message_over_the_redelivery_limit_is_not_delivered_again() {
             .is_empty()
     );
     assert_eq!(delivered(&mut subscription).len(), 2);
+
     let released = subscription.release(3, 3, None, &failure(), Instant::now());
     assert_eq!(
         released.exhausted,
@@ -317,6 +321,7 @@ fn redelivery_request_invalidates_messages_that_were_dispatched_before_it() {
         delivered(&mut subscription).is_empty(),
         "the broker redispatches message 4"
     );
+
     arrive(&mut subscription, 4..=4);
     assert_eq!(delivered(&mut subscription), [(5, "4".to_owned(), 1, 1)]);
     // An empty release is not sent, so the broker's epoch is unchanged and message 4 is redelivered

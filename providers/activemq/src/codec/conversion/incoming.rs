@@ -114,6 +114,7 @@ impl Message {
             *properties =
                 PROPERTIES.with(|memo| memo.get(&marshalled[..], marshalled.len(), decode))?;
         }
+
         if let Some(group) = &self.group_id {
             properties.set_unchecked(GROUP_ID, Value::String(group.clone()));
         }
@@ -121,6 +122,7 @@ impl Message {
         if self.group_sequence != 0 {
             properties.set_unchecked(GROUP_SEQUENCE, Value::Int(self.group_sequence));
         }
+
         if let Some(user) = &self.user_id {
             properties.set_unchecked(USER_ID, Value::String(user.clone()));
         }
@@ -134,6 +136,7 @@ impl Message {
                 Value::String(target.to_string().into()),
             );
         }
+
         if self.jmsx_group_first_for_consumer {
             properties.set_unchecked(GROUP_FIRST, Value::Boolean(true));
         }

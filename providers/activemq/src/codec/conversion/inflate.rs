@@ -35,6 +35,7 @@ impl Inflater {
             _ => return Ok(None),
         };
         let maximum = limits.memory;
+
         // One extra byte reveals an oversized body.
         let mut declared = None;
         let mut end = maximum.saturating_add(1);
@@ -51,6 +52,7 @@ impl Inflater {
             }
             declared = Some(length);
         }
+
         let decoder = ZlibDecoder::new(content.reader());
         Ok(Some(Self {
             decoder,
@@ -77,6 +79,7 @@ impl Inflater {
             self.inflated
                 .reserve_exact(length.max(wanted).min(self.end - length));
         }
+
         let read = self
             .decoder
             .by_ref()
@@ -87,6 +90,7 @@ impl Inflater {
         if count == wanted && found < self.end {
             return Ok(None);
         }
+
         match self.declared {
             Some(declared) if found < self.end => {
                 Err(ConversionError::CompressedLength { declared, found })

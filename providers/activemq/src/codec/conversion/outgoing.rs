@@ -225,6 +225,7 @@ impl<'a> WireId<'a> {
                 number: id.sequence,
             }));
         };
+
         let preserved = headers.preserved_id.clone();
         Ok(Some(match ProducerIdRef::parse(&id.producer) {
             Some(producer) => Self {

@@ -223,6 +223,7 @@ fn all_body_types_are_decompressed() {
             &body
         );
     }
+
     let empty = Message {
         kind: MessageKind::Bytes,
         content: Some(Bytes::new()),
@@ -262,6 +263,7 @@ fn conversion_fails_if_the_compressed_body_is_corrupt() {
             "{length} bytes"
         );
     }
+
     let mut wrong_length = compressed(Body::bytes("four"));
     let mut bytes = wrong_length.content.take().unwrap().to_vec();
     bytes[3] = 5;
@@ -273,6 +275,7 @@ fn conversion_fails_if_the_compressed_body_is_corrupt() {
             found: 4
         })
     );
+
     bytes[0] = 0xff;
     wrong_length.content = Some(bytes.into());
     assert!(matches!(
@@ -451,6 +454,7 @@ fn out_of_range_headers_are_clamped() {
         ),
         (9, Timestamp(0), None)
     );
+
     let low = Message {
         priority: -1,
         ..Message::default()

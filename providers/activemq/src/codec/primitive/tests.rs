@@ -148,11 +148,13 @@ fn decoding_fails_on_an_invalid_length_or_type_tag() {
             "{bytes:x?}"
         );
     }
+
     let found = offset_and_kind(Primitive::decode_all(
         &Bytes::from_static(b"\0\x0e"),
         LIMITS,
     ));
     assert_eq!(found, (1, DecodeErrorKind::UnknownTag { tag: 14 }));
+
     let found = offset_and_kind(PrimitiveMap::decode(
         &Bytes::from_static(b"\0\0\0\0\0"),
         LIMITS,

@@ -161,6 +161,7 @@ impl Field for Option<Throwable> {
                 break;
             }
         }
+
         let innermost_first = chain.into_iter().rev();
         Ok(innermost_first.fold(None, |cause, throwable| {
             Some(Throwable {

@@ -92,6 +92,7 @@ impl Ledger {
         if let Some(offset) = previous.attempt {
             ledger.retries.entry(offset).or_default().failures += 1;
         }
+
         if let Some(claim) = previous.claim {
             let reached = claim.min(log_end.unwrap_or(claim));
             ledger.delivered_end = ledger.delivered_end.max(reached);
@@ -176,6 +177,7 @@ impl Ledger {
         if self.is_full() {
             return Admission::Wait;
         }
+
         if self.is_isolating() {
             if self.attempt.is_none() {
                 return Admission::Isolate;
@@ -186,6 +188,7 @@ impl Ledger {
         } else if self.committed.claim.is_none_or(|claim| offset >= claim) {
             return Admission::Wait;
         }
+
         self.unsettled.push_back(offset);
         self.reserved_bits += self.reservation_at(self.unsettled.len() - 1);
         self.advance(offset + 1);

@@ -177,6 +177,7 @@ fn suspect_that_awaits_a_retry_does_not_keep_the_others_isolated() {
     world.take_over();
     world.fetch();
     assert_eq!(world.running, [(0, 0)]);
+
     let held = BTreeMap::from([(0, 1)]);
     world.ledger.set_held(&held);
     world.fetch();

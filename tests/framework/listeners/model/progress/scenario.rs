@@ -240,6 +240,7 @@ impl Settings {
             lines.push(format!("redelivery.initial_delay = '{delay:?}'"));
             lines.push(format!("redelivery.delay = '{delay:?}'"));
         }
+
         lines.extend(
             self.non_blocking
                 .map(|it| format!("redelivery.non_blocking = {it}")),

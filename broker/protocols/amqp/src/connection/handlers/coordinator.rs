@@ -34,6 +34,7 @@ impl Request {
                 None => Ok(Self::Declare),
             };
         }
+
         if let Some(Value::List(mut fields)) = fields_of(DISCHARGE)
             && let Some(Value::Binary(id)) = fields.field("txn-id", Some)?
         {

@@ -27,6 +27,7 @@ impl Connection {
         for id in take(&mut session.blocked) {
             self.schedule(id);
         }
+
         let key = flow.handle.as_ref().map(|handle| LinkKey {
             channel,
             handle: handle.0,
@@ -59,6 +60,7 @@ impl Connection {
             }
             _ => {}
         }
+
         if flow.echo {
             self.echo_flow(channel, role)
         } else {
@@ -156,6 +158,7 @@ impl Connection {
             self.waiting_for_memory.push_back(id);
             return Ok(());
         }
+
         consumer.is_scheduled = false;
         let is_presettled = consumer.is_presettled;
         let session = self.sessions.get(link.channel)?;
@@ -200,11 +203,13 @@ impl Connection {
                     .add(&self.upstream, delivery.subscription, delivery.number, None);
             }
         }
+
         if is_presettled {
             // At-most-once delivery requires the broker to remove the messages before they reach
             // the socket.
             self.acks.flush(&self.upstream);
         }
+
         if let Some(number) = last_written {
             let written = AcceptorCommand::MarkWritten {
                 subscription: id,
@@ -227,6 +232,7 @@ impl Connection {
             };
             self.upstream.submit_oneway(Command::Acceptor(requeue));
         }
+
         if let Some(flow) = consumer.finish_drain(self.sessions.get(consumer.link.channel)?) {
             self.output.performative(consumer.link.channel, &flow)?;
         }
@@ -237,6 +243,7 @@ impl Connection {
                 credit: request.grant,
             });
         }
+
         if request.drain {
             self.track(
                 Operation::Drain(subscription),

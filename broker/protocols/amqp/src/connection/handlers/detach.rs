@@ -51,6 +51,7 @@ impl Connection {
         if matches!(role, LinkRole::Detached) {
             return Ok(());
         }
+
         // A client that closes its link because of an error does not intend to discard its
         // messages.
         let error = match unsubscribe.filter(|_| detach.closed && detach.error.is_none()) {

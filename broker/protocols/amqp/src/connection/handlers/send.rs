@@ -41,6 +41,7 @@ impl Connection {
             }
             _ => Err(Condition::NOT_ALLOWED.error("cannot send on a receiving link")),
         };
+
         // A stopped broker fails a send at once.
         Error::unless_fatal(result)?.or_else(|error| {
             self.discard_frame(transfer, &error);
@@ -103,11 +104,13 @@ impl Connection {
         {
             return self.finish_incoming(delivery, Err(error));
         }
+
         let transaction = delivery.transaction.map(TransactionNumber::id);
         // A timeout would lose the message, unless the outcome or the commit reports it to the
         // client.
         let timeout =
             (delivery.is_settled && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
+
         // Link credit slows the client, so even a pre-settled send does not count as asynchronous.
         let cost = Cost {
             bytes: message.size(),

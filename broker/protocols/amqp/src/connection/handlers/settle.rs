@@ -43,11 +43,13 @@ impl Connection {
             Some(DeliveryState::Modified(outcome)) => (Some(Outcome::Modified(outcome)), None),
             Some(DeliveryState::Received(_) | DeliveryState::Declared(_)) | None => (None, None),
         };
+
         // The broker settles the client's messages first, so the client's state of them is
         // irrelevant.
         if role == Role::Sender || (outcome.is_none() && !settled) {
             return Ok(());
         }
+
         let (unsupported, mut failed_links) =
             (check_outcome(outcome.as_ref()).err(), BTreeMap::new());
         let (last, outcome) = (last.unwrap_or(first), outcome.map(remove_unused_fields));
@@ -91,6 +93,7 @@ impl Connection {
             }
             first = delivery.id.wrapping_add(1);
         }
+
         // The rest of the outcome is applied first, so that a failing message still reaches its
         // redelivery limit.
         failed_links
@@ -121,6 +124,7 @@ impl Connection {
             let receipt = self.upstream.submit(command_for(delivery, &outcome));
             return self.track(Operation::Settle(delivery, outcome), receipt);
         }
+
         match outcome {
             Outcome::Accepted(_) => {
                 self.acks

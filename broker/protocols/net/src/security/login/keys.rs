@@ -62,6 +62,7 @@ impl KeyCache {
         };
         let tls = corriere_tls::https_config(&files)
             .map_err(|error| LoginSettingError(error.to_string()))?;
+
         // A redirect could lead to a URL without TLS.
         let mut config = Agent::config_builder()
             .tls_config(tls)
@@ -70,6 +71,7 @@ impl KeyCache {
         if is_loopback(&host) {
             config = config.proxy(None);
         }
+
         let agent = config.build().into();
         Ok(Self {
             issuer: issuer.to_owned(),
@@ -117,6 +119,7 @@ impl KeyCache {
         if !is_needed(&self.state.lock()) {
             return;
         }
+
         let fetched_at = self.state.lock().fetched_at;
         if let Some(time) = fetched_at {
             sleep_until(time + MIN_FETCH_INTERVAL).await;
@@ -156,6 +159,7 @@ impl KeyCache {
                 "the provider calls itself {found:.200}; set `broker.oidc.issuer` to that"
             ));
         }
+
         let url = discovery["jwks_uri"].as_str().unwrap_or_default();
         // A provider on another machine must not direct the broker to a local port.
         if secure_host(url).is_none()
@@ -165,6 +169,7 @@ impl KeyCache {
                 "`jwks_uri` is `{url:.200}`; expected an `https://` URL"
             ));
         }
+
         match self.get(url)?["keys"].as_array() {
             Some(keys) => Ok(keys.iter().filter_map(Key::parse).collect()),
             None => Err(format!("`{url}` is not a JSON Web Key Set")),

@@ -116,6 +116,7 @@ impl Ldap {
                 "`user_filter` must be an LDAP filter with `{user}`, such as `(uid={user})`",
             ));
         }
+
         let tls = if options.url.starts_with("ldap:") && is_loopback(host) && options.ca.is_none() {
             None
         } else {
@@ -332,6 +333,7 @@ impl Directory {
             }
             return Ok(None);
         };
+
         let mut groups = Vec::new();
         if let Some(base) = &options.group_base {
             for group in search(ldap, base, &group_filter(user), "cn").await? {
@@ -339,6 +341,7 @@ impl Directory {
             }
             groups.sort();
         }
+
         // The bind comes last, so that no later error can reveal that the password was right.
         if let Some(password) = password {
             let result = ldap.simple_bind(&user.dn, password).await?;
@@ -347,6 +350,7 @@ impl Directory {
             }
             result.success()?;
         }
+
         Ok(Some(Entry {
             dn: user.dn.clone(),
             groups,
@@ -490,6 +494,7 @@ mod tests {
             principal.is_some_and(|it| it.may(Permission::Write, &Destination::queue("q").unwrap()))
         };
         assert!(may_send(), "nothing is known yet");
+
         let ldap = login.ldap.as_ref().unwrap();
         for (index, group) in [Some("shop"), Some("guests"), None, Some("shop")]
             .into_iter()
@@ -541,6 +546,7 @@ mod tests {
         for url in ["ldap://127.0.0.1:389", "ldap://localhost/", "ldap://[::1]"] {
             assert_eq!(uses_tls(url), Some(false), "{url}");
         }
+
         for url in ["ldaps://127.0.0.1", "ldap://localhost.example.com:389"] {
             assert_eq!(uses_tls(url), Some(true), "{url}");
         }

@@ -70,6 +70,7 @@ impl Oidc {
                 "the access token lacks the claim that `broker.oidc.user_claim` names",
             ));
         };
+
         let groups: Vec<&str> = match claim(&claims, &self.options.groups_claim) {
             Value::Array(groups) => groups.iter().filter_map(Value::as_str).collect(),
             Value::String(scopes) if matches!(&*self.options.groups_claim, "scope" | "scp") => {
@@ -84,6 +85,7 @@ impl Oidc {
         let time = expiry
             .and_then(|expiry| SystemTime::UNIX_EPOCH.checked_add(expiry))
             .ok_or(MALFORMED)?;
+
         // The library tolerates a clock skew, but such a connection would be closed at once.
         if time <= SystemTime::now() {
             return Err(Rejected(EXPIRED));
@@ -105,6 +107,7 @@ impl Oidc {
         if AlgorithmFamily::Hmac.algorithms().contains(&header.alg) {
             return Err(MALFORMED);
         }
+
         let keys = self.keys.candidates(&header).await?;
         let mut validation = Validation::new(header.alg);
         validation.set_required_spec_claims(&["exp", "iss", "aud"]);

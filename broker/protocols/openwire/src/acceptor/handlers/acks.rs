@@ -62,11 +62,13 @@ impl Connection {
             self.respond_ok(responder);
             return Ok(());
         };
+
         if let Some(transaction) = &transaction {
             self.transactions.check_open(transaction)?;
             self.transactions
                 .record_work(Some(transaction), id.session_id);
         }
+
         let mut state = self.deliveries.lock();
         let consumer = state.consumers.get_mut(&subscription);
         let is_known = |consumer: &Consumer| {
@@ -94,6 +96,7 @@ impl Connection {
         if fails_transaction {
             self.fail_transaction_on_unknown_ack(ack, transaction.as_ref());
         }
+
         self.remove_consumer_if_done(subscription);
         match commands {
             Some([Some(command), None]) => self.submit_ack(command, responder),
@@ -146,6 +149,7 @@ impl Connection {
             self.merge_ack(ack.clone());
             return Ok(());
         }
+
         self.flush_acks();
         if let Command::Acknowledge(Ack {
             subscription,
@@ -225,6 +229,7 @@ impl Connection {
                 consumer.unacked.ranges(first, last, count)
             }
         };
+
         // A Corriere client has already advanced its epoch, so the provider must too, even for an
         // empty range.
         let begins_epoch = self.dialect.has_broker_redelivery()
@@ -247,6 +252,7 @@ impl Connection {
             let poison = self.ack_range(ack, (first, last), subscription, None, consumer);
             return [Some(Command::Acknowledge(earlier)), poison];
         }
+
         let command = |range: Option<(u64, u64)>| {
             self.ack_range(ack, range?, subscription, transaction.cloned(), consumer)
         };
@@ -271,6 +277,7 @@ impl Connection {
                 credit,
             });
         }
+
         let kind = match ack.ack_type {
             AckType::Poison => extensions::decode_poison_ack(ack.poison_cause.as_ref()),
             AckType::Standard => AckKind::Standard,
@@ -294,6 +301,7 @@ impl Connection {
         ) {
             unacked.mark_delivered(last);
         }
+
         match (&kind, &transaction) {
             (AckKind::Delivered | AckKind::Retained, _) => {}
             (_, Some(transaction)) => unacked.lock(first, last, transaction),
@@ -301,6 +309,7 @@ impl Connection {
                 unacked.settle(first, last);
             }
         }
+
         Some(Command::Acknowledge(Ack {
             subscription,
             first,
@@ -328,6 +337,7 @@ impl Connection {
         if !consumer.has_window {
             consumer.grants.on_undeliverable();
         }
+
         let mut pull_timed_out = false;
         let command = if consumer.is_browser {
             Command::GrantCredit {
@@ -360,6 +370,7 @@ impl Connection {
                 "message still cannot be encoded for consumer"
             );
         }
+
         drop(state);
         if let Ok(provider) = self.provider() {
             provider.submit_oneway(command);

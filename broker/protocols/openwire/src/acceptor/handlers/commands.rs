@@ -47,6 +47,7 @@ impl Connection {
         if responder.is_required || !matches!(handle_command, Structure::MessageAck(_)) {
             self.flush_acks();
         }
+
         let result = match handle_command {
             Structure::ConnectionInfo(info) => return self.connect(*info, responder).await,
             Structure::ShutdownInfo(_) => return Err(CloseReason::ClientShutdown),
@@ -142,6 +143,7 @@ impl Connection {
         if info.failover_reconnect {
             self.deliveries.outbox.push(Outgoing::Reconnecting);
         }
+
         let id = &info.connection_id.value;
         let text = |text: Option<Arc<str>>| text.filter(|text| !text.is_empty());
         let options = ConnectOptions {

@@ -88,6 +88,7 @@ impl Connection {
             self.respond_ok(responder);
             return Ok(());
         }
+
         let session = self.session(id.session_id)?;
         let Some(destination) = &info.destination else {
             return Err(Rejection::new(
@@ -95,6 +96,7 @@ impl Connection {
                 "consumer has no destination",
             ));
         };
+
         if id.session_id == DEFAULT_SESSION
             && let Some(interest) = AdvisoryInterest::from_destination(destination)
         {
@@ -120,6 +122,7 @@ impl Connection {
                 },
             );
         }
+
         check_supported(&info)?;
         if info.additional_predicate.is_some() && !self.dialect.has_consumer_extensions() {
             return Err(Rejection::unsupported("additional predicates"));
@@ -127,6 +130,7 @@ impl Connection {
         if let Some(name) = durable_name(&info) {
             self.check_durable(name)?;
         }
+
         let destination = destination.to_core()?;
         let consumer_destination = destination.clone();
         let subscription = SubscriptionId(self.next_number());
@@ -159,6 +163,7 @@ impl Connection {
                 });
             }
         }
+
         let action = PendingAction::ConsumerOpened {
             subscription,
             consumer: info.consumer_id,
@@ -252,6 +257,7 @@ impl Connection {
                 Rejection::new(JavaException::ResourceAllocation, reason),
             );
         }
+
         let is_watching = outcome.is_ok();
         // Clients subscribe to advisories automatically, so do not fail them just because the
         // provider has no temporary destinations.
@@ -259,6 +265,7 @@ impl Connection {
             Err(ProviderError::Unsupported(_)) => self.respond_ok(responder),
             outcome => self.respond(responder, outcome),
         }
+
         let mut state = self.deliveries.lock();
         let existing = state.advisory_consumers.add(consumer, interest);
         if is_watching {
@@ -281,6 +288,7 @@ impl Connection {
             self.respond_ok(responder);
             return Ok(());
         };
+
         if self.dialect.has_explicit_credit() {
             let request = pull_credit(pull.timeout).map_or(Request::Drain, Request::Grant);
             let mut state = self.deliveries.lock();
@@ -410,6 +418,7 @@ impl Connection {
                 "unknown consumer {id}"
             )));
         };
+
         let Some(consumer) = state.consumers.get_mut(&subscription) else {
             // The provider has already closed this consumer.
             drop(state);
@@ -418,6 +427,7 @@ impl Connection {
             self.respond_ok(responder);
             return Ok(());
         };
+
         let unacked = &mut consumer.unacked;
         let delivered = if last == LAST_DELIVERED_UNKNOWN {
             unacked.oldest()
@@ -436,11 +446,13 @@ impl Connection {
             state.consumers.remove(&subscription);
             self.consumers.remove(&key);
         }
+
         drop(state);
         self.pull_timers.set(subscription, None);
         if let Some(flag) = flag {
             provider.submit_oneway(flag);
         }
+
         let close = if unsettled.is_some() && !self.dialect.acknowledges_after_close() {
             // Requeue now, as ActiveMQ does, instead of waiting for the session to close.
             let cause = Cause::failure("consumer closed before acknowledging the message");

@@ -68,6 +68,7 @@ impl Connection {
                 "cannot remove `{name}`: durable subscriptions are not supported"
             ));
         }
+
         let owner = info.client_id.as_deref().unwrap_or_default();
         if self.dialect.has_shared_subscriptions() && owner == SHARED_CLIENT_ID {
             return self.submit(
@@ -78,12 +79,14 @@ impl Connection {
                 PendingAction::Respond(responder),
             );
         }
+
         if !owner.is_empty() && self.client_id.as_deref() != Some(owner) {
             return reject(format!(
                 "subscription `{name}` of client `{owner}` cannot be removed by client `{}`",
                 self.client_id()
             ));
         }
+
         self.submit(
             Command::Unsubscribe {
                 name,

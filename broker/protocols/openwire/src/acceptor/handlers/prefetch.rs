@@ -30,12 +30,14 @@ impl Connection {
             self.respond_ok(responder);
             return Ok(());
         };
+
         self.check_owner(&id.connection_id, "the consumer")?;
         self.resume_timer.cancel();
         let Some(&subscription) = self.consumers.get(&(id.session_id, id.value)) else {
             self.respond_ok(responder);
             return Ok(());
         };
+
         let state = self.deliveries.lock();
         let consumer = state
             .consumers
@@ -51,6 +53,7 @@ impl Connection {
             self.respond_ok(responder);
             return Ok(());
         };
+
         drop(state);
         match (prefetch(control.prefetch), pull_info) {
             (Some(prefetch), None) => {

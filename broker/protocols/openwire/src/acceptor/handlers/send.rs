@@ -194,6 +194,7 @@ impl Connection {
             }
             plain.to_core(self.conversion_limits())?
         };
+
         // A large byte array is a slice that keeps its whole source alive, but only the slice is
         // charged.
         let size = decoded.size();

@@ -57,6 +57,7 @@ impl Connection {
             self.respond_ok(responder);
             return Ok(());
         }
+
         let session = self.session(id.session_id)?;
         let destination = info
             .destination
@@ -128,6 +129,7 @@ impl Connection {
                 "unknown session {id}"
             )));
         };
+
         self.producers
             .retain(|(session_number, _), _| *session_number != id.value);
         let mut closed = Vec::new();
@@ -180,6 +182,7 @@ impl Connection {
         self.returned += self.close_consumers(&consumers, last)?;
         self.deliveries.lock().advisory_consumers.stop();
         let provider = self.provider()?;
+
         // If no sends are blocked, the provider connection closes immediately, which also ends its
         // transactions and sessions.
         if self.close_blockers > 0 {

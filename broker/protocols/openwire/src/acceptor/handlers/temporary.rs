@@ -21,6 +21,7 @@ impl Connection {
                 "DestinationInfo has no destination",
             ));
         };
+
         let destination = wire_destination.to_core()?;
         if !destination.is_temporary() {
             return match info.operation_type {
@@ -34,6 +35,7 @@ impl Connection {
                 ),
             };
         }
+
         self.check_owner(
             wire_destination.owner().unwrap_or_default(),
             &destination.to_string(),

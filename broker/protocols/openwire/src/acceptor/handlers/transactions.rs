@@ -25,6 +25,7 @@ impl Connection {
                 },
             );
         }
+
         let transaction = self
             .transactions
             .resolve(info.transaction_id.as_ref())?
@@ -32,6 +33,7 @@ impl Connection {
         if matches!(transaction, TransactionId::Xa(_)) {
             return self.handle_xa(info.operation, transaction, responder);
         }
+
         match info.operation {
             TransactionOperation::Begin => {
                 if !self.transactions.begin(&transaction) {
@@ -142,6 +144,7 @@ impl Connection {
                 },
             );
         }
+
         let is_joining =
             operation == TransactionOperation::Begin && self.transactions.begin(&transaction);
         let joined = is_joining.then(|| transaction.clone());

@@ -99,6 +99,7 @@ impl Inbound {
                  at a time need a connection each"
             ));
         }
+
         if data.is_empty()
             || data.len() > self.missing_bytes
             || is_last != (data.len() == self.missing_bytes)
@@ -107,6 +108,7 @@ impl Inbound {
                 "UDP datagram {id} does not match the size of its fragmented command"
             ));
         }
+
         self.missing_bytes -= data.len();
         self.ready.extend(data);
         if is_last {

@@ -123,6 +123,7 @@ impl Link {
         if !self.is_confirmed || self.phase != Phase::Open {
             return;
         }
+
         let expected = self.inbound.expected;
         if let Err(error) = self.inbound.insert(id, bytes, &mut self.transmit) {
             return self.fail(error, now);
@@ -130,6 +131,7 @@ impl Link {
         if self.inbound.expected != expected {
             self.retries = 0;
         }
+
         let limit = if self.is_authenticated {
             MAX_INPUT_BYTES
         } else {
@@ -212,6 +214,7 @@ impl Link {
                 now,
             );
         }
+
         if matches!(self.phase, Phase::Open | Phase::Closing(_)) {
             if self.is_confirmed {
                 self.outbound.fill_window(&mut self.transmit);
@@ -222,6 +225,7 @@ impl Link {
                 self.probe();
             }
         }
+
         if let Phase::Closing(deadline) = self.phase {
             let is_flushed =
                 self.outbound.pending.is_empty() && self.outbound.unconfirmed.is_empty();
@@ -243,6 +247,7 @@ impl Link {
                 now,
             );
         }
+
         if self.phase == Phase::Open && (self.inbound.has_gap() || !self.is_confirmed) {
             self.retries += 1;
             if self.retries > MAX_RETRIES {
@@ -255,6 +260,7 @@ impl Link {
                 self.inbound.request_missing(&mut self.transmit);
             }
         }
+
         if let Some(wire_format) = &self.outbound.wire_format
             && self.wire_format_copies < WIRE_FORMAT_COPIES
         {

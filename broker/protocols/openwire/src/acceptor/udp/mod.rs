@@ -182,6 +182,7 @@ impl DatagramLink for Peer {
                 }
             }
         }
+
         let link = self.link.lock();
         let discarded_bytes = link.held_input_bytes() + input.map_or(0, |rest| rest.len());
         match &link.error {

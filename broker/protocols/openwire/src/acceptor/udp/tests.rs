@@ -152,6 +152,7 @@ fn response_that_needs_fragments_becomes_an_error() {
     let Some(Structure::ExceptionResponse(response)) = decode(&sent[0]) else {
         panic!("{sent:?}")
     };
+
     assert_eq!(response.correlation_id, 9);
     assert!(
         response

@@ -207,12 +207,14 @@ fn deliveries_with_the_same_message_id_are_settled_separately() {
         unacked.range(Some(&with_sequence(101)), Some(&with_sequence(103))),
         Some((1, 3))
     );
+
     unacked.settle(3, 3);
     assert_eq!(
         unacked.number_of(&id(1)),
         Some(1),
         "the other duplicate should remain"
     );
+
     let mut unacked = with_duplicate();
     unacked.settle(1, 1);
     assert_eq!(unacked.number_of(&id(1)), Some(3));
@@ -251,6 +253,7 @@ fn message_ids_are_indexed_only_once_an_ack_has_no_matching_broker_sequence_id()
         unacked.range(Some(&exact(1, 101)), Some(&exact(1, 103))),
         Some((1, 3))
     );
+
     unacked.lock(1, 3, &TransactionId::Local(1));
     assert!(unacked.by_id.get().is_none());
     assert_eq!(
@@ -300,6 +303,7 @@ fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
         }
         unacked
     };
+
     // Settle the newest delivery first, looking each one up by broker sequence id.
     let mut by_sequence = unacked();
     for number in (1..=DUPLICATES).rev() {
@@ -313,6 +317,7 @@ fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
         );
         assert_eq!(by_sequence.settle(number, number), 1);
     }
+
     assert_eq!(by_sequence.id_index().len(), 0);
     // Acknowledge the oldest delivery first, in a transaction and without a broker sequence id.
     let mut in_transaction = unacked();
@@ -321,6 +326,7 @@ fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
         assert_eq!(in_transaction.number_of(&id(1)), Some(number));
         in_transaction.lock(number, number, &transaction);
     }
+
     in_transaction.end_transaction(1, DUPLICATES, &transaction, false);
     for number in 1..=DUPLICATES {
         assert_eq!(
@@ -339,12 +345,14 @@ fn deliveries_with_the_same_id_can_be_acknowledged_in_order_after_rollback() {
     let transaction = TransactionId::Local(1);
     unacked.lock(1, 3, &transaction);
     assert_eq!(unacked.number_of(&id(1)), Some(4));
+
     unacked.end_transaction(1, 1, &transaction, true);
     assert_eq!(
         unacked.number_of(&id(1)),
         Some(4),
         "delivery 3 is now the oldest but is locked"
     );
+
     unacked.end_transaction(2, 3, &transaction, false);
     assert_eq!(unacked.number_of(&id(1)), Some(3));
     assert_eq!(unacked.settle(3, 3), 1);
@@ -352,6 +360,7 @@ fn deliveries_with_the_same_id_can_be_acknowledged_in_order_after_rollback() {
         (unacked.number_of(&id(1)), unacked.settle(4, 4)),
         (Some(4), 1)
     );
+
     // Closing removes all duplicates at once.
     let mut unacked = with_duplicate();
     unacked.record(&dispatch(4, 1, 0), 104);

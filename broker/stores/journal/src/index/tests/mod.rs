@@ -24,6 +24,7 @@ fn merge(snapshot: &mut Snapshot, changes: Changes) {
             .references
             .extend(reference.map(|reference| (stored, reference)));
     }
+
     for (number, owner, totals) in changes.queues {
         snapshot.queues.retain(|(known, _, _)| *known != number);
         snapshot.queues.push((number, owner, totals));
@@ -37,6 +38,7 @@ fn merge(snapshot: &mut Snapshot, changes: Changes) {
             .producers
             .extend(producer.map(|producer| (name, producer)));
     }
+
     for change in changes.transactions {
         match change {
             TransactionChange::Open {
@@ -464,6 +466,7 @@ fn removing_a_subscription_stays_fast_when_other_destinations_have_large_backlog
             sent(stored, 1, stored)
         });
     }
+
     // This loop would time out if each removal were linear.
     for stored in MESSAGES + 1..=2 * MESSAGES {
         index.apply(create(1));
@@ -471,6 +474,7 @@ fn removing_a_subscription_stays_fast_when_other_destinations_have_large_backlog
         index.apply(remove(1));
         assert!(index.purge_orphans(2));
     }
+
     assert_eq!(index.messages() as u64, MESSAGES);
     assert!(!index.purge_orphans(1));
     index.apply(remove(0));
@@ -485,6 +489,7 @@ fn segment_is_kept_until_the_messages_of_a_removed_subscription_are_purged() {
     (1..=10).for_each(|stored| index.apply(published(stored, 0)));
     let created = index.take_changes();
     assert_eq!(created.references.len(), 10);
+
     index.apply(remove(0));
     assert_eq!(
         (
@@ -495,6 +500,7 @@ fn segment_is_kept_until_the_messages_of_a_removed_subscription_are_purged() {
         (0, 0, None)
     );
     assert!(index.recovered().subscriptions.is_empty());
+
     for remaining in [7, 4, 1] {
         assert!(index.purge_orphans(3));
         assert_eq!(index.segments()[&0], remaining);

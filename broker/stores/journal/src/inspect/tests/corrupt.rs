@@ -288,6 +288,7 @@ fn corrupt_checkpoint_is_treated_as_missing() {
             .contains("the checkpoint"),
         "{verification:?}"
     );
+
     let (report, recovered) = repair_and_recover(&files);
     let found = stored_ids(&recovered);
     assert!(
@@ -325,6 +326,7 @@ fn repair_restores_the_messages_of_a_transaction_whose_commit_record_is_corrupt(
         .unwrap() as u64;
     (20..=22).for_each(|stored| send(&store, stored));
     let files = kill(store, &files);
+
     // One flipped bit would be corrected.
     for bit in 0..2 {
         files.flip(
@@ -333,11 +335,13 @@ fn repair_restores_the_messages_of_a_transaction_whose_commit_record_is_corrupt(
             bit,
         );
     }
+
     let (report, recovered) = repair_and_recover(&files);
     assert_eq!(
         stored_ids(&recovered),
         recovery_order([1, 2, 3, 20, 21, 22, 10, 11].into_iter())
     );
+
     let named = |stored: &str| {
         report
             .notes
@@ -390,6 +394,7 @@ fn repairing_a_randomly_corrupted_store_produces_a_valid_store() {
         lost_something += u32::from(!report.lost.is_empty());
         recover_and_load(&files, DEST);
     }
+
     assert!(
         found_nothing < 10 && lost_something > 20,
         "{found_nothing}, {lost_something}"
@@ -403,6 +408,7 @@ fn store_refuses_to_open_the_output_of_an_interrupted_repair() {
     repair(&as_dyn(&intact), Path::new(DIRECTORY), Path::new(DEST)).unwrap();
     let total = intact.operations() - before;
     assert!(total > 4, "{total} operations");
+
     for interrupted_at in 1..=total {
         let files = mixed_store();
         files.crash_at(files.operations() + interrupted_at, interrupted_at);

@@ -55,6 +55,7 @@ fn dump_command_lists_unconsumed_messages_with_their_delivery_state() {
         lines.iter().all(|line| line["stored"] != 36),
         "the open transaction should be rolled back"
     );
+
     let stored = lines
         .iter()
         .map(|line| line["stored"].as_u64().unwrap())
@@ -83,6 +84,7 @@ fn inspection_explains_why_each_segment_is_kept_or_obsolete() {
             "{name}: {text}"
         );
     }
+
     for part in [
         "live messages of queue://orders",
         "of prepared transactions",
@@ -174,6 +176,7 @@ fn inspection_tools_reject_an_invalid_source_or_target_directory() {
             .count(),
         0
     );
+
     let into_itself =
         repair(&as_dyn(&files), Path::new(DIRECTORY), Path::new(DIRECTORY)).unwrap_err();
     assert!(

@@ -105,6 +105,7 @@ fn mixed_store() -> SimFileSystem {
     for stored in 1..=30 {
         send(&store, stored);
     }
+
     (1..=9)
         .chain(20..=25)
         .for_each(|stored| acknowledge(&store, stored));

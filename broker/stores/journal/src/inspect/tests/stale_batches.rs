@@ -139,6 +139,7 @@ fn repair_does_not_salvage_stale_batches_from_a_corrupt_byte_range() {
         4,
         "the stale batch from the first epoch should remain"
     );
+
     files.flip(&segments(&files, DIRECTORY)[1], 20, 1);
     files.remove_now(file("kr-store/state"));
     let (report, recovered) = repair_and_recover(&files);
@@ -146,6 +147,7 @@ fn repair_does_not_salvage_stale_batches_from_a_corrupt_byte_range() {
         stored_ids(&recovered),
         recovery_order([1].into_iter().chain(11..=17))
     );
+
     let [_checkpoint, finding] = &*report.lost else {
         panic!("{report:?}")
     };

@@ -105,6 +105,7 @@ fn crash_during_a_restore_leaves_the_old_or_the_new_store() {
         files.operations()
     };
     let mut counts = Vec::new();
+
     // The last operations replace the store. The others only write the copy.
     for operation in (0..=total).filter(|it| it + 48 >= total || it.is_multiple_of(32)) {
         let files = original.crash(CrashMode::Process);

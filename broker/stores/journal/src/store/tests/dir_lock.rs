@@ -63,6 +63,7 @@ fn writers_after(command: &str, sync_on_write: bool) -> (bool, bool) {
         result.try_recv().unwrap().is_ok()
     };
     assert!(confirms(1));
+
     // From now on, the store relies on the timestamps of the directories.
     thread::sleep(Duration::from_millis(25));
     assert!(confirms(2));
@@ -170,17 +171,20 @@ fn idle_store_detects_removed_directory() {
     };
     let store = JournalStore::open(Arc::new(Disk), options).unwrap();
     let events = watch(&store);
+
     // Retry, because the housekeeper may be creating spares concurrently.
     let started = Instant::now();
     while std::fs::remove_dir_all(&root).is_err() && root.exists() {
         assert!(started.elapsed() < TIMEOUT, "cannot remove the directory");
     }
+
     let event = events
         .recv_timeout(TIMEOUT)
         .expect("the store should detect the removal");
     let StoreEvent::Failed(error) = event else {
         panic!("{event:?}")
     };
+
     // The removal is not atomic, so the store may report a file inside the directory.
     let text = error.to_string();
     assert!(

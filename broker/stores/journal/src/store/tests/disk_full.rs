@@ -111,6 +111,7 @@ fn store_can_restart_after_large_messages_fill_the_disk() {
             Err(other) => panic!("{other}"),
         }
     }
+
     assert!(confirmed.len() > 60, "{}", confirmed.len());
     for _ in 0..3 {
         store = TestStore::open(store.files.crash(CrashMode::Process), options()).unwrap();
@@ -118,6 +119,7 @@ fn store_can_restart_after_large_messages_fill_the_disk() {
         acknowledge_all(&store, &confirmed.split_off(confirmed.len() - 10));
         store.store.checkpoint().unwrap();
     }
+
     acknowledge_all(&store, &confirmed);
     store.store.checkpoint().unwrap();
     store.store.housekeep();
@@ -207,6 +209,7 @@ fn startup_reports_disk_full_if_checkpoint_write_fails() {
     let Err(error) = TestStore::open(files.clone(), options()) else {
         panic!("open should fail")
     };
+
     assert!(matches!(error, OpenError::DiskFull { .. }), "{error}");
     assert!(
         error
@@ -278,6 +281,7 @@ fn full_store_allows_moving_a_message_to_a_subscription() {
         store.run(vec![publish(EnqueueReason::Sent)]),
         Err(StoreError::Full { .. })
     ));
+
     let dead_letter = confirmed[0];
     store.ok([remove(dead_letter), vec![publish(EnqueueReason::MovedIn)]].concat());
     let files = store.files.crash(CrashMode::OnlySynced);
@@ -285,11 +289,13 @@ fn full_store_allows_moving_a_message_to_a_subscription() {
     let [subscription] = &*recovered.subscriptions else {
         panic!("{recovered:?}")
     };
+
     assert_eq!(
         (subscription.messages.len(), subscription.totals.enqueued),
         (1, 0)
     );
     assert_eq!(stored_ids(&recovered), confirmed[1..]);
+
     let producers: Vec<_> = recovered
         .producers
         .iter()
@@ -313,6 +319,7 @@ fn store_preallocates_extra_segments_only_when_the_write_volume_grows() {
         (segments.live().len(), segments.spares()),
         (1, Segments::RESERVED_SPARES)
     );
+
     // With more writes, extra segments are preallocated.
     (2..=20).for_each(|stored| store.ok(send(stored)));
     store.store.housekeep();
@@ -335,12 +342,14 @@ fn rejected_sends_do_not_fail_other_writes_in_the_same_group_commit() {
     for stored in 2..=60 {
         outcomes.push(submit(&store.store, send(stored)));
     }
+
     let acknowledged = submit(&store.store, remove(1));
     store.store.step();
     let outcomes: Vec<_> = outcomes
         .iter()
         .map(|outcome| outcome.try_recv().unwrap())
         .collect();
+
     // The first sends fill the existing segment.
     let written = outcomes
         .iter()
@@ -496,6 +505,7 @@ fn oversized_transaction_id_is_rejected_without_leaking_transaction_state() {
             .lock()
             .has_no_failed_transactions()
     );
+
     store.ok(send(2));
     assert_eq!(
         stored_ids(&store.crash(CrashMode::OnlySynced).store.recover()),
@@ -669,6 +679,7 @@ fn queue_is_removed_only_after_an_earlier_move_that_is_waiting_for_disk_space() 
     let core = &store.store.core;
     core.commit_group(&mut core.write_queue.take(WriteGroup::default()), false);
     assert!(moved.try_recv().is_err(), "the move should be deferred");
+
     store.files.limit(None);
     store.store.step();
     assert_eq!(

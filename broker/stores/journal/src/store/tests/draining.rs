@@ -244,6 +244,7 @@ impl Simulation {
                 state,
             }]);
         }
+
         for _ in 0..self.live.len().min(20) {
             let (from, to) = (self.take(2), self.next);
             let moved = vec![

@@ -46,6 +46,7 @@ fn history(store: &TestStore) -> Outcome {
     for stored in 1..=12 {
         run(send(stored), &[stored], &[]);
     }
+
     run(remove(1), &[], &[1]);
     run(
         vec![append_op(20, 300, Some(local(1)), EnqueueReason::Sent)],
@@ -72,6 +73,7 @@ fn history(store: &TestStore) -> Outcome {
     for stored in 40..=52 {
         run(send(stored), &[stored], &[]);
     }
+
     run(remove(30), &[], &[30]);
     store.store.step();
     drop(store.store.checkpoint());
@@ -197,6 +199,7 @@ fn completed_writes_survive_a_crash_at_any_file_operation() {
         store.files.operations() - before
     };
     assert!(operations > 100, "{operations}");
+
     for operation in 1..=operations {
         // Rotate through the crash modes. The randomised tests cover the other combinations.
         let modes = [

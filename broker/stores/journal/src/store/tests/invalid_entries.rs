@@ -211,6 +211,7 @@ fn open_fails_if_a_special_file_has_the_name_of_a_journal_file() {
             }
         }
     }
+
     let directory = tempfile::tempdir().unwrap();
     for root in ["data", "data/broker"] {
         let path = directory.path().join(root);

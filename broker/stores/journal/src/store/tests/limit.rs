@@ -19,12 +19,14 @@ fn full_store_emits_a_space_available_event_after_space_is_reclaimed() {
     (1..=2).for_each(|stored| store.ok(send_large(stored)));
     store.run(send_large(3)).unwrap_err();
     assert!(matches!(events.try_recv(), Ok(StoreEvent::Full { .. })));
+
     store.store.checkpoint().unwrap();
     store.store.housekeep();
     assert!(
         events.try_recv().is_err(),
         "no space should be reclaimed yet"
     );
+
     store.ok(remove(1));
     store.store.checkpoint().unwrap();
     store.store.housekeep();
@@ -87,6 +89,7 @@ fn store_reports_when_it_starts_and_stops_using_its_reserve() {
         events.try_recv().is_err(),
         "more than the reserve should be free"
     );
+
     (2..=3).for_each(|stored| store.ok(send_large(stored)));
     assert_eq!(
         Vec::from_iter(events.try_iter()),
@@ -94,6 +97,7 @@ fn store_reports_when_it_starts_and_stops_using_its_reserve() {
             bytes: Some(32 << 10)
         }]
     );
+
     (1..=3).for_each(|stored| store.ok(remove(stored)));
     store.store.checkpoint().unwrap();
     store.store.housekeep();

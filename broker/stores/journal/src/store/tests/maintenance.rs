@@ -78,6 +78,7 @@ fn crash_during_compaction_neither_loses_nor_resurrects_messages() {
     let before = store.files.operations();
     store.clean_up();
     assert!(store.segments() <= 2);
+
     for point in before + 1..=store.files.operations() + 1 {
         let store = open();
         store.files.crash_at(point, point);
@@ -412,6 +413,7 @@ fn segments_are_reclaimed_even_if_each_holds_a_few_live_messages() {
         }
         assert!(Some(disk_use(&files)) <= options.store_limit);
     }
+
     wait_until("at most four segments remain", || {
         files.list(&path("journal")).unwrap().len() <= 4
     });

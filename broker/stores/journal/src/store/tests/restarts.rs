@@ -183,6 +183,7 @@ fn send_survives_a_process_crash_when_sync_on_write_is_disabled() {
         [1]
     );
     assert!(stored_ids(&run().crash(CrashMode::OnlySynced).store.recover()).is_empty());
+
     let store = run();
     store.store.step();
     assert_eq!(
@@ -269,6 +270,7 @@ fn recovery_restores_only_the_most_recently_active_producers() {
             }],
         ));
     }
+
     store.store.step();
     for _ in 0..2 {
         store = store.restart();
@@ -301,6 +303,7 @@ fn only_segments_without_live_messages_are_recycled() {
             assert_eq!(*store.load(1).unwrap(), *message(1, 300));
         }
     }
+
     assert_eq!(
         store.load(50).unwrap_err(),
         StoreError::NotFound {
@@ -443,6 +446,7 @@ fn open_fails_if_a_segment_with_live_messages_is_missing() {
         .err()
         .expect("open should fail without the segment");
     assert!(matches!(error, OpenError::Missing { .. }), "{error}");
+
     let error = error.to_string();
     assert!(
         error.starts_with("data/broker/journal/0000000000001000.journal: file is missing"),

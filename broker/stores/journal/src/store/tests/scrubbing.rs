@@ -140,6 +140,7 @@ fn background_scrubber_ignores_reused_segments_and_finds_damage() {
         store.scrub_now();
         assert_eq!(store.core.scrubber.status().damage, None);
     }
+
     run(vec![append_op(1_001, 3_000, None, EnqueueReason::Sent)]);
     files.flip(store.core.segments.large_path(StoredId(1_001)), 1_000, 0);
     wait_until("the damage is found", || {

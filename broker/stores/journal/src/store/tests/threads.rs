@@ -61,6 +61,7 @@ fn segments_can_be_archived_to_a_different_file_system() {
         wait(&submit(&store, send(stored))).unwrap();
         wait(&submit(&store, remove(stored))).unwrap();
     }
+
     store.checkpoint().unwrap();
     assert_eq!(store.core.segments.live().len(), 1);
     store.close().unwrap();
@@ -168,6 +169,7 @@ fn delivery_state_updates_are_not_reordered() {
         },
     };
     let (sender, outcomes) = mpsc::channel();
+
     // The first update is queued together with a dead letter.
     for operations in [
         vec![append_op(2, 10, None, EnqueueReason::MovedIn), failed(1)],
@@ -179,6 +181,7 @@ fn delivery_state_updates_are_not_reordered() {
             Completion::new(move |outcome| drop(sender.send(outcome))),
         );
     }
+
     for _ in 0..2 {
         wait(&outcomes).unwrap();
     }
@@ -273,6 +276,7 @@ fn fsync_error_fails_all_pending_writes_but_does_not_prevent_closing_the_store()
     for outcome in outcomes {
         wait(&outcome).unwrap_err();
     }
+
     assert!(matches!(wait(&events), StoreEvent::Failed(_)));
     store.close().unwrap_err();
     drop(store);
@@ -288,6 +292,7 @@ fn full_store_accepts_sends_again_after_messages_are_acknowledged() {
     let events = watch(&store);
     let mut confirmed = Vec::new();
     let mut ids = 1..100;
+
     // The store can also be full for a moment while its background thread prepares a segment.
     for attempt in 1.. {
         confirmed.extend(
@@ -301,6 +306,7 @@ fn full_store_accepts_sends_again_after_messages_are_acknowledged() {
             other => panic!("the store should stay full, but reported {other:?}"),
         }
     }
+
     for stored in confirmed {
         wait(&submit(&store, remove(stored))).unwrap();
     }
