@@ -67,7 +67,9 @@ pub(crate) fn advice(path: &[&str]) -> Option<&'static str> {
             _,
             "username" | "user_name" | "userName",
         ] => "use `user`",
-        ["data_sources", _, "username" | "user" | "password"] => "put the login in `url`",
+        ["data_sources", _, "username" | "user" | "password"] => {
+            "put the user and password in `url`"
+        }
         ["templates", _, "pub_sub_domain"] => "name the destination `topic://NAME`",
         ["templates", _, "qos_enabled" | "explicit_qos_enabled"] => {
             "remove it, because `delivery_mode`, `priority` and `time_to_live` always apply"

@@ -26,7 +26,7 @@ use crate::listener::{Bypass, Invocation, ListenerDef, Outcome};
 /// #[async_trait]
 /// impl Middleware for RequireTenant {
 ///     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-///         // A batch listener has several deliveries, and `invocation.message()` is only the first.
+///         // In a batch, `invocation.message()` is only the first of the deliveries.
 ///         if invocation.deliveries().iter().any(|message| message.properties().get("tenant").is_none()) {
 ///             return Outcome::Failed(ListenerError::dead_letter("the message has no tenant"));
 ///         }

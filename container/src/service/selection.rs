@@ -156,16 +156,16 @@ impl Selection {
     ///
     /// Dead letters that cannot be listed have no ids to select. In that case, the selection keeps
     /// the oldest letters, up to the number that was counted.
-    pub fn only(mut self, counted: Matches) -> Self {
-        let Some(ids) = counted.ids else {
-            return self.limit(counted.messages);
+    pub fn only(mut self, matches: Matches) -> Self {
+        let Some(ids) = matches.ids else {
+            return self.limit(matches.messages);
         };
 
         // The count has already checked these conditions. Dropping them saves the action from
         // reading a large backlog a second time.
         self.criteria
             .conditions
-            .retain(|condition| !counted.conditions.contains(condition));
+            .retain(|condition| !matches.conditions.contains(condition));
         self.criteria.is_counted = true;
         self.ids(ids)
     }

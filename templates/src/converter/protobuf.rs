@@ -35,7 +35,8 @@ pub const PROTOBUF_CONTENT_TYPE: &str = "application/x-protobuf";
 /// // Needs Corriere's `protobuf` feature.
 /// use corriere::prelude::*;
 ///
-/// // `prost` treats a `u64` as the message `google.protobuf.UInt64Value`. A generated type works in the same way.
+/// // `prost` treats a `u64` as the message `google.protobuf.UInt64Value`.
+/// // A generated type works in the same way.
 /// const ORDER_IDS: Queue<Proto<u64>> = Queue::new("order.ids");
 ///
 /// #[corriere::main]
