@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use crate::tiers::{self, Tier};
 use crate::workspace::{Workspace, run_tests};
-use crate::{api, cycles, dependencies, source};
+use crate::{api, cycles, dependencies, source, width};
 
 #[derive(Debug, Args)]
 pub(crate) struct ExtendedOptions {
@@ -37,6 +37,8 @@ enum Lint {
     Lockfile,
     /// Check source formatting.
     Fmt,
+    /// Check that comments and Markdown prose are wrapped at 100 columns.
+    Width,
     /// Check that each crate depends only on crates in lower layers, that the framework builds
     /// without the broker, and that the broker state machine does no I/O.
     Layering,
@@ -108,6 +110,7 @@ fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
             .ignore_stdout()
             .run()?,
         Lint::Fmt => workspace.cargo("fmt --all --check").run()?,
+        Lint::Width => width::check(workspace)?,
         Lint::Layering => {
             dependencies::check_layers(workspace)?;
             source::check_sans_io(workspace)?;

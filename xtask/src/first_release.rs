@@ -21,17 +21,17 @@ const EDITS: &[(&str, &str, &str)] = &[
     ("CHANGELOG.md", "(unreleased)", "({date})"),
     (
         "CONTRIBUTING.md",
-        "The repository has no public address yet, so send a branch or `git format-patch` to whoever gave you your copy.",
+        "The repository has no public address yet, so send a branch or `git format-patch` to whoever gave you\nyour copy.",
         "Open a pull request at <{repository}>.",
     ),
     (
         "CONTRIBUTING.md",
-        "Until the\n   first release, the [changelog](CHANGELOG.md) lists only capabilities.",
+        "Until the first release, the\n   [changelog](CHANGELOG.md) lists only capabilities.",
         "Add a line\n   to the [changelog](CHANGELOG.md).",
     ),
     (
         "README.md",
-        "`corriere = { path = \"../corriere\" }`, a checkout of this\nrepository,",
+        "`corriere = { path = \"../corriere\" }`, a checkout of this repository,",
         "`corriere = \"{version}\"`,\n",
     ),
     (
@@ -39,7 +39,7 @@ const EDITS: &[(&str, &str, &str)] = &[
         "has had no release, no independent audit",
         "has had no independent audit",
     ),
-    ("README.md", "It is not on crates.io, and its", "Its"),
+    ("README.md", "It is not on\ncrates.io, and its", "Its"),
     (
         "README.md",
         "begin with the first release",
@@ -52,7 +52,7 @@ const EDITS: &[(&str, &str, &str)] = &[
     ),
     (
         "SECURITY.md",
-        "privately to the\nmaintainers rather",
+        "privately to the maintainers rather",
         "privately to\n<{contact}> rather",
     ),
     (
@@ -83,7 +83,7 @@ const EDITS: &[(&str, &str, &str)] = &[
     ("docs/guide/limitations.md", " It is not on crates.io.", ""),
     (
         "docs/guide/limitations.md",
-        "begin with the first release",
+        "begin with the\n  first release",
         "follow Cargo's rules",
     ),
     (

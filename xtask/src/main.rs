@@ -20,6 +20,7 @@ mod slow;
 mod soak;
 mod source;
 mod tiers;
+mod width;
 mod workspace;
 
 use std::process::ExitCode;

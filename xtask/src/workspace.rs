@@ -110,12 +110,21 @@ impl Workspace {
 
     /// Lists the Rust files under `directory`, skipping hidden directories and build output.
     pub(crate) fn rust_files(&self, directory: impl AsRef<Path>) -> Result<Vec<PathBuf>> {
+        self.files(directory, ".rs")
+    }
+
+    /// Like [`Self::rust_files`], for the files whose names end with `extension`.
+    pub(crate) fn files(
+        &self,
+        directory: impl AsRef<Path>,
+        extension: &str,
+    ) -> Result<Vec<PathBuf>> {
         let mut files = Vec::new();
         for path in self.shell.read_dir(directory)? {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if path.is_dir() && name != "target" && !name.starts_with('.') {
-                files.extend(self.rust_files(&path)?);
-            } else if name.ends_with(".rs") {
+                files.extend(self.files(&path, extension)?);
+            } else if name.ends_with(extension) {
                 files.push(path);
             }
         }
