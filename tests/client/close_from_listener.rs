@@ -396,7 +396,7 @@ async fn current_session_is_set_only_inside_a_handler() {
     run_handler(&session, async {
         assert!(is_current(&session));
         tokio::spawn(async {
-            assert!(Session::current().is_none(), "a spawned task does not join")
+            assert!(Session::current().is_none(), "a spawned task does not join");
         })
         .await
         .unwrap();

@@ -252,7 +252,7 @@ async fn job_follows_only_a_large_step_back_of_the_clock() {
         let app = start(config).await;
         let set_back = |hours: u64| {
             app.clock()
-                .set(Timestamp(app.clock().now().0 - hours * HOUR * 1_000))
+                .set(Timestamp(app.clock().now().0 - hours * HOUR * 1_000));
         };
         assert_eq!(runs_after(&app, 10 * HOUR).await, [10]);
         set_back(1);

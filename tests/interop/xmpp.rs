@@ -24,7 +24,7 @@ async fn slixmpp_reaches_a_listener_and_sees_the_message_of_a_template_in_the_ro
     );
     let (sender, mut received) = unbounded_channel();
     let listener = ListenerDef::new("support", async move |question: String| {
-        drop(sender.send(question))
+        drop(sender.send(question));
     });
     let listener = listener.topic("support").set("message_converter", "text");
     let app = application_builder(&config)

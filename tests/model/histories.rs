@@ -339,7 +339,7 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
             }
         }
         Operation::Advance { millis } => {
-            harness.advance(Duration::from_millis(u64::from(millis)))?
+            harness.advance(Duration::from_millis(u64::from(millis)))?;
         }
         Operation::PauseStore => harness.store_paused = true,
         Operation::CompleteBatches { count: 255 } => {

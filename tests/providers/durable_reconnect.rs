@@ -74,7 +74,7 @@ async fn connect(peer: &Peer, options: &str) -> Connection {
                 return connection;
             }
             Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => {
-                tokio::task::yield_now().await
+                tokio::task::yield_now().await;
             }
             Err(other) => panic!("{other}"),
         }

@@ -267,7 +267,7 @@ async fn read_permission_lets_messages_pass_waiting_retries_and_fill_batches() {
         let queue = typed_queue(&peer, "batches", kind, is_single_active).await;
         fill(&peer, &queue, 600).await;
         let listener = ListenerDef::new("jobs", async |batch: Batch<u32>| {
-            assert_eq!(batch.len(), 300)
+            assert_eq!(batch.len(), 300);
         });
         let app = start_at(
             &url,
@@ -312,7 +312,7 @@ async fn exclusive_listener_holds_one_message_of_a_queue_with_a_delivery_limit()
     fill(&peer, &queue, 60).await;
     for (round, url) in (1..).zip([peer.url(), &read_only_url(&peer), peer.url(), peer.url()]) {
         let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| {
-            shutdown.requested().await
+            shutdown.requested().await;
         });
         let listener = listener.queue(format!("{}?consumer.exclusive=true", queue.name()));
         let app = or_timeout(application(url, listener).start())
@@ -346,7 +346,7 @@ async fn backlog_that_has_returned_twice_causes_a_warning_and_soon_occupies_ever
     }
 
     let listener = ListenerDef::new("jobs", async || {
-        tokio::time::sleep(Duration::from_millis(200)).await
+        tokio::time::sleep(Duration::from_millis(200)).await;
     });
     let app = start(&peer, &queue, listener.set("concurrency", "8-8")).await;
     wait_until("all workers are busy", || {
@@ -553,7 +553,7 @@ async fn slow_listener_holds_one_message_for_each_worker() {
     for (concurrency, workers) in [("1", 1_u32), ("4-4", 4), ("1-4", 4)] {
         let queue = limited_queue(&peer, concurrency, 5, 40).await;
         let listener = ListenerDef::new("jobs", async |shutdown: Shutdown| {
-            shutdown.requested().await
+            shutdown.requested().await;
         });
         let app = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
         wait_until("all workers are busy", || {

@@ -152,7 +152,7 @@ async fn ungrouped_messages_pass_a_failed_one_if_there_are_several_workers(peer:
     let queue = peer.queue("concurrent");
     send(peer, &queue, &webhooks(), false).await;
     let (container, calls) = start(peer, &queue, LONG_DELAY, |settings| {
-        settings.concurrency = "1-2".parse().unwrap()
+        settings.concurrency = "1-2".parse().unwrap();
     });
     wait_until("the healthy messages pass", || {
         starting_with(&calls, "up").len() == 60
@@ -279,7 +279,7 @@ async fn failed_batch_keeps_its_order(peer: &Peer) {
             ready(Ok(()))
         });
         let container = start_listener(peer, &queue, "", listener, |settings| {
-            settings.acknowledge = mode
+            settings.acknowledge = mode;
         });
         wait_until("all are handled", || state.lock().unwrap().0.len() >= 10).await;
         or_timeout(container.stop()).await;
@@ -378,7 +378,7 @@ async fn single_worker_keeps_its_order_if_it_restarts_or_pauses_during_a_retry(p
         });
         let start = || {
             start_listener(peer, &queue, "", listener.clone(), |settings| {
-                settings.prefetch = Some(10)
+                settings.prefetch = Some(10);
             })
         };
         let mut container = start();
@@ -515,7 +515,7 @@ async fn default_delay_grows_if_the_listener_continues(peer: &Peer) {
         )))
     });
     let container = start_listener(peer, &queue, "", listener, |settings| {
-        settings.concurrency = "2-2".parse().unwrap()
+        settings.concurrency = "2-2".parse().unwrap();
     });
     wait_until("the third attempt is made", || {
         times.lock().unwrap().len() >= 3
@@ -543,7 +543,7 @@ async fn groups_keep_their_order_while_the_prefetch_adapts_to_uneven_work(peer: 
         }
     });
     let container = start_listener(peer, &queue, "", listener, |settings| {
-        settings.concurrency = "4-4".parse().unwrap()
+        settings.concurrency = "4-4".parse().unwrap();
     });
     wait_until("all are handled", || {
         calls.lock().unwrap().len() >= texts.len()
@@ -564,7 +564,7 @@ async fn slow_backlog_occupies_every_worker_of_a_large_pool(peer: &Peer) {
     }
     or_timeout(session.commit()).await.unwrap();
     let listener = ListenerDef::new("calls", async |shutdown: Shutdown| {
-        shutdown.requested().await
+        shutdown.requested().await;
     });
     let start = Instant::now();
     let container = start_listener(peer, &queue, "", listener, |settings| {

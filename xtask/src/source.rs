@@ -143,7 +143,7 @@ fn identifiers(source: &str) -> Result<Identifiers> {
         for token in tokens {
             match token {
                 TokenTree::Ident(ident) => {
-                    output.push((ident.span().start().line, ident.to_string()))
+                    output.push((ident.span().start().line, ident.to_string()));
                 }
                 TokenTree::Group(group) => collect(group.stream(), output),
                 TokenTree::Punct(_) | TokenTree::Literal(_) => {}

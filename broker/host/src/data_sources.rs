@@ -33,7 +33,7 @@ pub(crate) fn add_store(table: &mut EmbeddedBrokerConfig, configuration: &Config
             table.store.url = Some(Setting {
                 value: url.to_string(),
                 location,
-            })
+            });
         }
         Dialect::Postgres => {}
     }

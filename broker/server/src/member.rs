@@ -63,7 +63,7 @@ impl Member {
             match failure {
                 None => return Ok(()),
                 Some(_) if has_term_ended => {
-                    tracing::info!("waiting until this member leads again")
+                    tracing::info!("waiting until this member leads again");
                 }
                 Some(error) => bail!("the broker failed: {error}"),
             }

@@ -98,7 +98,7 @@ fn announce(app: &Application, terminal: Terminal) {
         drop(terminal.print(
             &json!({ "listen": listen, "admin": admin }),
             lines.join("\n"),
-        ))
+        ));
     };
     drop(std::thread::Builder::new().spawn(print));
 }

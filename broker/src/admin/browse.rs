@@ -175,7 +175,7 @@ impl QueueCursor {
                         .scan(range, Box::new(move |result| drop(sender.send(result))));
                     match receiver.await.unwrap_or(Err(StoreError::Closed)) {
                         Ok(listed) => {
-                            entries.extend(listed.iter().map(|metadata| job.browsed(metadata)))
+                            entries.extend(listed.iter().map(|metadata| job.browsed(metadata)));
                         }
                         Err(error) => self.loaded.push_back(Err(error)),
                     }

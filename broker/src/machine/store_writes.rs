@@ -162,7 +162,7 @@ impl<C: Continuation> StoreWrites<C> {
         );
         match self.batches.last_mut() {
             Some((operations, _)) if self.is_last_open && !needs_own_batch => {
-                operations.push(operation)
+                operations.push(operation);
             }
             _ => self.batches.push((
                 vec![operation],
@@ -263,7 +263,7 @@ impl<C: Continuation> StoreWrites<C> {
     pub(crate) fn push_last(&mut self, operation: StoreOperation) {
         match self.transfers.last_mut() {
             Some((operations, waiters)) if waiters.continuations.is_empty() => {
-                operations.push(operation)
+                operations.push(operation);
             }
             _ => self.transfers.push((
                 vec![operation],

@@ -56,7 +56,7 @@ impl BrokerRuntime {
 
     fn execute_queue(&self, state: &mut MutexGuard<'_, State>) {
         if !state.try_execute(MAX_EFFECTS_PER_CALL, |work| {
-            self.execute_catching_panic(work)
+            self.execute_catching_panic(work);
         }) {
             return;
         }

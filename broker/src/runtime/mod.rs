@@ -489,7 +489,7 @@ impl BrokerRuntime {
                     self.run_effects(&mut state);
                 }
                 StoreState::Open if state.recorder.is_due() => {
-                    self.run_effects_and_record(&mut state)
+                    self.run_effects_and_record(&mut state);
                 }
                 StoreState::Open | StoreState::Closing => self.shutdown_progress.wait(&mut state),
             }

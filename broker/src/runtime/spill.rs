@@ -146,9 +146,9 @@ impl SpillStore {
                 );
             });
             if others.is_empty() {
-                merge(Vec::new())
+                merge(Vec::new());
             } else {
-                store.load(others, merge)
+                store.load(others, merge);
             }
         });
     }
@@ -449,7 +449,7 @@ mod tests {
                 shared: Arc::clone(&shared),
             };
             store.write(vec![request], move |written, error| {
-                sender.send((written, error)).unwrap()
+                sender.send((written, error)).unwrap();
             });
             assert_eq!(result.recv().unwrap(), (1, None));
         }
@@ -459,7 +459,7 @@ mod tests {
         store.submit(move |file| {
             sender
                 .send([0, 1, 2].map(|id| file.read(StoredId(id))))
-                .unwrap()
+                .unwrap();
         });
         assert_eq!(
             result.recv().unwrap(),

@@ -242,7 +242,10 @@ impl<'a> ConfigReader<'a> {
                 .map(|key| &key.kind)
             {
                 None => {
-                    self.report_unknown(&path, &keys.iter().map(|key| key.name).collect::<Vec<_>>())
+                    self.report_unknown(
+                        &path,
+                        &keys.iter().map(|key| key.name).collect::<Vec<_>>(),
+                    );
                 }
                 Some(KeyKind::Tables(keys)) => {
                     let ValueKind::Table(tables) = &value.kind else {

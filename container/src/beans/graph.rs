@@ -399,7 +399,7 @@ fn sort(
                     stack.push((target, 0));
                 }
                 (Some(Some(target)), _) if target == node => {
-                    cycles.push(cycle(nodes, dependencies, &[node]))
+                    cycles.push(cycle(nodes, dependencies, &[node]));
                 }
                 (Some(Some(target)), Some(Visit::InProgress)) => {
                     let open: Vec<_> = stack.iter().map(|(node, _)| *node).collect();

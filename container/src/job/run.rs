@@ -88,7 +88,7 @@ impl Job {
             // Release the lease before the process ends, so that the next instance need not wait
             // for it.
             Outcome::Failed(error) if invocation.is_interrupted_by(error) => {
-                run.succeed(NEVER).await
+                run.succeed(NEVER).await;
             }
             // Do not record a postponed occurrence as failed. It comes back without the redelivered
             // flag, and `Progress::covers` treats a failed occurrence without that flag as a dead

@@ -64,7 +64,7 @@ impl Shutdown {
                 _ = self
                     .stop
                     .run_until_cancelled(message.wait_until(LossWatch::is_lost))
-                    .await
+                    .await;
             }
             None => self.stop.cancelled().await,
         }

@@ -414,7 +414,7 @@ impl ListenerContainer {
         match new {
             _ if !has_changed => {}
             ContainerState::Paused => {
-                tracing::info!(listener = self.listener().id, "listener paused")
+                tracing::info!(listener = self.listener().id, "listener paused");
             }
             _ => tracing::info!(listener = self.listener().id, "listener resumed"),
         }

@@ -304,7 +304,7 @@ impl Claim {
                     }
                     ack => {
                         self.record_outcome(&row, self.outcome_of_ack(&row, ack).await)
-                            .await
+                            .await;
                     }
                 }
             }

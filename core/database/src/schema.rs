@@ -278,7 +278,7 @@ impl Schema<'_> {
             }
             Dialect::Sqlite => {
                 self.apply_each(connection, namespace, "BEGIN IMMEDIATE")
-                    .await?
+                    .await?;
             }
         }
         self.installed(connection, namespace).await

@@ -493,7 +493,7 @@ impl FactoryUrl {
             Some(true) => {
                 _ = policy(&mut options)
                     .backoff_multiplier
-                    .get_or_insert(Some(BACKOFF_MULTIPLIER))
+                    .get_or_insert(Some(BACKOFF_MULTIPLIER));
             }
             Some(false) => policy(&mut options).backoff_multiplier = Some(None),
             None => {}

@@ -124,7 +124,7 @@ pub fn read_message(summary: Summary, payload: &Bytes) -> Result<Message, Decode
     let amqp_sections = fields.option(|fields| fields.shared_bytes(payload))?;
     let mut properties = Vec::new();
     read_map(fields, payload, |name, value| {
-        properties.push((name, value))
+        properties.push((name, value));
     })?;
     let mut message = Message::new(read_body(fields, payload)?);
     fields.finish()?;
@@ -301,7 +301,7 @@ fn read_body(fields: &mut FieldReader<'_>, buffer: &Bytes) -> Result<Body, Decod
         4 => {
             let mut body = MapBody::new();
             read_map(fields, buffer, |name, value| {
-                body.set_unchecked(name, value)
+                body.set_unchecked(name, value);
             })?;
             Body::Map(body)
         }

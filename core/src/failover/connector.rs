@@ -114,7 +114,7 @@ impl Connector {
                     // Only an error from a broker in the URL can end the retries. An error from a
                     // learned broker never ends them.
                     Err(error) if !self.url.brokers.contains(&broker) => {
-                        errors.push(error.to_string())
+                        errors.push(error.to_string());
                     }
                     Err(error @ ProviderError::Security { .. }) if !may_be_renewed => {
                         return Err(error);

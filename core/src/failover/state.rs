@@ -98,7 +98,7 @@ impl State {
                 }
             }
             Command::Begin { transaction } => {
-                _ = self.intact_transactions.insert(transaction.clone())
+                _ = self.intact_transactions.insert(transaction.clone());
             }
             Command::Commit { transaction, .. } if !self.end_transaction(transaction) => {
                 let reason = "the connection to the broker was interrupted".to_owned();
@@ -402,13 +402,13 @@ impl State {
             let mut grant = None;
             match &mut command {
                 Command::OpenSubscription(subscribe) => {
-                    grant = self.subscriptions.restore(subscribe)
+                    grant = self.subscriptions.restore(subscribe);
                 }
                 // Reopen the producer without its destination. The destination may not exist at the
                 // moment, because it may be a temporary destination of a client that has not
                 // reconnected yet.
                 Command::OpenProducer { destination, .. } if !entry.is_pending() => {
-                    *destination = None
+                    *destination = None;
                 }
                 _ => {}
             }

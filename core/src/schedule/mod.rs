@@ -167,7 +167,7 @@ impl Schedule {
                 DELAY => schedule.delay = read_millis(message, name)?.map(Duration::from_millis),
                 PERIOD => {
                     schedule.period =
-                        Duration::from_millis(read_millis(message, name)?.unwrap_or(0))
+                        Duration::from_millis(read_millis(message, name)?.unwrap_or(0));
                 }
                 REPEAT => schedule.repeats = read_repeats(message)?,
                 CRON => {

@@ -68,7 +68,7 @@ impl Fixture {
             match factory.create_connection().await {
                 // A broker may free a client id only after the previous connection has closed.
                 Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => {
-                    sleep(POLL_INTERVAL).await
+                    sleep(POLL_INTERVAL).await;
                 }
                 result => break result?,
             }

@@ -430,7 +430,7 @@ fn set_jms_header(headers: &mut Headers, name: &str, text: &str) -> Option<()> {
         EXPIRATION => headers.expiration = Some(Timestamp(text.parse().ok()?)),
         PRIORITY => headers.priority = Priority::new(text.parse().ok()?).ok()?,
         DELIVERY_MODE if text == NON_PERSISTENT => {
-            headers.delivery_mode = DeliveryMode::NonPersistent
+            headers.delivery_mode = DeliveryMode::NonPersistent;
         }
         _ => return None,
     }

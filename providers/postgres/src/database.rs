@@ -76,7 +76,7 @@ impl Statement {
                 .map_err(Failure::from)
             {
                 Err(failure) if failure.is_conflict() && retries < MAX_DEADLOCK_RETRIES => {
-                    retries += 1
+                    retries += 1;
                 }
                 result => return result,
             }

@@ -94,7 +94,7 @@ impl Settings {
                 _ => return Err("expected milliseconds from 1000 to 3600000"),
             },
             "postgres.listen" => {
-                self.listens = value.parse().map_err(|_| "expected `true` or `false`")?
+                self.listens = value.parse().map_err(|_| "expected `true` or `false`")?;
             }
             _ => return Err("expected `postgres.schema`, `postgres.lease` or `postgres.listen`"),
         }

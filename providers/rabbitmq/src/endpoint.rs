@@ -121,7 +121,7 @@ impl Endpoint {
                 self.uri.query.auth_mechanism = Some(mechanism);
             }
             "heartbeat" => {
-                self.uri.query.heartbeat = Some(value.parse().map_err(|_| "heartbeat=SECONDS")?)
+                self.uri.query.heartbeat = Some(value.parse().map_err(|_| "heartbeat=SECONDS")?);
             }
             "mandatory" => self.is_mandatory = value.parse().map_err(|_| "true or false")?,
             "queuePrefix" => self.queue_prefix = value,

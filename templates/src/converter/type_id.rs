@@ -140,7 +140,7 @@ impl MessageConverter for TypeIdConverter {
         let name = deserialized_name(|probe| {
             drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(
                 probe,
-            )))
+            )));
         });
         match (found, name.and_then(|name| self.ids.mappings.get(name))) {
             (Some(found), Some(expected)) if found != expected => Err(ConversionError::Type {

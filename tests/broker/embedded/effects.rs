@@ -51,9 +51,9 @@ async fn waker_can_call_the_broker_without_deadlock_when_the_connection_is_lost(
         // Use a separate thread, so that a deadlock fails the test instead of hanging it.
         let closer = std::thread::spawn(move || {
             if stops {
-                broker.stop()
+                broker.stop();
             } else {
-                drop(connection)
+                drop(connection);
             }
         });
         with_timeout(async {

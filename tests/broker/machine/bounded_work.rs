@@ -205,7 +205,7 @@ fn uncommitted_messages_leave_memory_although_their_subscribers_take_several_ste
             connection,
             1,
             with_property(message(&prices(), n), 32 * 1024),
-        )
+        );
     });
     let mut big = Message::from_text("x".repeat(memory_limit as usize / 2));
     *big.headers_mut() = message(&queue("q"), 1).headers().clone();
@@ -450,7 +450,7 @@ fn consumer_is_rejected_if_its_wildcards_multiply_the_names_to_search() {
         .for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
     let wildcards: Vec<_> = (0..100).map(|n| format!("*.{n}")).collect();
     let outcome = harness.try_subscribe(connection, |it| {
-        it.destination = queue(&wildcards.join(","))
+        it.destination = queue(&wildcards.join(","));
     });
     assert_rejected(outcome, "fewer wildcards");
 }
@@ -597,7 +597,7 @@ fn stored_selector_above_the_limit_still_filters_after_a_restart() {
         harness.call_ok(
             connection,
             send(with_property(message(&prices(), n), 10), None),
-        )
+        );
     });
     assert_eq!(harness.appended(), [2]);
 }

@@ -684,7 +684,7 @@ fn recover_visits_many_branches_and_lists_the_prepared_ones_oldest_first() {
             Command::Begin {
                 transaction: branch(n),
             },
-        )
+        );
     });
     let prepared = [COUNT, 1, 4_001, 4_000];
     for n in prepared {

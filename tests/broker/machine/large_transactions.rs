@@ -103,11 +103,11 @@ fn topic_retains_the_last_messages_of_a_large_transaction() {
             &mut harness,
             connection,
             non_persistent(&queue("orders"), n),
-        )
+        );
     });
     harness.commit(connection, 1);
     let retroactive = harness.custom_consumer(connection, &prices, window(9), |it| {
-        it.is_retroactive = true
+        it.is_retroactive = true;
     });
     assert_eq!(drain(&mut harness, retroactive), [99, 100]);
 }

@@ -964,7 +964,7 @@ fn retained_messages_beyond_their_memory_are_loaded_for_each_kind_of_subscriber(
     assert_eq!(receive_all(&mut harness, mailbox), expected);
 
     let consumer = harness.custom_consumer(sender, &topic("state.*"), window(100), |it| {
-        it.is_retroactive = true
+        it.is_retroactive = true;
     });
     assert_eq!(receive_all(&mut harness, consumer), expected);
 }
@@ -980,11 +980,11 @@ fn retained_messages_for_retroactive_consumers_wait_for_memory() {
     harness.send(late, with_body(retained("state", 1), 10_000));
     for _ in 0..30 {
         harness.custom_consumer(idle, &topic("state"), window(1), |it| {
-            it.is_retroactive = true
+            it.is_retroactive = true;
         });
     }
     let consumer = harness.custom_consumer(late, &topic("state"), window(1), |it| {
-        it.is_retroactive = true
+        it.is_retroactive = true;
     });
     assert!(receive_all(&mut harness, consumer).is_empty());
     assert!(harness.machine.memory_used() <= 2 * memory_limit);

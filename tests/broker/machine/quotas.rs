@@ -433,7 +433,7 @@ fn durable_subscription_is_charged_until_it_is_deleted_and_can_be_replaced_at_th
     let (mut harness, eve) = start(Resource::DurableSubscriptions, 1);
     let durable = |number, topic, name: &str| {
         open_consumer(number, topic, |it| {
-            it.kind = SubscriptionKind::Durable(name.into())
+            it.kind = SubscriptionKind::Durable(name.into());
         })
     };
     for (number, topic) in [(1, "topic://a"), (2, "topic://a"), (3, "topic://b")] {
@@ -466,7 +466,7 @@ fn renamed_durable_subscription_is_charged_to_its_new_owner() {
     harness.call_ok(
         EVE,
         open_consumer(1, "topic://a", |it| {
-            it.kind = SubscriptionKind::Durable("d".into())
+            it.kind = SubscriptionKind::Durable("d".into());
         }),
     );
     harness.call_ok(EVE, close_consumer(1));

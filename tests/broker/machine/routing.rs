@@ -274,7 +274,7 @@ fn drop_oldest_policy_frees_a_shared_body_only_if_every_recipient_drops_it() {
         });
         let connection = harness.connect();
         (1..=100).for_each(|sequence| {
-            _ = harness.send(connection, non_persistent(&queue("a,b,c"), sequence))
+            _ = harness.send(connection, non_persistent(&queue("a,b,c"), sequence));
         });
         let [a, b, c] = ["a", "b", "c"].map(|name| harness.pending(&queue(name)));
         // Dropping one recipient's copy frees its headers, which can be enough for the next
@@ -361,7 +361,7 @@ fn oldest_retained_messages_are_dropped_when_they_use_too_much_memory() {
     let connection = harness.connect();
     (1..=5).for_each(|sequence| _ = harness.send(connection, message(&topic("t"), sequence)));
     let consumer = harness.custom_consumer(connection, &topic("t"), window(10), |it| {
-        it.is_retroactive = true
+        it.is_retroactive = true;
     });
     assert_eq!(
         (
@@ -387,7 +387,7 @@ fn retroactive_subscription_is_refused_while_the_messages_of_a_policy_do_not_fit
     harness.send(late, message(&topic("t"), 1));
     for _ in 0..16 {
         harness.custom_consumer(idle, &topic("t"), Credit::Explicit, |it| {
-            it.is_retroactive = true
+            it.is_retroactive = true;
         });
     }
     let durable = SubscriptionKind::SharedDurable("s".into());

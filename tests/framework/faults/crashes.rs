@@ -29,7 +29,7 @@ async fn order_has_one_effect(app: TestApp, listener: ListenerDef) {
 
 fn idempotent_mailer() -> ListenerDef {
     ListenerDef::new("mail", async |id: i64, emails: Bean<Effects>| {
-        emails.add(id)
+        emails.add(id);
     })
     .set("idempotent.enabled", "true")
 }

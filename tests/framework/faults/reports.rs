@@ -9,7 +9,7 @@ use super::{Effects, SEPARATE_TEMPLATE, assert_contains, bugs, crashes, report_o
 
 fn record() -> ListenerDef {
     ListenerDef::new("record", async |number: i64, effects: Bean<Effects>| {
-        effects.add(number)
+        effects.add(number);
     })
     .queue("in")
 }

@@ -105,7 +105,7 @@ pub(super) async fn one_worker_keeps_the_order(app: TestApp) {
 #[corriere::test(faults)]
 pub(super) async fn older_event_is_ignored(app: TestApp) {
     let apply = async |version: i64, latest: Bean<AtomicI64>| {
-        _ = latest.fetch_max(version, Ordering::Relaxed)
+        _ = latest.fetch_max(version, Ordering::Relaxed);
     };
     latest_version_wins(
         app,

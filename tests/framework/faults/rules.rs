@@ -291,7 +291,7 @@ async fn failed_message_is_retried_by_the_clock_and_dead_lettered_under_all_rule
 async fn each_consumer_group_gets_every_message(app: TestApp) {
     let member = |group: &str, sign: i64| {
         let record = move |number: i64, effects: Bean<Effects>| async move {
-            effects.add_once(sign * number)
+            effects.add_once(sign * number);
         };
         let listener = ListenerDef::new(group, record).queue("in");
         listener

@@ -124,7 +124,7 @@ async fn message_is_redelivered_when_handler_is_aborted() {
     ] {
         let fixture = Fixture::new().await;
         let container = fixture.start_with(listener.clone(), |settings| {
-            settings.shutdown_timeout = std::time::Duration::ZERO
+            settings.shutdown_timeout = std::time::Duration::ZERO;
         });
         let container = container.await;
         fixture.send("a", "good").await;

@@ -73,7 +73,7 @@ async fn messages_sent_while_the_container_is_stopping_stay_in_the_queue() {
             let fixture = Fixture::new().await;
             let container = fixture
                 .start_with(listener.clone(), |settings| {
-                    settings.prefetch = Some(prefetch)
+                    settings.prefetch = Some(prefetch);
                 })
                 .await;
             fixture.send("a", "m0").await;

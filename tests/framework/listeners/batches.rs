@@ -215,7 +215,7 @@ async fn batches_fill_again_soon_after_an_outage() {
     }
     let _container = fixture
         .start_with(sized::DEF, |settings| {
-            settings.concurrency = "2-2".parse().unwrap()
+            settings.concurrency = "2-2".parse().unwrap();
         })
         .await;
     fixture.reports.wait_for(300).await;

@@ -61,7 +61,7 @@ async fn container_stops_after_its_last_recovery_attempt() {
     let fixture = Fixture::new().await;
     let container = fixture
         .start_with(controlled::DEF, |settings| {
-            settings.options.maximum_recovery_attempts = Some(2)
+            settings.options.maximum_recovery_attempts = Some(2);
         })
         .await;
     fixture.broker.stop();

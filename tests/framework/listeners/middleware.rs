@@ -102,7 +102,7 @@ async fn timeout_cancels_the_handler_and_frees_its_worker(app: TestApp) {
 async fn async_handler_that_blocks_past_its_timeout_causes_one_warning(app: TestApp) {
     let log = corriere_tests::log_capture::LogCapture::global(tracing::Level::INFO);
     let blocks = ListenerDef::new("blocks", async || {
-        std::thread::sleep(std::time::Duration::from_millis(40))
+        std::thread::sleep(std::time::Duration::from_millis(40));
     });
     let app = app
         .listeners([blocks.queue("in").set("timeout", "17ms")])

@@ -95,7 +95,7 @@ async fn retry_that_holds_up_the_queue_is_logged_with_the_settings() {
     let threshold = Duration::from_millis(20);
     let container = fixture
         .start_with(plain::DEF, |settings| {
-            settings.options.stall_threshold = threshold
+            settings.options.stall_threshold = threshold;
         })
         .await;
     fixture.send("in", "down").await;

@@ -29,7 +29,7 @@ async fn workers_are_added_during_a_backlog_and_removed_when_idle() {
             let fixture = Fixture::new().await;
             let container = fixture
                 .start_with(listener.clone(), |settings| {
-                    settings.prefetch = Some(prefetch)
+                    settings.prefetch = Some(prefetch);
                 })
                 .await;
             assert_eq!(

@@ -61,7 +61,7 @@ async fn stuck_handler_is_aborted_and_reported_when_the_shutdown_timeout_expires
     let fixture = Fixture::new().await;
     let container = fixture
         .start_with(gated::DEF, |settings| {
-            settings.shutdown_timeout = Duration::from_millis(50)
+            settings.shutdown_timeout = Duration::from_millis(50);
         })
         .await;
     fixture.send("a", "one").await;
@@ -141,7 +141,7 @@ async fn message_is_redelivered_if_its_blocking_handler_exceeds_the_shutdown_tim
     let fixture = Fixture::new().await;
     let container = fixture
         .start_with(gated_blocking::DEF, |settings| {
-            settings.shutdown_timeout = Duration::from_millis(50)
+            settings.shutdown_timeout = Duration::from_millis(50);
         })
         .await;
     fixture.send("a", "one").await;
@@ -222,7 +222,7 @@ async fn shutdown_reports_that_an_aborted_handler_already_acknowledged_its_messa
     let fixture = Fixture::new().await;
     let container = fixture
         .start_with(settles_and_hangs::DEF, |settings| {
-            settings.shutdown_timeout = Duration::ZERO
+            settings.shutdown_timeout = Duration::ZERO;
         })
         .await;
     fixture.send("a", "one").await;

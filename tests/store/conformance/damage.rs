@@ -790,7 +790,7 @@ fn scrubber_finds_damage_that_the_page_cache_hides() {
         let overwrite = |byte: u8| {
             offsets
                 .iter()
-                .for_each(|offset| medium.write_all_at(&[byte], *offset).unwrap())
+                .for_each(|offset| medium.write_all_at(&[byte], *offset).unwrap());
         };
         overwrite(b'X');
         let damage = store

@@ -205,7 +205,7 @@ fn journal_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
 #[test]
 fn broker_recovers_its_own_state_from_each_generation() {
     regenerate("broker", |directory| {
-        RUNTIME.block_on(Box::pin(write_state(directory)))
+        RUNTIME.block_on(Box::pin(write_state(directory)));
     });
     for generation in OLDEST..=GENERATION {
         let directory = tempfile::tempdir().unwrap();

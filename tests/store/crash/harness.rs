@@ -256,7 +256,7 @@ impl Harness {
             match output {
                 None => return Ok(()),
                 Some(StoreOutput::Stored(batch, outcome)) => {
-                    self.on_batch_completed(batch, outcome)?
+                    self.on_batch_completed(batch, outcome)?;
                 }
                 Some(StoreOutput::Loaded(results)) => {
                     self.loading -= results.len();
@@ -408,7 +408,7 @@ impl Harness {
                     push(
                         &inbox,
                         StoreOutput::Scanned(Input::Scanned { page, result }),
-                    )
+                    );
                 };
                 self.shared.scan(range, Box::new(completion));
             }
@@ -513,7 +513,7 @@ fn open_store(store: &dyn MessageStore) -> Result<(OpenedStore, Inbox), Violatio
     let inbox = Inbox::default();
     let events = Arc::clone(&inbox);
     let opened = store.open(Box::new(move |event| {
-        push(&events, StoreOutput::Event(event))
+        push(&events, StoreOutput::Event(event));
     }));
     Ok((
         opened.map_err(|error| Violation(format!("cannot open the store: {error}")))?,

@@ -286,7 +286,7 @@ impl History {
                 result,
             ) {
                 (Request::Publish(messages), Ok(_)) => {
-                    self.model.set_outcome(&messages, Outcome::Confirmed)
+                    self.model.set_outcome(&messages, Outcome::Confirmed);
                 }
                 (
                     Request::Publish(messages),

@@ -81,7 +81,7 @@ impl Workload for Consumer {
                 (Client, _) => self.acknowledge(&session, &mut consumers, received).await?,
                 (Individual, _) => {
                     self.acknowledge_each(&session, &mut consumers, received)
-                        .await?
+                        .await?;
                 }
                 (Auto | DupsOk | Transacted, _) => {
                     auto_acked.extend(received.into_iter().map(|item| item.handle));

@@ -436,7 +436,7 @@ impl Actor {
                     .await
                     .was_polled() =>
                 {
-                    unacked.clear()
+                    unacked.clear();
                 }
                 4 if !unacked.is_empty() => {
                     let index = self.random.below(unacked.len() as u64) as usize;

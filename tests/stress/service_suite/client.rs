@@ -34,7 +34,7 @@ impl Client {
         let collect = |id: &str, record: fn(u64) -> Record| {
             let directory = directory.to_owned();
             ListenerDef::new(id, async move |job: Job| {
-                history::append(&directory, &record(job.id))
+                history::append(&directory, &record(job.id));
             })
         };
         let mut listeners =

@@ -199,7 +199,7 @@ impl Run {
             }
             Step::AwaitSends => {
                 self.wait_for("the sends", |run| run.client.has_sent_all())
-                    .await?
+                    .await?;
             }
             Step::AwaitRun => {
                 self.reader.read_into(&mut self.history);
@@ -227,7 +227,7 @@ impl Run {
             }
             Step::AwaitEmptyQueue => {
                 self.wait_for("the jobs to begin", |run| run.is_queue_empty())
-                    .await?
+                    .await?;
             }
             Step::Drain => self.drain().await?,
             Step::Probe => self.probe().await?,

@@ -84,7 +84,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
             ));
         }
         Policy::InitialDelay(_) => {
-            lines.push(format!("redelivery = {{ initial_delay = {delay} }}"))
+            lines.push(format!("redelivery = {{ initial_delay = {delay} }}"));
         }
         Policy::Patient => {
             lines.push(format!(
@@ -233,7 +233,7 @@ async fn act(jobs: &[Job]) -> Outcome {
                 .open(&counter)
                 .unwrap()
                 .write_all(b".")
-                .unwrap()
+                .unwrap();
         };
         match job.act {
             Act::Sleep(millis) => sleep(Duration::from_millis(millis)).await,

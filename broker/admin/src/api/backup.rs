@@ -73,7 +73,7 @@ pub(super) async fn backup(caller: Caller) -> ApiResult<Response> {
         match sent {
             Ok(()) => tracing::info!(target: "corriere::audit", %user, %peer, bytes, "backup sent"),
             Err(error) => {
-                tracing::warn!(target: "corriere::audit", %user, %peer, %error, "backup abandoned")
+                tracing::warn!(target: "corriere::audit", %user, %peer, %error, "backup abandoned");
             }
         }
     });
@@ -112,7 +112,7 @@ async fn transfer<I: Iterator<Item = io::Result<Bytes>> + Send + 'static>(
         );
         match timeout(patience, sender.send(chunk)).await {
             Ok(Ok(())) => {
-                patience = max_lag.min((patience + allowed).saturating_sub(start.elapsed()))
+                patience = max_lag.min((patience + allowed).saturating_sub(start.elapsed()));
             }
             Ok(Err(_)) => return Err("the client has disconnected".into()),
             Err(_) => return Err("the client downloads too slowly".into()),

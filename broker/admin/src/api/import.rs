@@ -165,7 +165,7 @@ impl Importer {
             }
             Record::Unreadable { .. } => {}
             Record::Retained { topic, message } => {
-                self.add_retained(caller, &topic, *message).await?
+                self.add_retained(caller, &topic, *message).await?;
             }
             Record::Queue { name, paused } => {
                 let queue = Destination::queue(&name)?;

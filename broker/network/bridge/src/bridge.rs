@@ -138,7 +138,7 @@ async fn run(settings: Settings, status: BridgeStatus, stop: CancellationToken) 
                 *status.problem.lock() = Some(CONNECTING.to_owned());
                 tracing::info!("bridge connected");
                 link.run(&stop, &status.counters, |problem| {
-                    *status.problem.lock() = problem
+                    *status.problem.lock() = problem;
                 })
                 .await
             }

@@ -77,7 +77,7 @@ impl Counters {
                 tracing::warn!(%destination, reason, total, %error, "bridge cannot forward a message: {explanation}");
             }
             None => {
-                tracing::info!(%destination, reason, total, "bridge skipped a message: {explanation}")
+                tracing::info!(%destination, reason, total, "bridge skipped a message: {explanation}");
             }
         }
     }

@@ -203,7 +203,7 @@ impl Connection<'_> {
             let completed = timeout_at(deadline, self.session.link.driver.next_completed()).await;
             match completed {
                 Ok(Some((operation, outcome))) => {
-                    self.session.complete(operation, outcome, self.codec)?
+                    self.session.complete(operation, outcome, self.codec)?;
                 }
                 Ok(None) | Err(_) => self.session.inbound.mark_overdue(),
             }

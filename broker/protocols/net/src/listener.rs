@@ -386,7 +386,7 @@ async fn accept(listener: &TcpListener, is_failing: &mut bool) -> (TcpStream, So
             // The process has probably run out of file descriptors. The error will repeat, so warn
             // only once.
             Err(error) if was_failing => {
-                tracing::debug!(%error, "still failing to accept connections")
+                tracing::debug!(%error, "still failing to accept connections");
             }
             Err(error) => tracing::warn!(%error, "failed to accept connection"),
         }

@@ -74,7 +74,7 @@ async fn read_without_timeout(socket: &mut TcpStream) -> io::Result<Option<Socke
                 return Ok(client);
             }
             Err(proxy_header::Error::BufferTooShort) => {
-                _ = socket.read_exact(&mut bytes[consumed..]).await?
+                _ = socket.read_exact(&mut bytes[consumed..]).await?;
             }
             Err(_) => return Err(io::Error::other("the PROXY header is missing or invalid")),
         }

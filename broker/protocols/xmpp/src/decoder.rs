@@ -124,7 +124,7 @@ impl Decoder {
             let tag = &input[self.tag_start..self.scanned];
             match (self.state, byte) {
                 (State::Text, b'<') => {
-                    (self.state, self.tag_start) = (State::Tag, self.scanned - 1)
+                    (self.state, self.tag_start) = (State::Tag, self.scanned - 1);
                 }
                 (State::Text, _) if self.depth == 0 => {
                     return Err(malformed("text outside a stanza"));

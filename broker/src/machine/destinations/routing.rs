@@ -54,7 +54,7 @@ impl Destinations {
         let mut is_direct = true;
         if self.can_be_forwarded(destination) {
             self.bindings.for_each_match(destination, |it| {
-                is_direct &= matches!(it, Binding::Consumer(_))
+                is_direct &= matches!(it, Binding::Consumer(_));
             });
         }
         is_direct

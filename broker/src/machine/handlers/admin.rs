@@ -311,7 +311,7 @@ impl Machine {
             && !self.admit_copy(&holder, &edited)
         {
             self.transfers.count(request, |counts| {
-                (counts.matched, counts.rejected_full) = (1, 1)
+                (counts.matched, counts.rejected_full) = (1, 1);
             });
             return Ok(());
         }

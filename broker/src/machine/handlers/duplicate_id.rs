@@ -59,7 +59,7 @@ impl Machine {
             self.duplicate_ids.resume_numbers_after(number);
             match branch.map(|xid| (NO_CONNECTION, TransactionId::Xa(xid))) {
                 None => {
-                    self.remember_duplicate_id(key, self.context.moment().to_steady(time), true)
+                    self.remember_duplicate_id(key, self.context.moment().to_steady(time), true);
                 }
                 Some(branch) if self.transactions.get(&branch).is_some() => {
                     self.duplicate_ids.claim(

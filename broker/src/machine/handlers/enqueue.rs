@@ -74,7 +74,7 @@ impl Machine {
                 .and_then(|body| body.headers().destination.as_ref())
             {
                 Some(to) if to.is_temporary() => {
-                    self.report_discard(to, DiscardReason::TemporaryDeleted)
+                    self.report_discard(to, DiscardReason::TemporaryDeleted);
                 }
                 Some(to) => self.report_discard(to, DiscardReason::SubscriptionDeleted),
                 None => {}

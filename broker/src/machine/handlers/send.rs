@@ -401,7 +401,7 @@ impl Machine {
         match self.duplicate_ids.claim_of(key) {
             None if !self.is_recent_duplicate_id(key) => return false,
             Some(Claim::Write(original)) if own.is_none() => {
-                self.dedup.await_original(original, request)
+                self.dedup.await_original(original, request);
             }
             // Dropping the message would lose it if the first send fails, and accepting it could
             // duplicate it.

@@ -297,7 +297,7 @@ impl Machine {
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),
             Input::StoreReserve { bytes } => {
-                self.store_account.set_terms(bytes.map(Terms::for_store))
+                self.store_account.set_terms(bytes.map(Terms::for_store));
             }
             Input::Admin {
                 request_id,
@@ -418,7 +418,7 @@ impl Machine {
             Command::Forget { transaction } => self.transactions.forget(&transaction)?,
             // The client implements the acknowledge mode.
             Command::OpenSession { session, mode: _ } => {
-                self.clients.open_session(connection, session)?
+                self.clients.open_session(connection, session)?;
             }
             Command::CloseSession { session } => {
                 self.clients.check_session(connection, session)?;
@@ -478,7 +478,7 @@ impl Machine {
                 return Ok(Reply::Now(Confirmation::Created(destination)));
             }
             Command::DeleteTemporary { destination } => {
-                self.delete_temporary(connection, &destination)?
+                self.delete_temporary(connection, &destination)?;
             }
             Command::DeleteDestination { destination } => self.delete_destination(&destination)?,
             Command::WatchEvents => {

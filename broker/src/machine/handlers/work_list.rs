@@ -25,7 +25,7 @@ impl Machine {
     pub(super) fn sync_dispatcher(&mut self, key: ConsumerKey) -> Option<bool> {
         let consumer = self.clients.consumer_mut(key)?;
         consumer.sync_dispatchers(&mut self.destinations, |queue| {
-            self.context.schedule_queue(queue)
+            self.context.schedule_queue(queue);
         });
         if consumer.can_serve_waiting() {
             self.context.schedule_turn(key);

@@ -126,7 +126,7 @@ impl MailboxStep<'_> {
                 return self.bind_filter(connection, filter, replays_retained);
             }
             MailboxCommand::Unbind { topic, group } => {
-                self.unbind_filter(connection, &(topic, group))?
+                self.unbind_filter(connection, &(topic, group))?;
             }
             MailboxCommand::Put { key, value, .. } => {
                 let number = self.attached(connection)?.0.mailbox;

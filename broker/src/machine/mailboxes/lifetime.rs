@@ -97,7 +97,7 @@ impl MailboxStep<'_> {
             }
             // Nothing can cancel a will during its write, because its delay is over.
             MailboxWrite::Will { number, .. } if is_stored => {
-                _ = self.mailboxes.wills.remove(&number)
+                _ = self.mailboxes.wills.remove(&number);
             }
             MailboxWrite::Will { number, .. } => self.retry(MailboxTimer::Will(number)),
             MailboxWrite::State { .. } | MailboxWrite::Resumed { .. } => {}

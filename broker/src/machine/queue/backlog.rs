@@ -682,7 +682,7 @@ impl Backlog {
                 self.requeued.push(position);
             }
             EntryState::Delayed | EntryState::Reserved => {
-                _ = self.scheduled.insert((not_before, position))
+                _ = self.scheduled.insert((not_before, position));
             }
             EntryState::Due => _ = self.due_jobs.insert((not_before, position)),
             EntryState::InFlight => self.in_flight += 1,

@@ -44,7 +44,7 @@ impl JobCharges {
                         amount_per_job,
                         charge,
                     },
-                )
+                );
             }
         }
     }

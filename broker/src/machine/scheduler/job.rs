@@ -163,7 +163,7 @@ fn set(message: &mut Message, name: &str, value: Option<u64>) {
     let properties = message.properties_mut_unchecked();
     match value {
         Some(value) => {
-            properties.set_unchecked(name, Value::Long(value.try_into().unwrap_or(i64::MAX)))
+            properties.set_unchecked(name, Value::Long(value.try_into().unwrap_or(i64::MAX)));
         }
         None => drop(properties.remove(name)),
     }

@@ -267,7 +267,7 @@ impl Index {
                 });
             }
             StoreOperation::DeliveryState { stored, state } => {
-                self.update(stored.0, |old| *old = *state)
+                self.update(stored.0, |old| *old = *state);
             }
             StoreOperation::PutFact(fact) => {
                 self.delete_fact(&fact.key);

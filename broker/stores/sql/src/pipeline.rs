@@ -204,7 +204,7 @@ impl Pipeline {
         drop(state);
         let pipeline = Arc::clone(self);
         journal.append(revision, record, move |result| {
-            pipeline.on_appended(revision, result)
+            pipeline.on_appended(revision, result);
         });
     }
 

@@ -325,7 +325,7 @@ fn decode(source: &AnyRow) -> sqlx::Result<Row> {
                 row.data = source
                     .try_get::<Option<Vec<u8>>, _>(index)?
                     .unwrap_or_default()
-                    .into()
+                    .into();
             }
             _ => row.values.push(
                 source

@@ -317,7 +317,7 @@ fn target(
         "connection_factories" if names.is_empty() => names.push("default"),
         "templates" if names.is_empty() => names.push(DEFAULT_TEMPLATE),
         "listener_containers" if !names.contains(&DEFAULT_CONTAINER) => {
-            names.push(DEFAULT_CONTAINER)
+            names.push(DEFAULT_CONTAINER);
         }
         _ => {}
     }

@@ -86,7 +86,7 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
                 .get_or_insert_with(|| reason.to_string());
         }
         Some(ConsumerProblem::Degraded(reason)) => {
-            status.stuck = Some(with_failing_group(&reason, shared))
+            status.stuck = Some(with_failing_group(&reason, shared));
         }
         None => {}
     }

@@ -81,7 +81,7 @@ pub(crate) fn prepare(
         shared
             .settings
             .converter
-            .adapt_reply(delivery.message(), &mut reply)
+            .adapt_reply(delivery.message(), &mut reply);
     })
     .map_err(|panic| ListenerError::dead_letter(format!("message converter panicked: {panic}")))?;
     let request_id = || request.jms_message_id().map(Into::into);

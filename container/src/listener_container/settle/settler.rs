@@ -211,7 +211,7 @@ impl<'a> Settler<'a> {
                     MutexGuard::unlocked(machine, || self.shared.report_error(&error));
                 }
                 Action::Report(job, report) => {
-                    MutexGuard::unlocked(machine, || self.report(job, &report))
+                    MutexGuard::unlocked(machine, || self.report(job, &report));
                 }
             }
         }
@@ -700,7 +700,7 @@ impl<'a> Settler<'a> {
                 match (machine.on_blocked(), deliveries(&machine, 0, 1).next()) {
                     (Some(Remedy::GiveUp(_)), _) => return,
                     (Some(Remedy::CloseConsumer), Some(delivery)) => {
-                        self.session().close_consumer(delivery)
+                        self.session().close_consumer(delivery);
                     }
                     _ => {}
                 }

@@ -297,9 +297,9 @@ impl RunningLetterAction<'_> {
             self.fail(Problem::Unavailable(error));
         }
         if self.stop.is_cancelled() {
-            retry.withdraw()
+            retry.withdraw();
         } else {
-            retry.wake_workers()
+            retry.wake_workers();
         }
     }
 

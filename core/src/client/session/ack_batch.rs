@@ -227,7 +227,7 @@ impl SessionInner {
     /// once per acknowledged message.
     pub(super) fn flush_batch(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         self.drain_batch(subscription, tracker, |ack| {
-            self.connection.submit_oneway(ack)
+            self.connection.submit_oneway(ack);
         });
     }
 
@@ -238,7 +238,7 @@ impl SessionInner {
     ) -> Vec<Receipt> {
         let mut receipts = Vec::new();
         self.drain_batch(subscription, tracker, |ack| {
-            receipts.push(self.connection.submit(ack))
+            receipts.push(self.connection.submit(ack));
         });
         receipts
     }

@@ -76,7 +76,7 @@ impl Options {
             "data_source" => self.data_source = Some(String::from_meta(meta)?),
             "upgrades_from" => match meta.require_name_value().map(|pair| &pair.value) {
                 Ok(Expr::Array(types)) => {
-                    self.upgrades_from = types.elems.iter().cloned().collect()
+                    self.upgrades_from = types.elems.iter().cloned().collect();
                 }
                 _ => {
                     return Err(Error::custom(

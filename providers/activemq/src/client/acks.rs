@@ -159,7 +159,7 @@ impl State {
                     drop(self.send_acks(id, &ranges, &AckTemplate::new(AckType::Standard), false));
                 }
                 Some(RetryChange::DeadLetter(cause)) => {
-                    drop(self.dead_letter(id, &ranges, cause, false))
+                    drop(self.dead_letter(id, &ranges, cause, false));
                 }
             }
             self.refresh_subscription(id);

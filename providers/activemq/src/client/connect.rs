@@ -179,7 +179,7 @@ async fn send_connection_info(
                     return Ok(welcome);
                 }
                 Structure::ConnectionControl(control) => {
-                    welcome.brokers = control.connected_brokers
+                    welcome.brokers = control.connected_brokers;
                 }
                 Structure::BrokerSubscriptionInfo(part) => welcome.subscriptions.push(*part),
                 Structure::BrokerInfo(info) => welcome.broker = Some(info),

@@ -21,10 +21,10 @@ impl State {
         match structure {
             Structure::MessageDispatch(dispatch) => self.on_dispatch(&dispatch),
             Structure::Response(response) => {
-                self.response(response.correlation_id, ResponseStatus::Done)
+                self.response(response.correlation_id, ResponseStatus::Done);
             }
             Structure::DataResponse(response) => {
-                self.response(response.correlation_id, ResponseStatus::Done)
+                self.response(response.correlation_id, ResponseStatus::Done);
             }
             Structure::DataArrayResponse(response) => {
                 let branches =

@@ -79,7 +79,7 @@ pub(crate) async fn administer(
             Ok(code @ (Code::NotController | Code::NotCoordinator)) => outcome = code,
             Ok(code) => return Err(KafkaError::AdminOp(code)),
             Err(error) => {
-                tracing::warn!(%error, host, port, "an administrative request to Kafka failed")
+                tracing::warn!(%error, host, port, "an administrative request to Kafka failed");
             }
         }
     }

@@ -132,7 +132,7 @@ async fn listeners_share_a_group_and_an_instance_id() {
     create_topics(&topics, 1).await;
     let listener = |(id, topic): (&str, &str)| {
         ListenerDef::new(id, async |_: u32| {
-            _ = HANDLED.fetch_add(1, Ordering::Relaxed)
+            _ = HANDLED.fetch_add(1, Ordering::Relaxed);
         })
         .queue(topic)
     };
@@ -239,7 +239,7 @@ async fn listener_stays_ready_while_the_cluster_replaces_its_coordinator_and_lea
     };
     move_to(1);
     let listener = ListenerDef::new("spare", async |number: u32| {
-        HANDLED.store(number, Ordering::Relaxed)
+        HANDLED.store(number, Ordering::Relaxed);
     });
     let app = start(
         &format!(

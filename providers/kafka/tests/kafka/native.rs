@@ -325,7 +325,7 @@ async fn listeners_of_one_topic_have_their_own_groups_and_starts() {
     send("1").await;
     let listeners = ["earliest", "latest"].map(|position| {
         let listener = ListenerDef::new(position, async move |number: u32| {
-            SEEN.lock().push((position, number))
+            SEEN.lock().push((position, number));
         });
         listener
             .queue("events")

@@ -65,7 +65,7 @@ async fn repeat_first_order() {
 async fn inbox_handles_each_record_that_kafka_streams_splits_off_and_skips_a_repeated_outbox_row() {
     let directory = tempfile::tempdir().unwrap();
     let orders = ListenerDef::new("orders", async |order: Vec<u32>, _: Inbox| {
-        ORDERS.lock().push(order)
+        ORDERS.lock().push(order);
     });
     let lines = ListenerDef::new("lines", async |line: u32, _: Inbox| LINES.lock().push(line));
     let builder = Application::without_config()

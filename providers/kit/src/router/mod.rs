@@ -117,7 +117,7 @@ impl<L: Link> Router<L> {
                     return confirmer.confirm(self.close().await);
                 }
                 Some(Request::Command(command, confirmer)) => {
-                    self.execute(command, confirmer).await
+                    self.execute(command, confirmer).await;
                 }
                 Some(Request::WaitingRetries(request, answers)) => {
                     for source in self.subscriptions.sources_of_listener(&request.listener) {
@@ -237,7 +237,7 @@ impl<L: Link> Router<L> {
                 let browser = self.browse(&destination).await;
                 browser.map(|it| {
                     self.browsers
-                        .start(&self.context, subscription, session, it, selector)
+                        .start(&self.context, subscription, session, it, selector);
                 })
             }
             Command::DeadLetter(letter) => {

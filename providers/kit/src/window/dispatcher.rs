@@ -268,7 +268,7 @@ impl<T> Window<T> {
                 self.update(subscription, |consumer| consumer.granted += credit as usize);
             }
             Command::Drain { subscription } => {
-                self.update(subscription, |consumer| consumer.granted = 0)
+                self.update(subscription, |consumer| consumer.granted = 0);
             }
             Command::SetPrefetch {
                 subscription,

@@ -151,7 +151,7 @@ impl Monitor {
         match findings.pulls {
             Pulls::Working => health.confirm(),
             Pulls::Lost => {
-                health.doubt(format!("{consumer} does not answer requests for messages"))
+                health.doubt(format!("{consumer} does not answer requests for messages"));
             }
             Pulls::Suspended => {
                 health.wait(format!(

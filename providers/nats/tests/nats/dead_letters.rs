@@ -209,7 +209,7 @@ async fn messages_that_the_client_cannot_parse_are_dead_lettered_and_the_others_
     }
 
     let listener = ListenerDef::new("count", async |_: u32| {
-        _ = HANDLED.fetch_add(1, Ordering::SeqCst)
+        _ = HANDLED.fetch_add(1, Ordering::SeqCst);
     });
     let app = start(
         &nats.url(),

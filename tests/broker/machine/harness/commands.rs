@@ -190,7 +190,7 @@ impl Harness {
         redelivery: Option<RedeliveryPolicy>,
     ) -> Consumer {
         self.custom_consumer(connection, destination, credit, |it| {
-            it.redelivery = redelivery.map(Into::into)
+            it.redelivery = redelivery.map(Into::into);
         })
     }
 

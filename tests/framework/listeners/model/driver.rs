@@ -91,7 +91,7 @@ impl Driver {
                     container.resume().unwrap();
                 }
                 Some(Interruption::Stop) => {
-                    app = self.stop(app, SUSPENSION_TICKS).await.start().await
+                    app = self.stop(app, SUSPENSION_TICKS).await.start().await;
                 }
             }
         }

@@ -62,13 +62,13 @@ async fn perform(
         Action::Forward => {
             _ = template
                 .convert_and_send_to("out", &call.output(true))
-                .await?
+                .await?;
         }
         Action::SendBatch => {
             _ = template
                 .to("out")
                 .convert_and_send_batch(&[call.output(true)])
-                .await?
+                .await?;
         }
         Action::SendDetached => {
             _ = template

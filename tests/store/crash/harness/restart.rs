@@ -423,7 +423,7 @@ impl Harness {
         self.shared.load(
             ids,
             Box::new(move |read| {
-                *sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(read)
+                *sender.lock().unwrap_or_else(PoisonError::into_inner) = Some(read);
             }),
         );
         self.store.write();

@@ -227,7 +227,7 @@ impl Model {
             let sent = self.sent[number];
             match sent.outcome {
                 Outcome::Confirmed => {
-                    assert_ne!(state, State::Owed, "{reader:?} misses {number}: {sent:?}")
+                    assert_ne!(state, State::Owed, "{reader:?} misses {number}: {sent:?}");
                 }
                 Outcome::Invisible => {
                     assert_ne!(

@@ -213,7 +213,7 @@ impl Oracle {
         let generation = self.durable.last_generation;
         match self.durable.states.get_mut(name).filter(|_| exists) {
             Some(state) => {
-                state.request = LastRequest::Recreate(request_id, generation, definition.clone())
+                state.request = LastRequest::Recreate(request_id, generation, definition.clone());
             }
             None => {
                 let (definition, request) =

@@ -146,7 +146,7 @@ impl StoreModel {
             for operation in self.transactions.get(&name).into_iter().flatten() {
                 match operation {
                     Staged::Operation(StoreOperation::Remove { stored, .. }) => {
-                        acknowledged.push(*stored)
+                        acknowledged.push(*stored);
                     }
                     Staged::Copy {
                         stored,

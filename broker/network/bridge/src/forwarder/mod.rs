@@ -554,7 +554,7 @@ impl<'a> Forwarder<'a> {
             }
             Completion::RetryDue(transfer) => self.forward(transfer)?,
             Completion::QueueCreated(id, queue, outcome) => {
-                self.on_queue_created(id, &queue, outcome)
+                self.on_queue_created(id, &queue, outcome);
             }
             Completion::Done => {}
         }
@@ -599,7 +599,7 @@ impl<'a> Forwarder<'a> {
                 self.retry_later(Completion::ResubscribeDue(id));
             }
             RouteKind::Reply(_) => {
-                tracing::warn!(%destination, %error, "bridge cannot subscribe to replies")
+                tracing::warn!(%destination, %error, "bridge cannot subscribe to replies");
             }
         }
         Ok(())

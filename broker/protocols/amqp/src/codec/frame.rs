@@ -163,13 +163,13 @@ fn remove_unused_arrays(value: Encoded<'_>, writer: &mut Writer<'_>) {
     match value.value() {
         Value::Array { has_symbols: false } => writer.null(),
         Value::List(items) => {
-            writer.list(|list| items.for_each(|item| remove_unused_arrays(item, list)))
+            writer.list(|list| items.for_each(|item| remove_unused_arrays(item, list)));
         }
         Value::Map(items) => {
-            writer.map(|map| items.for_each(|item| remove_unused_arrays(item, map)))
+            writer.map(|map| items.for_each(|item| remove_unused_arrays(item, map)));
         }
         Value::Described(descriptor, value) => {
-            remove_unused_arrays(value, writer.described_by(descriptor))
+            remove_unused_arrays(value, writer.described_by(descriptor));
         }
         _ => writer.encoded(value),
     }

@@ -119,10 +119,10 @@ impl Connection {
             let (performative, payload) = frame.performative()?;
             match performative {
                 Performative::Transfer(transfer) => {
-                    self.on_transfer(channel, &transfer, payload)?
+                    self.on_transfer(channel, &transfer, payload)?;
                 }
                 Performative::Disposition(disposition) => {
-                    self.on_disposition(channel, disposition)?
+                    self.on_disposition(channel, disposition)?;
                 }
                 Performative::Flow(flow) => self.on_flow(channel, &flow)?,
                 Performative::Attach(attach) => Box::pin(self.on_attach(channel, attach)).await?,

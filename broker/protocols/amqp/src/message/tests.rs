@@ -270,7 +270,7 @@ fn oversized_message_id_is_rejected() {
     let sent = build(|writer| {
         writer
             .described(PROPERTIES)
-            .list(|fields| fields.string(&"x".repeat(70_000)))
+            .list(|fields| fields.string(&"x".repeat(70_000)));
     });
     let error = decode(&sent, Destination::queue("orders").ok().as_ref(), NOW).unwrap_err();
     assert!(

@@ -132,7 +132,7 @@ async fn unsettled_messages_are_flagged_as_redelivered_unless_the_client_closes_
                     },
                     &[],
                 )
-                .await
+                .await;
             }
             "end" => peer.send(End { error: None }, &[]).await,
             "close" => peer.send(Close { error: None }, &[]).await,

@@ -103,7 +103,7 @@ pub(super) async fn run(source: &Source, target: &Target, network: &Network, mut
             match Box::pin(target.reuse_or_connect(idle.take(), network)).await {
                 Ok(connection) => break connection,
                 Err(error) => {
-                    target.report(source, &format!("cannot connect: {error}"), &mut is_failing)
+                    target.report(source, &format!("cannot connect: {error}"), &mut is_failing);
                 }
             }
             sleep(FAILURE_PAUSE).await;

@@ -192,7 +192,7 @@ impl Meter {
         match decision {
             Decision::Wait => return Poll::Pending,
             Decision::Overflow => {
-                (state.is_overflow_slot_taken, self.has_overflow_slot) = (true, true)
+                (state.is_overflow_slot_taken, self.has_overflow_slot) = (true, true);
             }
             Decision::Grant => {}
         }

@@ -95,7 +95,7 @@ impl Translator {
         while let Ok(tag) = self.input.try_get_u8() {
             match (tag, self.direction) {
                 (CHAR, Direction::FromCpp) => {
-                    self.output.extend([CHAR, 0, self.input.try_get_u8().ok()?])
+                    self.output.extend([CHAR, 0, self.input.try_get_u8().ok()?]);
                 }
                 (CHAR, Direction::ToCpp) => {
                     let unit = self.input.try_get_u16().ok()?;

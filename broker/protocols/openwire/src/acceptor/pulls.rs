@@ -150,7 +150,7 @@ impl Grants {
     fn apply(&mut self, request: Request) {
         match request {
             Request::Grant(credit) => {
-                self.unforwarded = self.unforwarded.saturating_add(u64::from(credit))
+                self.unforwarded = self.unforwarded.saturating_add(u64::from(credit));
             }
             Request::Drain => self.drain = Drain::Requested,
         }

@@ -301,7 +301,7 @@ impl Connection {
                     self.record_lost_send(&message, rejection);
                 }
                 _ if responder.is_required && can_respond => {
-                    self.respond_error(responder, rejection.clone())
+                    self.respond_error(responder, rejection.clone());
                 }
                 _ => {}
             }
@@ -312,7 +312,7 @@ impl Connection {
     fn abandon_inflating(&mut self, rejection: &Rejection) {
         match self.inflating.take() {
             Some(send) if send.responder.is_required => {
-                self.respond_error(send.responder, rejection.clone())
+                self.respond_error(send.responder, rejection.clone());
             }
             Some(send) => self.record_lost_send(&send.message, rejection),
             None => {}

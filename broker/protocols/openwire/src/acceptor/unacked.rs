@@ -438,7 +438,7 @@ fn index(by_id: &mut IdIndex, number: u64, entry: &Entry) {
             numbers
                 .duplicates
                 .get_or_insert_default()
-                .add(number, entry)
+                .add(number, entry);
         })
         .or_insert_with(|| DeliveryNumbers {
             oldest: number,

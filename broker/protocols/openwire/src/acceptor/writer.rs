@@ -50,7 +50,7 @@ impl WriteLoop {
                 }
                 Outgoing::Reconnecting => earliest_close = Some(Instant::now() + RESTORE_TIME),
                 Outgoing::Advisory(advisory) => {
-                    writer.put(&shared.advisory_publisher.dispatch(&advisory))?
+                    writer.put(&shared.advisory_publisher.dispatch(&advisory))?;
                 }
                 Outgoing::Delivery(mut delivery) => {
                     shared
@@ -62,7 +62,7 @@ impl WriteLoop {
                         Ok(()) => deliveries.on_written(&delivery),
                         // The failure is specific to this message, so the connection stays usable.
                         Err(error) => {
-                            deliveries.report_undeliverable(&delivery.dispatch, error.to_string())
+                            deliveries.report_undeliverable(&delivery.dispatch, error.to_string());
                         }
                     }
                 }

@@ -83,10 +83,10 @@ impl JavaClients {
                 sends.push((parse_messages(messages), Outcome::Confirmed));
             }
             ["sent", "failed", messages @ ..] => {
-                sends.push((parse_messages(messages), Outcome::Failed))
+                sends.push((parse_messages(messages), Outcome::Failed));
             }
             ["sent", "unknown", messages @ ..] => {
-                sends.push((parse_messages(messages), Outcome::Unknown))
+                sends.push((parse_messages(messages), Outcome::Unknown));
             }
             ["delivered", id, flag] => {
                 events.push(Event::Delivered {

@@ -142,7 +142,7 @@ impl<'a> Writer<'a> {
         for ((queue, first), page) in &changes.pages {
             let key = [&queue.to_be_bytes()[..], &first.to_be_bytes()[..]].concat();
             self.set(Table::Pages, &key, page.as_ref(), |out, page| {
-                out.extend(values::encode_page(page))
+                out.extend(values::encode_page(page));
             })?;
         }
 
@@ -152,7 +152,7 @@ impl<'a> Writer<'a> {
                 Owner::Subscription { .. } => Table::Subscriptions,
             };
             self.put(table, &number.to_be_bytes(), |out| {
-                values::put_owner(out, owner, state)
+                values::put_owner(out, owner, state);
             })?;
         }
 

@@ -444,7 +444,7 @@ fn checkpoint_uses_reserved_space_when_the_disk_is_full() {
             lsn: Lsn(stored),
             length: 1,
             change: append(stored, None),
-        })
+        });
     });
     let mut write = |index: &mut Index, tail| {
         let written = checkpoint.write(index.take_changes(), position(1, tail));

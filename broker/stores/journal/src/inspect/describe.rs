@@ -53,7 +53,7 @@ pub(super) fn reference_json(
     line.insert("stored".to_owned(), json!(stored.0));
     match owner {
         Some(Owner::Queue(queue)) => {
-            drop(line.insert("queue".to_owned(), json!(queue.to_string())))
+            drop(line.insert("queue".to_owned(), json!(queue.to_string())));
         }
         Some(Owner::Subscription { name, topic, .. }) => {
             line.insert("topic".to_owned(), json!(topic.to_string()));

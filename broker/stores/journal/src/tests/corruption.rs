@@ -152,7 +152,7 @@ fn check_bit_flips(bits_per_byte: u32) {
                 fixture
                     .journal
                     .files
-                    .flip(segment(segment_of(lsn)), lsn % LENGTH, bit)
+                    .flip(segment(segment_of(lsn)), lsn % LENGTH, bit);
             };
             flip();
             // Reuse the open segments, because the set of files does not change.

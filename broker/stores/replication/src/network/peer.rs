@@ -138,7 +138,7 @@ impl Peer {
         connection.patience = patience;
         connection
             .write_frame(frame, |offset| {
-                progress.advance(self.id, self.copied_bytes + offset)
+                progress.advance(self.id, self.copied_bytes + offset);
             })
             .await?;
         connection.patience += time_for(bytes);

@@ -273,7 +273,7 @@ fn check_cluster(
             // out.
             Some(_) if empty_id.is_some_and(|id| report.ids.contains(&id)) => {}
             Some(other) if report.leader.is_some() && !cluster.supersedes(other) => {
-                foreign = Some(member)
+                foreign = Some(member);
             }
             _ => {}
         }

@@ -233,7 +233,7 @@ impl Log {
         }
         let (completion, written) = journal::completion();
         self.submit(contents, 0, move |log| {
-            log.0.journal.write(operations.into(), completion)
+            log.0.journal.write(operations.into(), completion);
         });
         Ok(written)
     }

@@ -100,7 +100,7 @@ impl Machine {
                 .resume()
                 .map_err(Error::io)?;
             journal::open(&files, options.clone(), &options.directory, move |error| {
-                failures.set(error)
+                failures.set(error);
             })
         });
         let journal = journal.await?;
@@ -360,7 +360,7 @@ impl RaftStateMachine<Types> for Machine {
             incoming.install()?;
             let failures = failures.clone();
             let opened = journal::open(files, options.clone(), &options.directory, move |error| {
-                failures.set(error)
+                failures.set(error);
             });
             let journal = Arc::new(opened.map_err(io::Error::other)?);
             *shared.journal.lock() = Arc::clone(&journal);

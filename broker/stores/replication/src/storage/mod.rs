@@ -90,7 +90,7 @@ impl Storage {
             }
             damaged::resume(&*files, &directory)?;
             journal::open(&files, log_options, &directory, move |error| {
-                failure.set(error)
+                failure.set(error);
             })
         });
         let log = Log::recover(log.await?, &directory, failure.clone()).await?;

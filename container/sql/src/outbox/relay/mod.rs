@@ -140,7 +140,7 @@ impl Relay {
                     tracing::warn!(database = %self.database.source(), %error, "outbox relay failed; retrying");
                 }
                 (Ok(_), true) => {
-                    tracing::info!(database = %self.database.source(), "outbox relay recovered")
+                    tracing::info!(database = %self.database.source(), "outbox relay recovered");
                 }
                 _ => {}
             }

@@ -110,7 +110,7 @@ impl Scheduler {
         let far = MARKER_DELAY_MILLIS.cast_unsigned();
         scheduler
             .list(far, END_OF_TIME_MILLIS, |job| {
-                now = Some(to_timestamp(job.broker_in_time))
+                now = Some(to_timestamp(job.broker_in_time));
             })
             .await?;
         let Some(now) = now else {

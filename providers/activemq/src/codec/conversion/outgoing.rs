@@ -275,7 +275,7 @@ impl<'a> WireProperties<'a> {
             match (name, property) {
                 (GROUP_ID, Value::String(group)) => wire.group_id = Some(Arc::clone(group)),
                 (GROUP_SEQUENCE, Value::Int(number)) if *number != 0 => {
-                    wire.group_sequence = *number
+                    wire.group_sequence = *number;
                 }
                 (USER_ID, Value::String(user)) => wire.user_id = Some(Arc::clone(user)),
                 (GROUP_FIRST, Value::Boolean(true)) => wire.is_group_first = true,

@@ -56,7 +56,7 @@ impl World {
         match step {
             Step::Offer => self.offer(),
             Step::Settle(index) if !self.running.is_empty() => {
-                self.settle(index.index(self.running.len()))
+                self.settle(index.index(self.running.len()));
             }
             Step::Settle(_) => {}
             Step::StartCommit => self.commit = self.ledger.checkpoint(),

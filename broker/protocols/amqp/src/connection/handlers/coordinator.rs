@@ -135,7 +135,7 @@ impl Connection {
                 for (delivery, outcome) in transaction.outcomes {
                     match (self.take_transacted(delivery), &outcome) {
                         (Some(delivery), Outcome::Accepted(_)) => {
-                            self.confirm_outcome(delivery, outcome)?
+                            self.confirm_outcome(delivery, outcome)?;
                         }
                         (Some(delivery), _) => self.apply_outcome(delivery, Some(outcome))?,
                         (None, _) => {}

@@ -130,7 +130,7 @@ fn background_scrubber_ignores_reused_segments_and_finds_damage() {
         submit(&store, operations)
             .recv_timeout(TIMEOUT)
             .unwrap()
-            .unwrap()
+            .unwrap();
     };
     for id in 1..=1_000 {
         run(send(id));
