@@ -152,6 +152,10 @@ fn filter(jobs: &[Job], conditions: &[Condition], is_redacted: bool) -> Vec<Job>
         .collect()
 }
 
+fn pick<T: Copy>(random: &mut Random, from: &[T]) -> T {
+    *random.pick(from)
+}
+
 fn ids(jobs: &[Job]) -> Vec<String> {
     jobs.iter().map(|job| job.id.clone()).collect()
 }
@@ -232,16 +236,16 @@ impl Run {
         Job {
             number: self.sent,
             id: String::new(),
-            group: has_group.then(|| *self.random.pick(&SHOPS)),
-            tenant: *self.random.pick(&SHOPS),
-            customer: *self.random.pick(&SHOPS),
-            account: *self.random.pick(&ACCOUNTS),
-            secret: *self.random.pick(&SECRETS),
+            group: has_group.then(|| pick(&mut self.random, &SHOPS)),
+            tenant: pick(&mut self.random, &SHOPS),
+            customer: pick(&mut self.random, &SHOPS),
+            account: pick(&mut self.random, &ACCOUNTS),
+            secret: pick(&mut self.random, &SECRETS),
             words: WORDS
                 .into_iter()
                 .filter(|_| !self.random.one_in(3))
                 .collect(),
-            cause: *self.random.pick(&CAUSES),
+            cause: pick(&mut self.random, &CAUSES),
             is_json: !self.random.one_in(6),
             replace_key: has_key.then(|| self.random.below(8)),
         }
@@ -253,12 +257,12 @@ impl Run {
         let draws = 0..random.between(0, most);
         Vec::from_iter(draws.map(|_| {
             match random.below(kinds) {
-                0 => Condition::Group(*random.pick(&SHOPS)),
-                1 => Condition::Tenant(*random.pick(&SHOPS)),
-                2 => Condition::Customer(*random.pick(&SHOPS)),
-                3 => Condition::Account(*random.pick(&ACCOUNTS)),
-                4 => Condition::Secret(*random.pick(&SECRETS)),
-                5..8 => Condition::Search(*random.pick(&WORDS)),
+                0 => Condition::Group(pick(random, &SHOPS)),
+                1 => Condition::Tenant(pick(random, &SHOPS)),
+                2 => Condition::Customer(pick(random, &SHOPS)),
+                3 => Condition::Account(pick(random, &ACCOUNTS)),
+                4 => Condition::Secret(pick(random, &SECRETS)),
+                5..8 => Condition::Search(pick(random, &WORDS)),
                 8 => Condition::Ids(
                     ids(&self.jobs)
                         .into_iter()
@@ -266,7 +270,7 @@ impl Run {
                         .collect(),
                 ),
                 9..12 => Condition::Limit(random.below(8)),
-                _ => Condition::Cause(*random.pick(&CAUSES)),
+                _ => Condition::Cause(pick(random, &CAUSES)),
             }
         }))
     }

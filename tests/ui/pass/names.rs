@@ -1,11 +1,6 @@
 //! Listener names do not clash with generated identifiers, and generated code passes forbidden lints.
-#![forbid(
-    unsafe_code,
-    unused_imports,
-    unused_qualifications,
-    dead_code,
-    missing_docs
-)]
+#![forbid(unsafe_code)]
+#![forbid(unused_imports, unused_qualifications, dead_code, missing_docs)]
 #![forbid(non_camel_case_types, non_snake_case, missing_debug_implementations)]
 #![forbid(
     unreachable_pub,

@@ -134,7 +134,7 @@ impl Index {
         self.size.others += owner.estimated_size();
         match &owner {
             Owner::Queue(destination) => {
-                drop(self.queue_numbers.insert(destination.clone(), number));
+                _ = self.queue_numbers.insert(destination.clone(), number);
             }
             Owner::Subscription { name, .. } => {
                 self.subscription_numbers.insert(name.clone(), number);
