@@ -22,7 +22,10 @@ async fn on_order(order: Order) -> Result<Email, ListenerError> {
     if !order.address.contains('@') {
         return Err(ListenerError::dead_letter("invalid e-mail address"));
     }
-    Ok(Email { order_id: order.id, to: order.address })
+    Ok(Email {
+        order_id: order.id,
+        to: order.address,
+    })
 }
 
 trait Mailer: Send + Sync {
@@ -33,7 +36,10 @@ struct FileMailer;
 
 impl Mailer for FileMailer {
     fn send(&self, email: &Email) -> io::Result<()> {
-        let text = format!("To: {}\n\nOrder {} is confirmed.\n", email.to, email.order_id);
+        let text = format!(
+            "To: {}\n\nOrder {} is confirmed.\n",
+            email.to, email.order_id
+        );
         fs::write(format!("mail/{}.txt", email.order_id), text)
     }
 }
@@ -68,15 +74,25 @@ mod tests {
     }
 
     fn shop(app: TestApp) -> TestApp {
-        let mailer: Box<dyn Mailer> = Box::new(FlakyMailer { fail_next: AtomicBool::new(true) });
-        app.listeners([on_order::DEF, on_email::DEF]).named_bean("mailer", mailer)
+        let mailer: Box<dyn Mailer> = Box::new(FlakyMailer {
+            fail_next: AtomicBool::new(true),
+        });
+        app.listeners([on_order::DEF, on_email::DEF])
+            .named_bean("mailer", mailer)
     }
 
     #[corriere::test]
     async fn invalid_order_is_dead_lettered(app: TestApp) {
         let app = shop(app).start().await;
 
-        app.send(ORDERS, &Order { id: 2, address: "nobody".into() }).await;
+        app.send(
+            ORDERS,
+            &Order {
+                id: 2,
+                address: "nobody".into(),
+            },
+        )
+        .await;
         app.idle().await;
 
         app.settled(on_order::DEF).await.dead_lettered().times(1);
@@ -87,9 +103,21 @@ mod tests {
     async fn failed_email_is_retried_after_a_crash(app: TestApp) {
         let app = shop(app).start().await;
 
-        app.send(ORDERS, &Order { id: 1, address: "ada@example.com".into() }).await;
+        app.send(
+            ORDERS,
+            &Order {
+                id: 1,
+                address: "ada@example.com".into(),
+            },
+        )
+        .await;
         app.idle().await;
-        app.settled(on_email::DEF).await.failed().times(1).delayed().times(1);
+        app.settled(on_email::DEF)
+            .await
+            .failed()
+            .times(1)
+            .delayed()
+            .times(1);
 
         // The waiting e-mail survives. The `acked` and `failed` counts restart at zero.
         let app = app.crash().await;
