@@ -119,6 +119,9 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
     // Scenarios that `interop` runs on another server.
     "abandoned_statements_stay_within_the_limits_on_mariadb",
+    "every_northwind_order_gets_its_email_on_kafka",
+    "every_northwind_order_gets_its_email_on_nats",
+    "outbox_and_inbox_scenarios_pass_on_mariadb",
     "saga_scenarios_pass_on_mariadb",
     "wait_for_an_abandoned_transaction_costs_no_attempt_on_mariadb",
     "spring_and_rust_exchange_json_requests_through_a_corriere_broker",
@@ -127,6 +130,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // A real schema registry.
     "schemas_are_shared_with_confluent_through_a_real_registry",
     // Operations.
+    "operator_resolves_ten_incidents_through_a_web_process",
     "drain_moves_each_message_once_although_the_command_and_both_brokers_are_killed",
     "operator_can_retry_a_dead_letter_and_open_every_console_page",
     "scrubber_finds_damage_that_the_page_cache_hides",
