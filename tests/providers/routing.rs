@@ -10,7 +10,8 @@ use corriere_core::{
 };
 
 use crate::peer::{
-    Kind, Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text, text,
+    IMMEDIATE_REDELIVERY, Kind, Peer, first_deliveries, next, nth, or_timeout, receive_summaries,
+    send_text, text,
 };
 
 over_each_peer! {
@@ -171,7 +172,9 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
     let (topic, session) = (peer.topic("t"), peer.session(Auto).await);
     for is_durable in [false, true] {
         let staying = join(peer, &session, &topic, is_durable).await;
-        let (staying, other) = (staying.unwrap(), peer.session(Client).await);
+        let staying = staying.unwrap();
+        let other_connection = peer.connect(IMMEDIATE_REDELIVERY).await;
+        let other = other_connection.create_session(Client).await.unwrap();
         let conflict = join(peer, &other, &peer.topic("other"), is_durable)
             .await
             .unwrap_err()
@@ -192,6 +195,8 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
         );
         other.close().await.unwrap();
         assert_eq!(receive_summaries(&staying, 1).await, [nth("m2", 2)]);
+        // Only the close of a connection waits until its consumers have ended at the broker.
+        other_connection.close().await.unwrap();
         staying.close().await.unwrap();
 
         send_text(&session, &topic, "offline").await;
