@@ -687,7 +687,7 @@ async fn closed_consumer_releases_its_prefetched_messages_while_its_transaction_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn idle_window_shrinks_to_the_prefetch_size() {
     let broker = RabbitMq::start(1, &std::env::temp_dir(), "");
     let peer = Peer::on_rabbitmq(&broker);

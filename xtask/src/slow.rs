@@ -17,6 +17,7 @@ pub(crate) const REPETITIONS: &str = "with_faults_100_times";
 pub(crate) const SLOW_TESTS: &[&str] = &[
     // Larger forms of tests that `cargo test` runs.
     "all_messages_can_be_consumed_when_a_real_disk_is_full",
+    "crashes_at_each_point_cover_every_event",
     "delayed_messages_of_several_index_pages_arrive_in_time_order_across_restarts",
     "long_workloads_with_repeated_crashes_cover_every_event",
     "many_random_operation_sequences_never_reorder_or_starve_messages",
@@ -86,6 +87,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "inbox_handles_each_record_that_kafka_streams_splits_off_and_skips_a_repeated_outbox_row",
     // Long timeouts and large numbers.
     "listener_stays_ready_while_the_cluster_replaces_its_coordinator_and_leader",
+    "claims_read_as_few_pages_behind_100_000_messages_as_behind_1_000",
+    "idle_window_shrinks_to_the_prefetch_size",
     "first_page_of_100k_dead_letters_is_quick",
     "listener_that_has_become_slow_shares_what_it_has_prefetched",
     // Outages.

@@ -335,7 +335,7 @@ async fn count_pages(database: &Database, obstacle: Obstacle, backlog: usize) ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask release-check slow`"]
 async fn claims_read_as_few_pages_behind_100_000_messages_as_behind_1_000() {
     use Obstacle::{DeadDelays, DeadRows, Delayed, DueRetries, GroupInBackoff, HotGroup};
     let database = Database::postgres();

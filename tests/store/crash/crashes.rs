@@ -97,8 +97,22 @@ fn count_operations(seed: u64, length: usize) -> u64 {
 
 #[test]
 fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages() {
+    match env_u64("CORRIERE_CASES") {
+        Some(cases) => crash_at_each_point(cases, Coverage::is_complete),
+        None => crash_at_each_point(300, |_| true),
+    }
+}
+
+#[test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask release-check slow`"]
+fn crashes_at_each_point_cover_every_event() {
+    crash_at_each_point(900, Coverage::is_complete);
+}
+
+/// Runs at least `cases` crashes, and continues until their coverage `is_enough`.
+fn crash_at_each_point(cases: u64, is_enough: fn(&Coverage) -> bool) {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED);
-    let mut remaining = env_u64("CORRIERE_CASES").unwrap_or(900);
+    let mut remaining = cases;
     let mut coverage = Coverage::default();
     let mut incomplete = 0;
     // One history need not contain every event, so the test continues until the histories together
@@ -128,7 +142,7 @@ fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages(
                 );
                 remaining = remaining.saturating_sub(1);
             }
-            if remaining == 0 && coverage.is_complete() {
+            if remaining == 0 && is_enough(&coverage) {
                 println!("{coverage:?}");
                 return;
             }
