@@ -19,6 +19,8 @@ enum Network {
     Silent,
     /// The SQL statements of the instance with this index are lost.
     Without(usize),
+    /// The renewals of the instance with this index take effect, but their answers are delayed.
+    AnsweringLate(usize),
 }
 
 struct Row {
@@ -30,12 +32,32 @@ struct Row {
     has_ended: bool,
 }
 
+/// The answer to a renewal that has taken effect.
+struct Answer {
+    /// When the instance sent the renewal.
+    sent_at: Instant,
+    arrives_at: Instant,
+    others: Vec<LeaseRow<usize>>,
+}
+
 struct Process {
     row: usize,
     lease_monitor: LeaseMonitor<usize>,
     next_attempt: Instant,
     /// When the instance sent the oldest renewal that is still on its way to the database.
     in_flight: Option<Instant>,
+    /// The answers that are on their way back. They arrive even if a fault begins in the meantime.
+    answers: Vec<Answer>,
+}
+
+impl Process {
+    fn receive_answers(&mut self, now: Instant) {
+        for answer in self.answers.extract_if(.., |it| it.arrives_at <= now) {
+            self.lease_monitor
+                .on_renewed(answer.sent_at, now, answer.others);
+            self.next_attempt = answer.sent_at + renewal_interval(LENGTH);
+        }
+    }
 }
 
 struct World {
@@ -97,6 +119,7 @@ impl World {
             lease_monitor,
             next_attempt: self.now,
             in_flight: None,
+            answers: Vec::new(),
         }
     }
 
@@ -144,11 +167,18 @@ impl World {
             // `poll` ends the lapsed leases of other instances. A real instance polls and renews on
             // separate connections, so its poll can reach the database before its renewal does.
             self.poll(index);
-            self.renew(index);
+            let delay = if network == Network::AnsweringLate(index) {
+                self.time_below(2 * LENGTH)
+            } else {
+                self.time_below(2 * TICK)
+            };
+            self.renew(index, delay);
         }
+
+        self.processes[index].receive_answers(now);
     }
 
-    fn renew(&mut self, index: usize) {
+    fn renew(&mut self, index: usize, answer_delay: Duration) {
         let process = &mut self.processes[index];
         let Some(sent_at) = process.in_flight.take() else {
             return;
@@ -182,8 +212,11 @@ impl World {
                 missed_for,
             });
         }
-        process.lease_monitor.on_renewed(sent_at, self.now, others);
-        process.next_attempt = sent_at + renewal_interval(LENGTH);
+        process.answers.push(Answer {
+            sent_at,
+            arrives_at: self.now + answer_delay,
+            others,
+        });
     }
 
     fn poll(&mut self, index: usize) {
@@ -239,6 +272,22 @@ fn only_the_instance_that_stays_away_after_an_outage_is_evicted() {
         world.run(Network::Without(victim), LENGTH * 3 / 2);
         assert_eq!(world.ended_rows(), [victim], "seed {seed}");
         world.run(Network::Healthy, 2 * LENGTH);
+        assert_eq!(world.ended_rows(), [victim], "seed {seed}");
+    }
+}
+
+/// The other instances count from the renewal itself, however late its answer arrives.
+/// [`World::run`] checks that the holder has stopped its work when they end the lease.
+#[test]
+fn late_answer_does_not_let_the_holder_work_beyond_its_lease() {
+    for seed in 0..SEEDS {
+        let mut world = World::new(seed);
+        let victim = world.below(INSTANCES as u64) as usize;
+        let fault = world.time_below(2 * LENGTH);
+        world.run(Network::AnsweringLate(victim), fault);
+        assert!(world.ended_rows().is_empty(), "seed {seed}");
+
+        world.run(Network::Without(victim), 2 * LENGTH);
         assert_eq!(world.ended_rows(), [victim], "seed {seed}");
     }
 }
