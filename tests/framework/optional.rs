@@ -8,6 +8,9 @@
     reason = "a panic in a test helper fails the test"
 )]
 
+#[macro_use]
+mod scenario;
+
 mod admin;
 mod console;
 mod docs;

@@ -379,8 +379,7 @@ pub(crate) fn shared_rabbitmq() -> &'static RabbitMq {
 }
 
 pub(crate) fn shared_postgres() -> &'static Database {
-    static SHARED: OnceLock<Database> = OnceLock::new();
-    SHARED.get_or_init(Database::postgres)
+    Database::shared_postgres()
 }
 
 fn next_test_id() -> u64 {

@@ -11,6 +11,8 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -23,6 +25,8 @@ pub const PASSWORD: &str = "s3cr3t-pw";
 const NOBODY: u32 = 65_534;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 const INSTALL_HINT: &str = "apt-get install --no-install-recommends postgresql mariadb-server";
+/// The connection limit of a shared server. Each core runs a test, and each test has its own pools.
+const SHARED_LIMIT: &str = "max_connections = 1000";
 const MARIADB_OPTIONS: [&str; 3] = [
     "--no-defaults",
     "--innodb-log-file-size=32M",
@@ -31,6 +35,10 @@ const MARIADB_OPTIONS: [&str; 3] = [
 /// A shell script that runs a server and sends it the signal `$0` when stdin closes. This keeps the
 /// server from outliving the test.
 const SUPERVISOR: &str = r#"exec 3<&0; (read -r _ <&3; kill -s "$0" $$) & exec "$@""#;
+/// A shell script that deletes the directory `$0` when stdin closes, also after Ctrl-C. The server
+/// stops at the same time, and may still create files during the first attempt.
+const CLEANER: &str =
+    r#"trap '' INT; read -r _; for _ in 1 2 3; do sleep 1; rm -rf "$0" && break; done"#;
 
 /// A database server on a free loopback port. Dropping the value stops the server and deletes its
 /// data.
@@ -77,6 +85,44 @@ impl Database {
             .args(options))
         .unwrap();
         server.initialize(&format!("CREATE USER corriere IDENTIFIED BY '{PASSWORD}'"))
+    }
+
+    /// Returns the PostgreSQL server that the tests of this process share. A test that stops the
+    /// server, or changes or measures all of it, needs [`Self::postgres`] instead.
+    pub fn shared_postgres() -> &'static Self {
+        static SHARED: OnceLock<(Database, Child)> = OnceLock::new();
+        let (server, _) = SHARED.get_or_init(|| {
+            let mut server = Self::postgres();
+            server.execute("postgres", &format!("ALTER SYSTEM SET {SHARED_LIMIT}"));
+            server.restart();
+            server.with_cleaner()
+        });
+        server
+    }
+
+    /// Returns the MariaDB server that the tests of this process share.
+    pub fn shared_mariadb() -> &'static Self {
+        static SHARED: OnceLock<(Database, Child)> = OnceLock::new();
+        let (server, _) = SHARED.get_or_init(|| {
+            let server = Self::mariadb();
+            server.execute("mysql", &format!("SET GLOBAL {SHARED_LIMIT}"));
+            server.with_cleaner()
+        });
+        server
+    }
+
+    /// Starts a process that deletes the data after the tests, because a static is never dropped.
+    fn with_cleaner(self) -> (Self, Child) {
+        let cleaner = self
+            .command("sh")
+            .args(["-c", CLEANER])
+            .arg(self.directory.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        (self, cleaner)
     }
 
     /// Copies this PostgreSQL server, and starts the copy as its streaming replica.
@@ -169,6 +215,16 @@ impl Database {
         };
         self.execute(self.system_database(), &sql);
         self.url_of(name)
+    }
+
+    /// Like [`Self::create`], for a test that does not need to know the database's name.
+    #[must_use]
+    pub fn create_unique(&self) -> String {
+        static NUMBER: AtomicU64 = AtomicU64::new(0);
+        self.create(&format!(
+            "unique_{}",
+            NUMBER.fetch_add(1, Ordering::Relaxed)
+        ))
     }
 
     /// Runs `sql` in `database` as the superuser and returns the result rows, one per line.

@@ -6,7 +6,6 @@ use corriere::prelude::*;
 use corriere_tests::admin_client::AdminClient;
 use corriere_tests::application_helpers::start_application;
 use corriere_tests::client_helpers::{queue, wait_until};
-use corriere_tests::databases::Database;
 use serde_json::{Value, json};
 use sqlx::{AnyPool, Executor};
 use tokio::sync::Semaphore;
@@ -335,23 +334,7 @@ async fn outbox_rows_are_listed_retried_and_discarded(url: &str) {
     app.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn failing_outbox_rows_can_be_retried_and_discarded() {
-    let directory = tempfile::tempdir().unwrap();
-    outbox_rows_are_listed_retried_and_discarded(&format!(
-        "sqlite:{}/outbox.db",
-        directory.path().display()
-    ))
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL and MariaDB; run `cargo xtask interop`"]
-async fn failing_outbox_rows_can_be_retried_and_discarded_on_database_servers() {
-    for (database, options) in [
-        (Database::postgres(), "?postgres.schema=public"),
-        (Database::mariadb(), ""),
-    ] {
-        outbox_rows_are_listed_retried_and_discarded(&(database.create("console") + options)).await;
-    }
+on_each_database! {
+    postgres_options = "?postgres.schema=public";
+    outbox_rows_are_listed_retried_and_discarded,
 }

@@ -73,22 +73,16 @@ pub(super) async fn proxied(database: &Database, name: &str) -> (FaultProxy, Str
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn connection_scenarios_pass_on_postgres() {
-    let database = Database::postgres();
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn either_kind_of_pool_recovers_from_silent_connections() {
+    let database = Database::shared_postgres();
     tokio::join!(
         Box::pin(work_resumes_after_the_connections_fall_silent(
-            &database, false
+            database, false
         )),
         Box::pin(work_resumes_after_the_connections_fall_silent(
-            &database, true
-        )),
-        Box::pin(waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(&database)),
-        Box::pin(handler_that_commits_by_itself_runs_once(&database)),
-        Box::pin(startup_waits_for_the_database(&database)),
-        Box::pin(pooled_connection_outlasts_the_runtime_that_asked_for_it(
-            &database
-        )),
+            database, true
+        ))
     );
 }
 
@@ -126,9 +120,10 @@ async fn work_resumes_after_the_connections_fall_silent(database: &Database, is_
     or_timeout(fixture.app.stop()).await;
 }
 
-async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(
-    database: &Database,
-) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates() {
+    let database = Database::shared_postgres();
     let gate = Gate::new();
     let fixture = Fixture::start_with(&database.create("db_reserve"), |builder| {
         builder
@@ -177,7 +172,10 @@ async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates(
     fixture.app.stop().await;
 }
 
-async fn handler_that_commits_by_itself_runs_once(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn handler_that_commits_by_itself_runs_once() {
+    let database = Database::shared_postgres();
     async fn commits(id: i64, mut inbox: Inbox) -> sqlx::Result<()> {
         add_effect(&mut inbox, id).await?;
         inbox.execute("COMMIT").await.map(drop)
@@ -197,7 +195,10 @@ async fn handler_that_commits_by_itself_runs_once(database: &Database) {
     fixture.app.stop().await;
 }
 
-async fn startup_waits_for_the_database(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn startup_waits_for_the_database() {
+    let database = Database::shared_postgres();
     let (log, (proxy, url)) = (
         LogCapture::global(tracing::Level::INFO),
         proxied(database, "db_late").await,
@@ -215,7 +216,10 @@ async fn startup_waits_for_the_database(database: &Database) {
     fixture.app.stop().await;
 }
 
-async fn pooled_connection_outlasts_the_runtime_that_asked_for_it(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn pooled_connection_outlasts_the_runtime_that_asked_for_it() {
+    let database = Database::shared_postgres();
     let fixture = Fixture::start(&database.create("db_runtimes")).await;
     let pool: PgPool = fixture.app.bean("db").unwrap();
     let acquire_on_a_worker = move || {

@@ -106,7 +106,7 @@ async fn start(url: &str, directory: &Path) -> Fixture {
 
 /// In the child process, places one order and runs until killed. In the parent process, returns
 /// immediately.
-pub(crate) async fn run_if_child_process() {
+async fn run_if_child_process() {
     let Ok(url) = env::var("KILL_DATABASE") else {
         return;
     };
@@ -127,15 +127,19 @@ pub(crate) async fn run_if_child_process() {
 }
 
 pub(crate) async fn each_order_has_one_effect_after_a_kill_at_any_step(url: &str) {
+    run_if_child_process().await;
+
     let directory = tempfile::tempdir().unwrap();
     for &(step, is_committed) in STEPS {
         let mut child = Process::new(env::current_exe().unwrap());
         child
             .args([
                 "--exact",
-                "outbox::outbox_and_inbox_scenarios_pass_on_sqlite",
+                "outbox::on_sqlite::each_order_has_one_effect_after_a_kill_at_any_step",
             ])
             .envs([("KILL_AT", step), ("KILL_DATABASE", url)])
+            // The child is killed before it can delete its temporary files.
+            .env("TMPDIR", directory.path())
             .current_dir(&directory);
         let output = child.output().unwrap();
         assert_eq!(output.status.signal(), Some(9), "{step}: {output:?}");

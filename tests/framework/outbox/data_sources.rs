@@ -16,7 +16,7 @@ async fn name_the_database(#[bean("archive")] mut inbox: Inbox<Postgres>) -> sql
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn second_data_source_ends_no_pause_and_can_be_selected_for_an_inbox() {
     let database = Database::postgres();
     let broker = broker();

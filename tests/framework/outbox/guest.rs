@@ -20,33 +20,6 @@ use super::support::{add_effect, sql_of_the_guide};
 
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn service_fits_few_connections_and_is_upgraded_beside_running_handlers() {
-    let database = Database::postgres();
-    tokio::join!(
-        Box::pin(instances_keep_to_their_connections(&database)),
-        Box::pin(rolling_deployment_adds_columns_within_twenty_connections(
-            &database
-        )),
-        Box::pin(startup_waits_for_a_database_that_is_full_or_read_only(
-            &database
-        )),
-        Box::pin(lease_is_renewed_although_the_database_refuses_new_connections(&database)),
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn timeouts_isolation_and_roles_of_the_user_hold() {
-    let database = Database::postgres();
-    transaction_may_be_idle_for_the_timeout_of_its_listener(&database).await;
-    wait_for_a_connection_does_not_count_towards_the_timeout(&database).await;
-    serializable_handlers_do_not_conflict_over_our_tables(&database).await;
-    role_that_may_only_send_gains_nothing_else(&database).await;
-    trigger_in_a_test_reaches_only_the_queues_of_the_test(&database).await;
-}
-
 fn psql(database: &Database, name: &str, sql: &str) -> String {
     tokio::task::block_in_place(|| database.execute(name, sql))
 }
@@ -92,8 +65,11 @@ impl Gated {
     }
 }
 
-async fn instances_keep_to_their_connections(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn instances_keep_to_their_connections() {
     const ORDERS: u32 = 500;
+    let database = Database::shared_postgres();
     let url = database.create("db_budget");
     let connections = |role: &str| -> u32 {
         let count =
@@ -152,7 +128,10 @@ async fn instances_keep_to_their_connections(database: &Database) {
     worker.app.stop().await;
 }
 
-async fn rolling_deployment_adds_columns_within_twenty_connections(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn rolling_deployment_adds_columns_within_twenty_connections() {
+    let database = Database::shared_postgres();
     let url = database.create("db_rolling");
     psql(
         database,
@@ -200,7 +179,10 @@ async fn rolling_deployment_adds_columns_within_twenty_connections(database: &Da
     successor.stop().await;
 }
 
-async fn startup_waits_for_a_database_that_is_full_or_read_only(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn startup_waits_for_a_database_that_is_full_or_read_only() {
+    let database = Database::shared_postgres();
     let url = database.create("db_unavailable");
     for (obstacle, cure) in [
         ("CONNECTION LIMIT 0", "CONNECTION LIMIT -1"),
@@ -226,7 +208,10 @@ async fn startup_waits_for_a_database_that_is_full_or_read_only(database: &Datab
     }
 }
 
-async fn lease_is_renewed_although_the_database_refuses_new_connections(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn lease_is_renewed_although_the_database_refuses_new_connections() {
+    let database = Database::shared_postgres();
     let limited = ListenerDef::new("limited", async |_: i64| std::future::pending::<()>().await)
         .queue("orders");
     let limited = limited
@@ -270,7 +255,10 @@ async fn lease_is_renewed_although_the_database_refuses_new_connections(database
     shop.stop().await;
 }
 
-async fn transaction_may_be_idle_for_the_timeout_of_its_listener(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn transaction_may_be_idle_for_the_timeout_of_its_listener() {
+    let database = Database::shared_postgres();
     let url = database.create("db_idle");
     psql(
         database,
@@ -317,7 +305,10 @@ async fn transaction_may_be_idle_for_the_timeout_of_its_listener(database: &Data
     shop.stop().await;
 }
 
-async fn wait_for_a_connection_does_not_count_towards_the_timeout(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn wait_for_a_connection_does_not_count_towards_the_timeout() {
+    let database = Database::shared_postgres();
     let handlers = Gated::with_permits(0);
     let hurried = ListenerDef::new("hurried", async |id: i64, _: Inbox| id)
         .queue("hurried")
@@ -353,8 +344,11 @@ async fn wait_for_a_connection_does_not_count_towards_the_timeout(database: &Dat
     shop.stop().await;
 }
 
-async fn serializable_handlers_do_not_conflict_over_our_tables(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn serializable_handlers_do_not_conflict_over_our_tables() {
     const ORDERS: u64 = 400;
+    let database = Database::shared_postgres();
     let url = database.create("db_serializable");
     psql(
         database,
@@ -376,7 +370,10 @@ async fn serializable_handlers_do_not_conflict_over_our_tables(database: &Databa
     shop.stop().await;
 }
 
-async fn role_that_may_only_send_gains_nothing_else(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn role_that_may_only_send_gains_nothing_else() {
+    let database = Database::shared_postgres();
     let url = database.create("db_roles");
     let shop = Shop::start(with_database_url(&url)).await;
     psql(
@@ -480,7 +477,10 @@ async fn role_that_may_only_send_gains_nothing_else(database: &Database) {
     shop.stop().await;
 }
 
-async fn trigger_in_a_test_reaches_only_the_queues_of_the_test(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn trigger_in_a_test_reaches_only_the_queues_of_the_test() {
+    let database = Database::shared_postgres();
     let url = database.create("db_tests");
     // The first test finds no real queues, and the second finds those of a real service.
     for _ in 0..2 {

@@ -137,7 +137,10 @@ pub(crate) async fn batch_skips_only_its_duplicates(url: &str) {
 
 /// Needs PostgreSQL. The handler records the connection's sequential scans of the inbox, and a
 /// trigger that runs during the commit records how many have been added.
-pub(crate) async fn commit_does_not_scan_an_inbox_that_was_analysed_while_empty(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn commit_does_not_scan_an_inbox_that_was_analysed_while_empty() {
+    let url = &super::postgres_url();
     async fn record_scans(mut inbox: Inbox) -> sqlx::Result<()> {
         let insert =
             "INSERT INTO effects VALUES (pg_stat_get_xact_numscans('corriere_inbox'::regclass))";

@@ -107,24 +107,10 @@ async fn wait_for(shop: &Shop, select: &str, expected: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn effect_happens_once_with_keys_only_where_they_guard_something() {
-    let database = Database::postgres();
-    Box::pin(backlog_stays_within_its_round_trips(&database)).await;
-    Box::pin(lost_answer_to_the_commit_repeats_nothing(&database)).await;
-    Box::pin(handler_may_commit_but_not_roll_back(
-        &database.create("own_end"),
-    ))
-    .await;
-    Box::pin(whatever_can_arrive_twice_has_a_key(
-        &database.create("twice"),
-    ))
-    .await;
-    Box::pin(serializable_handler_keeps_its_keys(&database)).await;
-}
-
-async fn backlog_stays_within_its_round_trips(database: &Database) {
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn backlog_stays_within_its_round_trips() {
     const BACKLOG: u64 = 200;
+    let database = Database::shared_postgres();
     let (wiretap, url) = Wiretap::start(database, &database.create("round_trips")).await;
     let shop = Shop::start(with_database_url(&url).add_listener(recording().0)).await;
     let handled = || {
@@ -172,7 +158,10 @@ impl ErrorHandler for AlwaysDeadLetter {
     }
 }
 
-async fn lost_answer_to_the_commit_repeats_nothing(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn lost_answer_to_the_commit_repeats_nothing() {
+    let database = Database::shared_postgres();
     for case in ["ordered", "concurrent", "last_attempt", "error_handler"] {
         let (wiretap, url) = Wiretap::start(database, &database.create(case)).await;
         let (listener, calls) = recording();
@@ -237,7 +226,10 @@ async fn end_transaction(
     Ok(())
 }
 
-async fn handler_may_commit_but_not_roll_back(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn handler_may_commit_but_not_roll_back() {
+    let url = &Database::shared_postgres().create_unique();
     let listener = ListenerDef::new("end", end_transaction).queue("orders");
     let shop = Shop::start(
         with_database_url(url).add_listener(listener.set("redelivery.maximum_redeliveries", "0")),
@@ -272,7 +264,10 @@ async fn handler_may_commit_but_not_roll_back(url: &str) {
     shop.stop().await;
 }
 
-async fn whatever_can_arrive_twice_has_a_key(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn whatever_can_arrive_twice_has_a_key() {
+    let url = &Database::shared_postgres().create_unique();
     let is_down = Arc::new(AtomicBool::new(true));
     let seen = Arc::clone(&is_down);
     let handler = async move |id: i64, mut inbox: Inbox| {
@@ -355,7 +350,10 @@ async fn whatever_can_arrive_twice_has_a_key(url: &str) {
     shop.app.stop().await;
 }
 
-async fn serializable_handler_keeps_its_keys(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn serializable_handler_keeps_its_keys() {
+    let database = Database::shared_postgres();
     let url = database.create("strict");
     database.execute(
         "postgres",

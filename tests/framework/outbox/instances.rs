@@ -118,7 +118,8 @@ fn waits_for_its_rate(app: &Application) -> bool {
             .is_some_and(|hold| hold.reason == HoldReason::RateLimitReached)
 }
 
-async fn pause_reaches_all_instances_and_survives_them(service: Deployment) {
+async fn pause_reaches_all_instances_and_survives_them(url: &str) {
+    let service = Deployment::new(url.to_owned());
     let (web, worker) = (service.start_web_role().await, service.start(&[]).await);
     web.service()
         .listener("work")
@@ -157,7 +158,8 @@ async fn pause_reaches_all_instances_and_survives_them(service: Deployment) {
     service.wait_for(1).await;
 }
 
-async fn instances_share_their_permits(service: Deployment) {
+async fn instances_share_their_permits(url: &str) {
+    let service = Deployment::new(url.to_owned());
     let settings = [("shared_concurrency", "2")];
     let apps = [
         service.start(&settings).await,
@@ -167,7 +169,8 @@ async fn instances_share_their_permits(service: Deployment) {
     assert!(service.calls.most_at_once.load(Ordering::SeqCst) <= 2);
 }
 
-async fn slow_limit_keeps_the_order_of_the_queue(service: Deployment) {
+async fn slow_limit_keeps_the_order_of_the_queue(url: &str) {
+    let service = Deployment::new(url.to_owned());
     let app = service.start(&[("shared_concurrency", "1")]).await;
     for millis in 400..414 {
         send(&app, millis).await;
@@ -178,7 +181,8 @@ async fn slow_limit_keeps_the_order_of_the_queue(service: Deployment) {
     assert!(payloads[4..].is_sorted(), "{payloads:?}");
 }
 
-async fn instances_share_their_rate(service: Deployment) {
+async fn instances_share_their_rate(url: &str) {
+    let service = Deployment::new(url.to_owned());
     let settings = [("rate_limit.messages", "10"), ("rate_limit.shared", "true")];
     let apps = [
         service.start(&settings).await,
@@ -192,7 +196,8 @@ async fn instances_share_their_rate(service: Deployment) {
     );
 }
 
-async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deployment) {
+async fn web_process_cancels_a_handler_and_has_its_letter_retried(url: &str) {
+    let service = Deployment::new(url.to_owned());
     let (web, worker) = (service.start_web_role().await, service.start(&[]).await);
     send(&web, 3_600_000).await;
     let id = or_timeout(async {
@@ -277,38 +282,17 @@ async fn web_process_cancels_a_handler_and_has_its_letter_retried(service: Deplo
     assert_eq!(or_timeout(retry.into_future()).await.unwrap().succeeded, 1);
 }
 
-async fn run_scenarios(create: impl Fn(&str) -> String) {
-    let [pause, permits, order, rate, web] =
-        ["db_pause", "db_permits", "db_order", "db_rate", "db_web"]
-            .map(|name| Deployment::new(create(name)));
-    tokio::join!(
-        Box::pin(pause_reaches_all_instances_and_survives_them(pause)),
-        Box::pin(instances_share_their_permits(permits)),
-        Box::pin(slow_limit_keeps_the_order_of_the_queue(order)),
-        Box::pin(instances_share_their_rate(rate)),
-        Box::pin(web_process_cancels_a_handler_and_has_its_letter_retried(
-            web
-        )),
-    );
+on_each_database! {
+    postgres_options = "";
+    pause_reaches_all_instances_and_survives_them,
+    instances_share_their_permits,
+    slow_limit_keeps_the_order_of_the_queue,
+    instances_share_their_rate,
+    web_process_cancels_a_handler_and_has_its_letter_retried,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn controls_are_shared_on_sqlite() {
-    let directory = tempfile::tempdir().unwrap();
-    run_scenarios(|name| format!("sqlite:{}/{name}.db", directory.path().display())).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL and MariaDB; run `cargo xtask interop`"]
-async fn controls_are_shared_on_database_servers() {
-    for start in [Database::postgres, Database::mariadb] {
-        let database = start();
-        run_scenarios(|name| database.create(name)).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn only_limited_listeners_wait_for_a_database_that_is_away() {
     let mut database = Database::postgres();
     let [free, permits, rate] =
@@ -376,7 +360,7 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
     const CALLS: usize = 15;
     const INTERVAL: Duration = Duration::from_millis(800);

@@ -339,7 +339,10 @@ async fn flood_is_removed_while_retries_and_reminders_come_due(
 #[corriere::scheduled(every = "1s", queue = "ticks")]
 async fn tick() {}
 
-async fn demand_is_the_work_that_a_new_worker_could_do(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn demand_is_the_work_that_a_new_worker_could_do() {
+    let database = Database::shared_postgres();
     let url = database.create("demand");
     let demand = |arguments: &str| {
         database.execute(
@@ -414,33 +417,21 @@ async fn demand_is_the_work_that_a_new_worker_could_do(database: &Database) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn messages_in_postgres_are_counted_and_changed_by_their_state() {
-    let database = Database::postgres();
-    Box::pin(deleting_the_waiting_messages_leaves_the_reminders(
-        &database,
-    ))
-    .await;
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn flood_is_removed_from_postgres() {
+    let builder = with_database_url(&Database::shared_postgres().create_unique());
     Box::pin(flood_is_removed_while_retries_and_reminders_come_due(
-        with_database_url(&database.create("flood")),
+        builder,
     ))
     .await;
-    Box::pin(demand_is_the_work_that_a_new_worker_could_do(&database)).await;
-    Box::pin(retries_and_dead_letters_are_shown_after_a_restart(
-        &database,
-    ))
-    .await;
-    Box::pin(single_worker_stops_waiting_for_a_changed_retry(
-        &database.create("ordered"),
-    ))
-    .await;
-    Box::pin(fan_out_finishes_once(&database)).await;
-    large_backlog_is_counted_up_to_a_cap(&database);
 }
 
-async fn deleting_the_waiting_messages_leaves_the_reminders(database: &Database) {
-    let builder =
-        with_database_url(&database.url()).add_listener(hooks().set("auto_start", "false"));
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn deleting_the_waiting_messages_leaves_the_reminders() {
+    let database = Database::shared_postgres();
+    let url = database.create("reminders");
+    let builder = with_database_url(&url).add_listener(hooks().set("auto_start", "false"));
     let app = builder.start().await.unwrap();
     let (template, service) = (app.template().unwrap(), app.service());
     Box::pin(search_page_and_delete(&app)).await;
@@ -461,7 +452,7 @@ async fn deleting_the_waiting_messages_leaves_the_reminders(database: &Database)
     wait_for_counts(&service, HOOKS, [0, 1, 0, 0]).await;
 
     // No consumer is there to end the delay.
-    let demand = || database.execute("corriere", "SELECT corriere_queues.queue_demand('hooks')");
+    let demand = || database.execute("reminders", "SELECT corriere_queues.queue_demand('hooks')");
     assert_eq!(demand(), "0");
     let reminder = find(&service, State::Scheduled, "reminder").await;
     select(&service, State::Scheduled)
@@ -472,13 +463,16 @@ async fn deleting_the_waiting_messages_leaves_the_reminders(database: &Database)
     wait_for_counts(&service, HOOKS, [0, 1, 0, 0]).await;
     assert_eq!(demand(), "1");
     assert_eq!(
-        database.execute("corriere", "SELECT state FROM corriere_queues.messages"),
+        database.execute("reminders", "SELECT state FROM corriere_queues.messages"),
         "ready"
     );
     app.stop().await;
 }
 
-async fn retries_and_dead_letters_are_shown_after_a_restart(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn retries_and_dead_letters_are_shown_after_a_restart() {
+    let database = Database::shared_postgres();
     let url = &database.create("retries");
     let listener = || {
         hooks()
@@ -576,7 +570,10 @@ async fn retries_and_dead_letters_are_shown_after_a_restart(database: &Database)
     app.stop().await;
 }
 
-async fn single_worker_stops_waiting_for_a_changed_retry(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn single_worker_stops_waiting_for_a_changed_retry() {
+    let url = &Database::shared_postgres().create_unique();
     let listener = hooks()
         .set("concurrency", "1")
         .set("redelivery.initial_delay", "10m")
@@ -653,8 +650,14 @@ async fn single_worker_stops_waiting_for_a_changed_retry(url: &str) {
     app.stop().await;
 }
 
-fn large_backlog_is_counted_up_to_a_cap(database: &Database) {
-    let sql = |sql: &str| database.execute("ordered", sql);
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn large_backlog_is_counted_up_to_a_cap() {
+    let database = Database::shared_postgres();
+    let url = database.create("backlog");
+    with_database_url(&url).start().await.unwrap().stop().await;
+
+    let sql = |sql: &str| database.execute("backlog", sql);
     sql(
         "INSERT INTO corriere_queues.queue_messages (queue, state, priority, headers, body) \
          SELECT CASE WHEN n > 5 THEN 'queue://a' ELSE 'queue://b' END, 'ready', 4, '{}', '' FROM generate_series(1, 50500) AS n; \
@@ -666,10 +669,16 @@ fn large_backlog_is_counted_up_to_a_cap(database: &Database) {
     assert_eq!(counts, "queue://a|50000|f\nqueue://b|5|t");
 }
 
-async fn fan_out_finishes_once(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn fan_out_finishes_once() {
+    let database = Database::shared_postgres();
+    let url = database.create("fan_out");
     let guide = include_str!("../../../docs/guide/waiting-messages.md");
     assert!(guide.contains(&include_str!("recipes.rs").replace("pub(crate) ", "")));
-    let sql = |sql: &str| database.execute("corriere", sql);
+    with_database_url(&url).start().await.unwrap().stop().await;
+
+    let sql = |sql: &str| database.execute("fan_out", sql);
     sql(
         "SET ROLE corriere; CREATE TABLE batches AS SELECT 7::bigint AS id, 10::bigint AS remaining; \
          CREATE TABLE jobs AS SELECT id::bigint, 7::bigint AS batch, 'queued' AS status, '' AS result \
@@ -679,7 +688,7 @@ async fn fan_out_finishes_once(database: &Database) {
         on_report::DEF.set("redelivery.maximum_redeliveries", "0"),
         on_failed_report::DEF,
     ];
-    let app = with_database_url(&database.url())
+    let app = with_database_url(&url)
         .listeners(listeners)
         .start()
         .await

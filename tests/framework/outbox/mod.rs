@@ -2,7 +2,6 @@
 
 mod brokers;
 mod connections;
-#[cfg(unix)]
 mod crashes;
 mod data_sources;
 mod delays;
@@ -26,59 +25,75 @@ mod test_kit;
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
-use corriere::sql::Driver;
 use corriere_tests::broker_helpers::vm_factory;
 use corriere_tests::client_helpers::wait_until;
 use corriere_tests::databases::{Database, PASSWORD};
-use sqlx::{MySql, Postgres, Sqlite};
+use sqlx::Postgres;
 use support::Fixture;
 
-/// Runs each scenario on its own database. `create` creates an empty database and returns its URL.
-async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
-    relay::only_committed_sends_are_published::<DB>(&create("commit")).await;
-    relay::scheduled_message_is_cancelled_in_the_outbox_and_in_the_broker(&create("cancel")).await;
-    relay::relay_continues_after_the_database_clock_is_set_back(&create("clock")).await;
-    relay::relay_spares_a_new_row_with_the_id_of_a_published_one(&create("reused")).await;
-    relay::several_instances_publish_each_group_once_and_in_order(&create("instances")).await;
-    relay::transaction_can_read_and_then_write_while_the_relay_runs(&create("read_write")).await;
-    relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;
-    relay::rejecting_destination_does_not_starve_the_others(&create("starved")).await;
-    relay::message_that_the_broker_would_always_reject_is_refused(&create("refused")).await;
-    statements::statement_sends_its_messages_in_order_if_it_commits(&create("statement")).await;
-    schemas::newer_tables_are_used(&create("newer")).await;
-    brokers::database_feeds_one_broker(&create("brokers")).await;
-    delays::outbox_delays_and_cancels_for_a_broker_without_a_scheduler(&create("delays")).await;
-    delays::failed_commit_keeps_its_delayed_message_only_if_it_is_in_doubt(&create("doubt")).await;
-    crate::jobs::runs_of_two_instances_do_not_overlap(&create("jobs")).await;
-    inbox::failed_handler_leaves_no_rows_and_sends_nothing(&create("failure")).await;
-    inbox::duplicates_are_skipped_until_the_key_expires(&create("duplicates")).await;
-    inbox::messages_that_share_only_their_key_are_all_handled(&create("parts")).await;
-    inbox::batch_skips_only_its_duplicates(&create("batch")).await;
-    #[cfg(unix)]
-    crashes::each_order_has_one_effect_after_a_kill_at_any_step(&create("crashes")).await;
+use crate::jobs;
+
+on_each_database! {
+    // The scenarios name our tables without a schema, as on the other databases.
+    postgres_options = "?postgres.schema=public";
+    relay::only_committed_sends_are_published,
+    relay::scheduled_message_is_cancelled_in_the_outbox_and_in_the_broker,
+    relay::relay_continues_after_the_database_clock_is_set_back,
+    relay::relay_spares_a_new_row_with_the_id_of_a_published_one,
+    relay::several_instances_publish_each_group_once_and_in_order,
+    relay::transaction_can_read_and_then_write_while_the_relay_runs,
+    relay::undeliverable_row_blocks_only_its_group,
+    relay::rejecting_destination_does_not_starve_the_others,
+    relay::message_that_the_broker_would_always_reject_is_refused,
+    statements::statement_sends_its_messages_in_order_if_it_commits,
+    schemas::newer_tables_are_used,
+    brokers::database_feeds_one_broker,
+    delays::outbox_delays_and_cancels_for_a_broker_without_a_scheduler,
+    delays::failed_commit_keeps_its_delayed_message_only_if_it_is_in_doubt,
+    jobs::runs_of_two_instances_do_not_overlap,
+    inbox::failed_handler_leaves_no_rows_and_sends_nothing,
+    inbox::duplicates_are_skipped_until_the_key_expires,
+    inbox::messages_that_share_only_their_key_are_all_handled,
+    inbox::batch_skips_only_its_duplicates,
+    crashes::each_order_has_one_effect_after_a_kill_at_any_step,
+}
+
+/// Creates a PostgreSQL database in which our tables need no schema, and returns its URL.
+fn postgres_url() -> String {
+    Database::shared_postgres().create_unique() + "?postgres.schema=public"
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outbox_and_inbox_scenarios_pass_on_sqlite() {
-    #[cfg(unix)]
-    crashes::run_if_child_process().await;
-    let directory = tempfile::tempdir().unwrap();
-    run_scenarios::<Sqlite>(|name| format!("sqlite:{}/new/{name}.db", directory.path().display()))
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn open_transaction_does_not_block_the_relay_on_postgres() {
+    relay::open_transaction_does_not_block_the_relay(&postgres_url()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
+async fn open_transaction_does_not_block_the_relay_on_mariadb() {
+    relay::open_transaction_does_not_block_the_relay(&Database::shared_mariadb().create_unique())
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs MariaDB; run `cargo xtask interop`"]
-async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
-    let mut database = Database::mariadb();
-    own_connections_commit_whatever_the_default_of_the_server(&database).await;
-    run_scenarios::<MySql>(|name| database.create(&format!("db_{name}"))).await;
-    relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
-    brokers::committed_messages_survive_a_restart(&database.create("db_default")).await;
-    outage_dead_letters_nothing(&mut database).await;
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn committed_messages_survive_a_restart_on_postgres() {
+    brokers::committed_messages_survive_a_restart(&Database::shared_postgres().create_unique())
+        .await;
 }
 
-async fn own_connections_commit_whatever_the_default_of_the_server(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
+async fn committed_messages_survive_a_restart_on_mariadb() {
+    brokers::committed_messages_survive_a_restart(&Database::shared_mariadb().create_unique())
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
+async fn own_connections_commit_whatever_the_default_of_mariadb() {
+    let database = Database::mariadb();
     let url = database.create("db_autocommit");
     database.execute(
         "db_autocommit",
@@ -113,29 +128,36 @@ async fn own_connections_commit_whatever_the_default_of_the_server(database: &Da
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn outbox_and_inbox_scenarios_pass_on_postgres() {
-    let mut database = Database::postgres();
-    // The scenarios name our tables without a schema, as on the other databases.
-    let create = |name: &str| database.create(&format!("db_{name}")) + "?postgres.schema=public";
-    run_scenarios::<Postgres>(create).await;
-    inbox::commit_does_not_scan_an_inbox_that_was_analysed_while_empty(&create("scans")).await;
-    relay::open_transaction_does_not_block_the_relay(&create("open")).await;
-    outage_dead_letters_nothing(&mut database).await;
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn wrong_password_missing_right_and_newer_schema_fail_startup() {
+    let database = Database::shared_postgres();
+    let url = database.create("db_startup");
+    Fixture::start(&url).await.app.stop().await;
 
-    let url = database.url();
     assert_startup_fails(
         &url.replace(PASSWORD, &format!("{PASSWORD}x")),
         "password authentication failed",
     )
     .await;
     database.execute(
-        "corriere",
+        "db_startup",
         "REVOKE DELETE ON corriere_queues.corriere_outbox FROM corriere",
     );
     assert_startup_fails(&url, "permission denied for table corriere_outbox").await;
-    database.execute("corriere", "CREATE OR REPLACE VIEW corriere_queues.corriere_schema (component, version) AS VALUES ('queue', 1), ('outbox', 99::bigint)");
+    database.execute("db_startup", "CREATE OR REPLACE VIEW corriere_queues.corriere_schema (component, version) AS VALUES ('queue', 1), ('outbox', 99::bigint)");
     assert_startup_fails(&url, "schema version 99").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn outage_dead_letters_nothing_on_postgres() {
+    outage_dead_letters_nothing(&mut Database::postgres()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
+async fn outage_dead_letters_nothing_on_mariadb() {
+    outage_dead_letters_nothing(&mut Database::mariadb()).await;
 }
 
 async fn outage_dead_letters_nothing(database: &mut Database) {

@@ -11,7 +11,7 @@ use corriere_tests::pgbouncer::PgBouncer;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AnyPool, AssertSqlSafe, Executor, PgPool, Postgres};
 
-use super::brokers::{committed_messages_survive_a_restart, wait_for_readiness, with_database_url};
+use super::brokers::{wait_for_readiness, with_database_url};
 use super::support::add_effect;
 
 #[derive(Serialize, Deserialize)]
@@ -112,17 +112,9 @@ impl Shop {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn queues_take_part_in_transactions() {
-    let database = Database::postgres();
-    committed_messages_survive_a_restart(&database.create("db_restart")).await;
-    send_is_committed_delayed_and_cancelled(&database.create("db_send")).await;
-    job_and_saga_timeout_fire(&database.create("db_timers")).await;
-    existing_pool_is_a_data_source(&database.create("db_pool")).await;
-    event_does_not_overtake_one_that_waits_in_the_outbox(&database.create("db_events")).await;
-    shutdown_at_the_commit_costs_no_attempt(&database.create("db_shutdown")).await;
-
-    let url = database.url();
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn schema_that_would_hide_the_tables_is_refused() {
+    let url = Database::shared_postgres().create_unique();
     let hiding = with_database_url(&url)
         .set("data_sources.database.url", url.as_str())
         .set("data_sources.database.schema", "corriere");
@@ -134,7 +126,12 @@ async fn queues_take_part_in_transactions() {
             .to_string()
             .contains("would hide the tables")
     );
+}
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn move_to_another_broker_must_be_deliberate_and_succeed() {
+    let url = Database::shared_postgres().create_unique();
     with_database_url(&url).start().await.unwrap().stop().await;
     let elsewhere = || {
         with_database_url(&url)
@@ -175,7 +172,10 @@ async fn lose_the_first_session(
     Ok(id)
 }
 
-async fn shutdown_at_the_commit_costs_no_attempt(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn shutdown_at_the_commit_costs_no_attempt() {
+    let url = &Database::shared_postgres().create_unique();
     let listener = ListenerDef::new("book", lose_the_first_session)
         .queue("orders")
         .set("send_to", "booked");
@@ -186,7 +186,10 @@ async fn shutdown_at_the_commit_costs_no_attempt(url: &str) {
     shop.stop().await;
 }
 
-async fn send_is_committed_delayed_and_cancelled(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn send_is_committed_delayed_and_cancelled() {
+    let url = &Database::shared_postgres().create_unique();
     let shop = Shop::start(with_database_url(url).add_listener(booking())).await;
     let orders = || shop.template.to("orders");
     let mut transaction = shop.pool.begin().await.unwrap();
@@ -226,7 +229,10 @@ async fn send_is_committed_delayed_and_cancelled(url: &str) {
     shop.stop().await;
 }
 
-async fn job_and_saga_timeout_fire(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn job_and_saga_timeout_fire() {
+    let url = &Database::shared_postgres().create_unique();
     let job = ListenerDef::new("tick", async |_: Inbox| 7)
         .set("every", "1s")
         .set("send_to", "ticks");
@@ -234,7 +240,7 @@ async fn job_and_saga_timeout_fire(url: &str) {
     let builder = with_database_url(url)
         .listeners(Meter::DEFS)
         .add_listener(job);
-    let builder = builder.set("data_sources.database.url", url);
+    let builder = builder.set("data_sources.database.url", url.as_str());
     let shop = Shop::start(builder.set("data_sources.database.outbox_poll_interval", "1h")).await;
     assert_eq!(shop.receive("ticks").await, 7);
 
@@ -257,7 +263,10 @@ async fn job_and_saga_timeout_fire(url: &str) {
     shop.stop().await;
 }
 
-async fn event_does_not_overtake_one_that_waits_in_the_outbox(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn event_does_not_overtake_one_that_waits_in_the_outbox() {
+    let url = &Database::shared_postgres().create_unique();
     // The relay cannot see the early event while its transaction is open.
     let (begun, early) = tokio::sync::oneshot::channel();
     let builder = with_database_url(url).before_listeners(async move |beans| {
@@ -290,7 +299,10 @@ async fn event_does_not_overtake_one_that_waits_in_the_outbox(url: &str) {
     app.stop().await;
 }
 
-async fn existing_pool_is_a_data_source(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn existing_pool_is_a_data_source() {
+    let url = &Database::shared_postgres().create_unique();
     let options = url
         .parse::<PgConnectOptions>()
         .unwrap()
@@ -324,7 +336,7 @@ async fn existing_pool_is_a_data_source(url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn inbox_handler_and_saga_step_cost_one_commit() {
     const MESSAGES: i64 = 200;
     let database = Database::postgres();
@@ -390,7 +402,7 @@ async fn inbox_handler_and_saga_step_cost_one_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn idle_application_costs_at_most_five_statements_a_second() {
     let database = Database::postgres();
     database.execute(
@@ -426,7 +438,7 @@ async fn idle_application_costs_at_most_five_statements_a_second() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn work_resumes_after_an_outage_and_after_a_read_only_failover() {
     let mut database = Database::postgres();
     let listener = booking().set("redelivery.maximum_redeliveries", "1");
@@ -474,7 +486,7 @@ async fn work_resumes_after_an_outage_and_after_a_read_only_failover() {
 }
 
 #[corriere::test]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn each_test_has_a_schema_of_its_own(app: TestApp) {
     let database = Database::postgres();
     // The tables of a real application must stay out of the tests' reach.
@@ -516,7 +528,7 @@ async fn each_test_has_a_schema_of_its_own(app: TestApp) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn rotated_password_comes_from_the_pool_a_file_or_a_callback() {
     const TOKEN: &str = "db:5432/?Action=connect&Key=a%2Fb+c@d";
     let (database, file) = (

@@ -19,7 +19,15 @@ use sqlx::{Executor, Pool};
 
 use crate::outbox::support::{Fixture, add_effect, broker, builder};
 
-pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
+pub(crate) async fn only_committed_sends_are_published(url: &str) {
+    match url.split_once(':').unwrap().0 {
+        "sqlite" => commit_and_roll_back::<sqlx::Sqlite>(url).await,
+        "postgres" => commit_and_roll_back::<sqlx::Postgres>(url).await,
+        _ => commit_and_roll_back::<sqlx::MySql>(url).await,
+    }
+}
+
+async fn commit_and_roll_back<DB: Driver>(url: &str) {
     let fixture = Fixture::start(url).await;
     let pool: Pool<DB> = fixture.app.bean("db").unwrap();
     let send = || {

@@ -42,31 +42,25 @@ pub(crate) async fn newer_tables_are_used(url: &str) {
     fixture.app.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn schema_is_installed_shared_and_upgraded() {
-    let database = Database::postgres();
-    service_starts_with_the_script_and_grants_of_the_guide(&database).await;
-    services_share_a_database_with_or_without_their_queues(&database.create("db_shared")).await;
-    release_keeps_working_through_the_migration_of_its_successor(&database).await;
-    copy_without_our_rows_starts(&database).await;
-}
-
 fn configured(url: &str) -> ApplicationBuilder {
     Application::without_config()
         .listeners([])
         .set("data_sources.database.url", url)
 }
 
-async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Database) {
-    let psql = |sql: &str| database.execute("corriere", sql);
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn service_starts_with_the_script_and_grants_of_the_guide() {
+    let database = Database::shared_postgres();
+    database.create("db_grants");
+    let psql = |sql: &str| database.execute("db_grants", sql);
     psql(
         "SET password_encryption = md5; CREATE USER shop PASSWORD 'secret'; REVOKE ALL ON SCHEMA public FROM PUBLIC; \
          ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC",
     );
     let options = "connect_timeout=10&channel_binding=prefer&postgres.listen=false";
     let url = format!(
-        "postgres://shop:secret@127.0.0.1:{}/corriere?{options}",
+        "postgres://shop:secret@127.0.0.1:{}/db_grants?{options}",
         database.port()
     );
     let error = with_database_url(&url)
@@ -117,7 +111,10 @@ async fn service_starts_with_the_script_and_grants_of_the_guide(database: &Datab
     );
 }
 
-async fn services_share_a_database_with_or_without_their_queues(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn services_share_a_database_with_or_without_their_queues() {
+    let url = &Database::shared_postgres().create_unique();
     let first = Shop::start(configured(url).set("data_sources.database.schema", "first")).await;
     let second = Shop::start(with_database_url(&format!("{url}?postgres.schema=second"))).await;
     let partner = || configured(url).url(format!("{url}?postgres.schema=first"));
@@ -173,8 +170,11 @@ pub(super) async fn migrate_to_trial_version(url: &str) {
     or_timeout(next.migrate(&source)).await.unwrap();
 }
 
-async fn release_keeps_working_through_the_migration_of_its_successor(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn release_keeps_working_through_the_migration_of_its_successor() {
     const ORDERS: i64 = 100;
+    let database = Database::shared_postgres();
     let url = database.create("db_trial");
     let psql = |sql: &str| tokio::task::block_in_place(|| database.execute("db_trial", sql));
     let start = || Shop::start(with_database_url(&url).add_listener(booking()));
@@ -221,7 +221,10 @@ async fn release_keeps_working_through_the_migration_of_its_successor(database: 
     rolled_back.stop().await;
 }
 
-async fn copy_without_our_rows_starts(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn copy_without_our_rows_starts() {
+    let database = Database::shared_postgres();
     let url = database.create("db_copy");
     let original = Shop::start(with_database_url(&url)).await;
     original.order(1).await.unwrap();

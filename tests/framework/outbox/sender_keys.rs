@@ -110,8 +110,7 @@ async fn outbox_keeps_the_key_of_the_sender() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn queues_in_postgres_keep_the_key_of_the_sender() {
-    let database = Database::postgres();
-    check_keys(&database.url()).await;
+    check_keys(&Database::shared_postgres().create_unique()).await;
 }

@@ -224,7 +224,7 @@ async fn dead_connection_loses_its_place(database: &Database) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn one_long_query_does_not_keep_all_dead_connections_in_their_places() {
     let database = Database::postgres();
     let (proxy, url) = proxied(&database, "db_dead").await;
@@ -289,7 +289,7 @@ async fn retry_follows_an_abandoned_statement(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn timeout_of_an_inbox_handler_ends_its_statement_on_postgres() {
     // Handlers get one of the two connections.
     retry_follows_an_abandoned_statement(&Database::postgres().url(), "SELECT pg_sleep(600)", 2)
@@ -303,7 +303,7 @@ async fn wait_for_an_abandoned_transaction_costs_no_attempt_on_mariadb() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn abandoned_statements_stay_within_the_limits_on_postgres() {
     let database = Database::postgres();
     tokio::join!(
@@ -332,7 +332,7 @@ async fn abandoned_statements_stay_within_the_limits_behind_a_pooler() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask release-check slow`"]
 async fn timeouts_of_our_own_statements_add_no_sessions_during_a_long_lock() {
     let database = Database::postgres();
     let block = async |name, lock| {

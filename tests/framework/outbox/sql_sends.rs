@@ -12,7 +12,6 @@ use sqlx::{AssertSqlSafe, Executor, PgPool};
 
 use super::brokers::with_database_url;
 use super::postgres::Shop;
-use super::statements::statement_stores_the_same_rows_as_single_sends;
 use super::support::{Fixture, sql_of_the_guide};
 
 const PYTHON: &str = "
@@ -21,16 +20,6 @@ with psycopg2.connect(sys.argv[1]) as connection:
     order = json.dumps({'id': 2, 'customer': 7})
     connection.cursor().execute('SELECT corriere_queues.send(%s, %s, group_id => %s)', ('invoices', order, '7'))
 ";
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL and psycopg2; run `cargo xtask interop`"]
-async fn sql_sends_and_finds_messages() {
-    let database = Database::postgres();
-    trigger_python_and_rust_share_a_group(&database).await;
-    arguments_mean_what_they_do_in_rust(&database.create("db_arguments")).await;
-    same_call_follows_the_service_to_another_broker(&database.create("db_moved")).await;
-    statement_stores_the_same_rows_as_single_sends(&database.create("db_statement")).await;
-}
 
 async fn send(pool: &PgPool, arguments: &str) -> Result<String, String> {
     let select = sqlx::query_scalar(AssertSqlSafe(format!(
@@ -49,22 +38,26 @@ async fn fail_the_first_once(invoice: Value, delivery: Delivery) -> Result<Value
     Ok(invoice["id"].clone())
 }
 
-async fn trigger_python_and_rust_share_a_group(database: &Database) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL and psycopg2; run `cargo xtask test-framework`"]
+async fn trigger_python_and_rust_share_a_group() {
+    let database = Database::shared_postgres();
+    let url = database.create("db_trigger");
     let listener = ListenerDef::new("print", fail_the_first_once)
         .queue("invoices")
         .set("send_to", "printed");
     let listener = listener
         .set("concurrency", "4-4")
         .set("redelivery.initial_delay", "1h");
-    let shop = Shop::start(with_database_url(&database.url()).add_listener(listener)).await;
-    let psql = |sql: &str| database.execute("corriere", sql);
+    let shop = Shop::start(with_database_url(&url).add_listener(listener)).await;
+    let psql = |sql: &str| database.execute("db_trigger", sql);
     psql("CREATE TABLE invoices (id BIGINT, customer BIGINT)");
     psql(sql_of_the_guide("CREATE TRIGGER"));
     psql("BEGIN; INSERT INTO invoices VALUES (0, 7); ROLLBACK");
     psql("INSERT INTO invoices VALUES (1, 7)");
     assert!(
         Command::new("/usr/bin/python3")
-            .args(["-c", PYTHON, &database.url()])
+            .args(["-c", PYTHON, &url])
             .status()
             .unwrap()
             .success()
@@ -129,7 +122,10 @@ async fn trigger_python_and_rust_share_a_group(database: &Database) {
     shop.stop().await;
 }
 
-async fn arguments_mean_what_they_do_in_rust(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn arguments_mean_what_they_do_in_rust() {
+    let url = &Database::shared_postgres().create_unique();
     let echo = ListenerDef::new("echo", async |id: i64| id)
         .topic("news")
         .set("send_to", "echoes");
@@ -196,7 +192,10 @@ async fn arguments_mean_what_they_do_in_rust(url: &str) {
     shop.stop().await;
 }
 
-async fn same_call_follows_the_service_to_another_broker(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn same_call_follows_the_service_to_another_broker() {
+    let url = &Database::shared_postgres().create_unique();
     Shop::start(with_database_url(url)).await.stop().await;
     let moved = |builder: corriere::ApplicationBuilder| {
         builder.set(
@@ -244,7 +243,7 @@ async fn same_call_follows_the_service_to_another_broker(url: &str) {
     let on_nats = Application::without_config()
         .listeners([])
         .url("nats://127.0.0.1:1")
-        .set("data_sources.db.url", url);
+        .set("data_sources.db.url", url.as_str());
     on_nats.start().await.unwrap().stop().await;
     for (arguments, expected) in [
         (

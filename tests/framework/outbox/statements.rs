@@ -74,7 +74,10 @@ pub(crate) async fn statement_sends_its_messages_in_order_if_it_commits(url: &st
     fixture.app.stop().await;
 }
 
-pub(crate) async fn statement_stores_the_same_rows_as_single_sends(url: &str) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn statement_stores_the_same_rows_as_single_sends() {
+    let url = &Database::shared_postgres().create_unique();
     let shop = Shop::start(with_database_url(url)).await;
     let rows = "WITH taken AS (DELETE FROM corriere_queues.queue_messages RETURNING *) \
         SELECT (to_jsonb(taken) - '{id,revision,enqueued_at,due_at,job_id,headers}'::text[])::text FROM taken ORDER BY id";
@@ -125,7 +128,7 @@ pub(crate) async fn statement_stores_the_same_rows_as_single_sends(url: &str) {
 }
 
 #[corriere::test]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn statement_and_sql_function_reach_the_broker_of_a_test(app: TestApp) {
     let database = Database::postgres();
     let app = app

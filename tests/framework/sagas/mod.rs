@@ -15,7 +15,6 @@ mod trip;
 
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
-use corriere_tests::databases::Database;
 
 use self::tally::{Fault, Tally};
 
@@ -40,27 +39,9 @@ fn test_app(url: &str) -> TestApp {
         .set("data_sources.db.url", url)
 }
 
-/// Generates one test per scenario on SQLite, and one test with all scenarios for each database
-/// server.
-macro_rules! on_each_database {
-    ($($module:ident::$scenario:ident,)*) => {
-        mod sqlite {
-            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $scenario() {
-                let directory = tempfile::tempdir().unwrap();
-                Box::pin(super::$module::$scenario(&format!("sqlite:{}/sagas.db", directory.path().display()))).await;
-            })*
-        }
-
-        async fn run_scenarios(database: &Database, options: &str) {
-            let mut names = (0..).map(|number| format!("db_{number}"));
-            $(println!("{}", stringify!($scenario));
-            Box::pin($module::$scenario(&(database.create(&names.next().unwrap()) + options))).await;)*
-        }
-    };
-}
-
 on_each_database! {
+    // Some scenarios open the database twice, so the test kit must not choose a schema.
+    postgres_options = "?postgres.schema=public";
     deployments::interrupted_step_is_rolled_back_and_keeps_its_attempts_and_its_place,
     hard_cases::concurrent_starts_create_one_instance,
     hard_cases::parallel_messages_on_two_applications_lose_no_update_and_never_fail,
@@ -94,19 +75,6 @@ on_each_database! {
     operations::operator_finds_retries_and_aborts_instances,
     operations::ended_instances_are_deleted_after_the_retention,
     operations::only_large_counts_are_reused,
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn saga_scenarios_pass_on_postgres() {
-    // Some scenarios open the database twice, so the test kit must not choose a schema.
-    run_scenarios(&Database::postgres(), "?postgres.schema=public").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs MariaDB; run `cargo xtask interop`"]
-async fn saga_scenarios_pass_on_mariadb() {
-    run_scenarios(&Database::mariadb(), "").await;
 }
 
 /// The guide's example is a `#[test]` function, which rustdoc does not run.
