@@ -29,7 +29,8 @@ pub(crate) struct Suite {
 pub(crate) struct Section {
     pub(crate) title: String,
     pub(crate) text: String,
-    /// Whether the section's rows form the chart.
+    /// Whether the section's rows form the chart. They must measure throughput. Among rows with
+    /// the same title, the chart shows the row with the fastest peer.
     pub(crate) is_charted: bool,
     pub(crate) rows: Vec<Row>,
 }

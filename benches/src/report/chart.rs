@@ -37,7 +37,7 @@ pub(super) fn draw(path: &Path, bars: &[(&Row, Comparison)]) -> Result<()> {
         canvas.draw_text(text, &style, at)
     };
     write(
-        "Corriere's throughput, as a multiple of its peer's",
+        "Corriere's throughput, as a multiple of the fastest measured peer's",
         22,
         &INK,
         HPos::Left,

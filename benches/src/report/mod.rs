@@ -42,8 +42,10 @@ pub(crate) fn write(directory: &Path, suite: &Suite, results: &Results) -> Resul
                 row.title,
                 cells(row, comparison.as_ref(), results).join(" | ")
             )?;
-            if section.is_charted {
-                bars.extend(comparison.map(|comparison| (row, comparison)));
+            if section.is_charted
+                && let Some(comparison) = comparison
+            {
+                keep_fastest_peer(&mut bars, row, comparison);
             }
         }
     }
@@ -52,6 +54,15 @@ pub(crate) fn write(directory: &Path, suite: &Suite, results: &Results) -> Resul
     chart::draw(&directory.join(ASSETS).join("summary.svg"), &bars)?;
     fs::write(directory.join("performance.md"), &text)?;
     Ok(text)
+}
+
+/// Gives each scenario one bar, because a lead over a slower peer would flatter Corriere.
+fn keep_fastest_peer<'a>(bars: &mut Vec<(&'a Row, Comparison)>, row: &'a Row, new: Comparison) {
+    match bars.iter().position(|(other, _)| other.title == row.title) {
+        None => bars.push((row, new)),
+        Some(index) if new.baseline > bars[index].1.baseline => bars[index] = (row, new),
+        Some(_) => {}
+    }
 }
 
 fn describe_run(results: &Results) -> String {
@@ -117,4 +128,47 @@ fn with_range(spread: Spread, unit: &str) -> String {
         number(spread.min),
         number(spread.max)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::results::Record;
+
+    const SUITE: &str = r#"
+        introduction = ""
+        method = ""
+        warm_up = []
+
+        [[sections]]
+        is_charted = true
+        rows = [
+            { title = "drain", ours = "4", peer = "peer A", baseline = "1" },
+            { title = "insert", ours = "4", peer = "peer B", baseline = "1" },
+            { title = "drain", ours = "4", peer = "peer C", baseline = "8" },
+            { title = "drain", ours = "4", peer = "peer D", baseline = "2" },
+        ]
+    "#;
+
+    #[test]
+    fn chart_has_the_fastest_peer_of_each_scenario_and_the_table_has_all() {
+        let record = |rate: u32| Record {
+            scenario: rate.to_string(),
+            fields: json!({ "msgs_per_s": rate }),
+            ..Record::default()
+        };
+        let results = Results([1, 2, 4, 8].map(record).into());
+        let directory = tempfile::tempdir().unwrap();
+        let assets = directory.path().join(ASSETS);
+        fs::create_dir(&assets).unwrap();
+
+        let table = write(directory.path(), &toml::from_str(SUITE).unwrap(), &results).unwrap();
+
+        let chart = fs::read_to_string(assets.join("summary.svg")).unwrap();
+        let charted = Vec::from_iter(chart.lines().filter(|line| line.starts_with("peer ")));
+        assert_eq!(charted, ["peer C", "peer B"]);
+        assert_eq!(table.matches("| peer ").count(), 4);
+    }
 }

@@ -24,16 +24,15 @@ const PRODUCE_TIME: Duration = Duration::from_secs(4);
 /// The size of the workers' pool.
 pub(super) const CONNECTIONS: u32 = 26;
 const SLOW_CALL: Duration = Duration::from_millis(100);
-const LATENCY_JOBS: usize = 5_000;
-const LATENCY_JOBS_PER_SECOND: f64 = 200.0;
-const TIME_LIMIT: Duration = Duration::from_secs(60);
+/// A backlog takes the fastest queue several seconds, and the slowest queue many times as long.
+const TIME_LIMIT: Duration = Duration::from_secs(300);
 
 static CREATED: AtomicU64 = AtomicU64::new(0);
 static TALLY: LazyLock<Mutex<Tally>> = LazyLock::new(Mutex::default);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Scenario {
-    /// Drain 30,000 waiting jobs.
+    /// Drain 200,000 waiting jobs.
     Drain,
     /// Drain 8,000 jobs that each insert a row, in the transaction that completes the job.
     Effect,
@@ -43,11 +42,13 @@ pub(super) enum Scenario {
     Insert,
     /// Commit one job for each transaction from 16 producers, while the workers run.
     Produce,
-    /// Drain 20,000 jobs that take turns over 1,000 keys, each key in order.
+    /// Drain 120,000 jobs that take turns over 1,000 keys, each key in order.
     Keyed,
     /// Time each job from just before its `COMMIT` until its handler starts, for 5,000 jobs at 200
     /// a second.
     Latency,
+    /// Like `latency`, for 2,000 jobs at 20 a second. Most jobs then find the queue idle.
+    QuietLatency,
 }
 
 pub(super) trait Queue: Send + Sync + 'static {
@@ -151,12 +152,14 @@ pub(super) async fn measure<Q: Queue>(queue: Q, scenario: Scenario, url: &str) -
         pool,
     };
     let result = match scenario {
-        Scenario::Drain | Scenario::Slow => bench.drain(30_000).await?,
+        Scenario::Drain => bench.drain(200_000).await?,
+        Scenario::Slow => bench.drain(30_000).await?,
         Scenario::Effect => bench.drain_with_effects(8_000).await?,
-        Scenario::Keyed => bench.drain(20_000).await?,
+        Scenario::Keyed => bench.drain(120_000).await?,
         Scenario::Insert => bench.insert(10_000).await?,
         Scenario::Produce => bench.produce().await?,
-        Scenario::Latency => bench.latency().await?,
+        Scenario::Latency => bench.latency(5_000, 200.0).await?,
+        Scenario::QuietLatency => bench.latency(2_000, 20.0).await?,
     };
     let Tally {
         duplicates,
@@ -315,12 +318,12 @@ impl<Q: Queue> Bench<Q> {
 
     /// The gaps between the jobs are random, so that they do not fall into step with a queue's
     /// timer.
-    async fn latency(&self) -> Result<Value> {
+    async fn latency(&self, jobs: usize, jobs_per_second: f64) -> Result<Value> {
         const WARM_UP_JOBS: usize = 20;
         self.start_workers();
         let (mut gaps, mut due, mut commits) = (Gaps(1), tokio::time::Instant::now(), Vec::new());
-        for _ in 0..WARM_UP_JOBS + LATENCY_JOBS {
-            due += gaps.next();
+        for _ in 0..WARM_UP_JOBS + jobs {
+            due += gaps.next(jobs_per_second);
             sleep_until(due).await;
             let (order, mut transaction) = (Order::next(), self.pool.begin().await?);
             let id = order.id;
@@ -344,7 +347,7 @@ impl<Q: Queue> Bench<Q> {
         times.sort_unstable();
         let percentile =
             |percent: usize| times[(times.len() * percent).div_ceil(100) - 1].as_micros() as u64;
-        Ok(json!({ "messages": LATENCY_JOBS, "p50_us": percentile(50), "p99_us": percentile(99) }))
+        Ok(json!({ "messages": jobs, "p50_us": percentile(50), "p99_us": percentile(99) }))
     }
 }
 
@@ -352,13 +355,13 @@ impl<Q: Queue> Bench<Q> {
 struct Gaps(u64);
 
 impl Gaps {
-    fn next(&mut self) -> Duration {
+    fn next(&mut self, jobs_per_second: f64) -> Duration {
         self.0 = self
             .0
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
         let uniform = (self.0 >> 11) as f64 / (1_u64 << 53) as f64;
-        Duration::from_secs_f64(-(1.0 - uniform).ln() / LATENCY_JOBS_PER_SECOND)
+        Duration::from_secs_f64(-(1.0 - uniform).ln() / jobs_per_second)
     }
 }
 

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use corriere::prelude::*;
+use rdkafka::admin::{AdminClient, AdminOptions};
+use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{Consumer, StreamConsumer};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Message as _};
@@ -33,7 +35,9 @@ const HANDLER_TIME: Duration = Duration::from_millis(10);
 const MESSAGES_PER_WORKER: u32 = 300;
 
 pub(crate) fn start(directory: &Path) -> Kafka {
-    Kafka::start(1, directory, "auto.create.topics.enable=true")
+    // By default, Kafka removes a deleted topic's files a minute later, during another measurement.
+    let config = "auto.create.topics.enable=true\nlog.segment.delete.delay.ms=1000";
+    Kafka::start(1, directory, config)
 }
 
 fn servers(url: &str) -> &str {
@@ -149,19 +153,34 @@ pub(super) async fn measure_backlog(
     let topic = unused_name("listener");
     let backlog = Backlog::fill(&format!("{url}?{GROUP}"), topic, messages, true).await?;
     let listener = backlog.drain(backlog.listener(topic)).await?;
+    delete_topic(&url, topic).await?;
+
     let by_hand = drain_by_hand(&url, unused_name("loop"), messages).await?;
     Ok(json!({ "msgs_per_s": listener, "loop_msgs_per_s": by_hand }))
 }
 
 async fn drain_by_hand(url: &str, topic: &'static str, messages: u32) -> Result<f64> {
     let backlog = Backlog::fill(url, topic, messages, true).await?;
-    consume_during(
+    let rate = consume_during(
         url,
         topic,
         move |payload| backlog.record_json(payload),
         backlog.rate(),
     )
-    .await
+    .await?;
+    delete_topic(url, topic).await?;
+    Ok(rate)
+}
+
+/// Frees the disk. Kafka keeps consumed records, and each backlog takes more than a gigabyte.
+async fn delete_topic(url: &str, topic: &str) -> Result<()> {
+    let admin: AdminClient<DefaultClientContext> = ClientConfig::new()
+        .set("bootstrap.servers", servers(url))
+        .create()?;
+    for result in admin.delete_topics(&[topic], &AdminOptions::new()).await? {
+        result.map_err(|(_, code)| code)?;
+    }
+    Ok(())
 }
 
 pub(super) async fn measure_keys(directory: &Path) -> Result<Value> {

@@ -22,7 +22,7 @@ pub(crate) enum Scenario {
         /// URL of a node that is already running and warm.
         #[arg(long)]
         url: Option<String>,
-        #[arg(long, default_value_t = 200_000)]
+        #[arg(long, default_value_t = 1_500_000)]
         messages: u32,
     },
     /// Measure 64 workers and 1 worker on one Kafka partition, with 1,000 keys and a 10 ms handler.
@@ -31,7 +31,7 @@ pub(crate) enum Scenario {
     Nats(Load),
     /// Measure how fast a listener and an `async-nats` loop drain a stream.
     NatsBacklog {
-        #[arg(long, default_value_t = 50_000)]
+        #[arg(long, default_value_t = 400_000)]
         messages: u32,
     },
 }
