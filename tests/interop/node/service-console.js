@@ -104,11 +104,26 @@ async function watchFlow(page) {
   await check("search", "Found 31 messages");
   await click("Show more");
   await see("Found 31 among");
+  await cutSearchShort(page);
   await open("Listeners");
   await click("Resume");
   await waitFor("listeners/mail_receipt", (it) => it.state === "running");
   await follow("charge_order");
   await isInert(card("Recent errors"));
+}
+
+/** Repeats the search while the broker seems to show only the first page of dead letters. */
+async function cutSearchShort(page) {
+  const isListing = (url) => url.pathname.endsWith("/messages/dead");
+  await page.route(isListing, async (route) => {
+    const listing = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...listing, next: null, is_complete: false } });
+  });
+
+  await page.reload();
+  await see("Found 26 messages so far");
+  assert.equal(await card("Dead letters of charge_order").locator(".badge").first().innerText(), "25+");
+  await page.unroute(isListing);
 }
 
 /** Runs `step` while the service seems to have `changes` in its overview. */
