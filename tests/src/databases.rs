@@ -56,6 +56,10 @@ impl Database {
     /// connections.
     #[must_use]
     pub fn postgres() -> Self {
+        Self::postgres_with("")
+    }
+
+    fn postgres_with(settings: &str) -> Self {
         let server = Self::new(true);
         let options = [
             "-D",
@@ -68,6 +72,9 @@ impl Database {
             "--auth-host=md5",
         ];
         run(server.command(postgres_program("initdb")).args(options)).unwrap();
+        let config = server.directory.path().join("data/postgresql.auto.conf");
+        fs::write(config, settings).unwrap();
+
         // SCRAM takes a long time in an unoptimized client.
         server.initialize(&format!(
             "SET password_encryption = md5; CREATE USER corriere PASSWORD '{PASSWORD}'"
@@ -91,12 +98,7 @@ impl Database {
     /// server, or changes or measures all of it, needs [`Self::postgres`] instead.
     pub fn shared_postgres() -> &'static Self {
         static SHARED: OnceLock<(Database, Child)> = OnceLock::new();
-        let (server, _) = SHARED.get_or_init(|| {
-            let mut server = Self::postgres();
-            server.execute("postgres", &format!("ALTER SYSTEM SET {SHARED_LIMIT}"));
-            server.restart();
-            server.with_cleaner()
-        });
+        let (server, _) = SHARED.get_or_init(|| Self::postgres_with(SHARED_LIMIT).with_cleaner());
         server
     }
 
