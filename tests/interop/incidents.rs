@@ -123,7 +123,8 @@ fn shop(database: &str, directory: PathBuf) -> ApplicationBuilder {
 
 /// The worker process of the test below. Otherwise it does nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn worker() {
+#[ignore = "the child process of the other tests"]
+async fn child_main() {
     let (Ok(database), Ok(directory)) = (env::var(DATABASE), env::var(DIRECTORY)) else {
         return;
     };
@@ -155,7 +156,12 @@ async fn operator_resolves_ten_incidents_through_a_web_process() {
     let web = with_console(web).start().await.unwrap();
     let mut command = Command::new(env::current_exe().unwrap());
     command
-        .args(["--exact", "incidents::worker", "--nocapture"])
+        .args([
+            "--exact",
+            "incidents::child_main",
+            "--ignored",
+            "--nocapture",
+        ])
         .stdin(Stdio::piped());
     command
         .env(DATABASE, &database)

@@ -53,7 +53,8 @@ fn shop(config: &str) -> ApplicationBuilder {
 
 /// Runs an instance for the other tests. Each instance needs a process, because metrics are global.
 #[tokio::test(flavor = "multi_thread")]
-async fn instance() {
+#[ignore = "the child process of the other tests"]
+async fn child_main() {
     let Ok(config) = env::var(CONFIG_VARIABLE) else {
         return;
     };
@@ -76,7 +77,12 @@ impl Instance {
             role == "web"
         );
         let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", "service_alerts::instance", "--nocapture"]);
+        command.args([
+            "--exact",
+            "service_alerts::child_main",
+            "--ignored",
+            "--nocapture",
+        ]);
         command.env(CONFIG_VARIABLE, config).stdin(Stdio::piped());
 
         let instance = Self {

@@ -710,7 +710,7 @@ async fn assert_only_the_crasher_is_dead_lettered(
         }
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
-            .args(["--exact", "rabbitmq_returns::crashing_service"])
+            .args(["--exact", "rabbitmq_returns::child_main", "--ignored"])
             .stdout(Stdio::null());
         command.env(
             CRASHING_SERVICE,
@@ -751,7 +751,8 @@ async fn assert_only_the_crasher_is_dead_lettered(
 /// Not a test, but the process that the function above starts. It reports what it has handled on
 /// stderr.
 #[tokio::test(flavor = "multi_thread")]
-async fn crashing_service() {
+#[ignore = "the child process of the other tests"]
+async fn child_main() {
     let Ok(arguments) = std::env::var(CRASHING_SERVICE) else {
         return;
     };

@@ -24,7 +24,7 @@ use corriere_tests::kafka::Kafka;
 use corriere_tests::nats::Nats;
 use corriere_tests::process::KillOnDrop;
 
-use crate::peer::{Peer, shared_postgres};
+use crate::peer::{Peer, shared_postgres, with_timeout};
 
 const CHILD_CONFIG: &str = "CORRIERE_TEST_WAITS_CONFIG";
 const HOUR: Duration = Duration::from_hours(1);
@@ -128,6 +128,22 @@ impl Running {
             .add(&self.owner, &[(&message, wait)])
             .await
             .unwrap();
+    }
+
+    /// Waits until `select` finds a row in the data source.
+    async fn wait_for_row(&self, select: &'static str) {
+        let pool: sqlx::AnyPool = self.app.bean("db").unwrap();
+        with_timeout(select, async {
+            while sqlx::query(select)
+                .fetch_optional(&pool)
+                .await
+                .unwrap()
+                .is_none()
+            {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        })
+        .await;
     }
 
     async fn end_delays(&self, rows: &[StoredRetry]) {
@@ -364,7 +380,8 @@ fn failing_listener() -> ListenerDef {
 
 /// The process that [`failures_stop_no_healthy_message_and_survive_a_kill`] kills.
 #[tokio::test(flavor = "multi_thread")]
-async fn failing_service() {
+#[ignore = "the child process of the other tests"]
+async fn child_main() {
     let Ok(config) = std::env::var(CHILD_CONFIG) else {
         return;
     };
@@ -383,7 +400,7 @@ async fn failures_stop_no_healthy_message_and_survive_a_kill(service: Service, c
     service.send(&running, 1..=count).await;
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args(["--exact", "stored_retries::failing_service"])
+        .args(["--exact", "stored_retries::child_main", "--ignored"])
         .env(CHILD_CONFIG, &service.config);
     let child = KillOnDrop(command.spawn().unwrap());
     running.wait_for_count(count / 5).await;
@@ -741,6 +758,8 @@ async fn stored_retries_run_after_a_change_of_the_configuration_or_health_says_w
     let mut service = Service::new(&nats.url(), &|name| {
         format!("sqlite:{}/{name}.db", directory.path().display())
     });
+    leave_a_retry_of_another_service(&service).await;
+
     let listener = ListenerDef::new("hooks", async || {});
     let former = service
         .start(listener.clone().set("auto_start", "false"))
@@ -766,10 +785,35 @@ async fn stored_retries_run_after_a_change_of_the_configuration_or_health_says_w
         }
     })
     .await;
+    let health = format!("{:?}", running.app.health().readiness().await);
+    assert!(
+        !health.contains("billing"),
+        "health reports another service's retries: {health}"
+    );
     running.app.stop().await;
 
     let running = service.start(listener).await;
     running.rows_when(<[StoredRetry]>::is_empty).await;
+    running.app.stop().await;
+}
+
+/// Stores a retry of the stopped service `billing` in the data source of `service`. Health names
+/// only the first stranded queue, so the queue of this retry sorts first.
+async fn leave_a_retry_of_another_service(service: &Service) {
+    let billing = Service {
+        config: service
+            .config
+            .replace("hooks.queue = '", "hooks.queue = 'billing_"),
+        queue: format!("billing_{}", service.queue),
+    };
+    let mut listener = ListenerDef::new("hooks", async || {}).set("auto_start", "false");
+    listener.module = "billing";
+
+    let running = billing.start(listener).await;
+    running.add_due(&billing, Message::from_text("1")).await;
+    running
+        .wait_for_row("SELECT 1 FROM corriere_service WHERE kind = 'retry_owner'")
+        .await;
     running.app.stop().await;
 }
 

@@ -68,7 +68,8 @@ pub(super) async fn retry_of_one_cause_survives_a_kill(setup: Setup) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args([
         "--exact",
-        "dead_letter_api::crash::retrying_service",
+        "dead_letter_api::crash::child_main",
+        "--ignored",
         "--nocapture",
     ]);
     let service = command
@@ -156,7 +157,8 @@ fn note(record: &Path, line: &str) {
 
 /// Not a test, but the process that the one above starts and kills.
 #[tokio::test(flavor = "multi_thread")]
-async fn retrying_service() {
+#[ignore = "the child process of the other tests"]
+async fn child_main() {
     let [Ok(config), Ok(topic), Ok(record)] = [CONFIG, TOPIC, RECORD].map(std::env::var) else {
         return;
     };

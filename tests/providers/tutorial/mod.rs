@@ -61,7 +61,12 @@ impl Run {
         let log = File::create(directory.join("log")).unwrap();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
-            .args(["--exact", "tutorial::process::shop", "--nocapture"])
+            .args([
+                "--exact",
+                "tutorial::process::child_main",
+                "--ignored",
+                "--nocapture",
+            ])
             .current_dir(directory);
         command
             .env(process::PRINTS_LETTERS, prints_letters)

@@ -31,7 +31,8 @@ async fn main() -> Result<(), Error> {
 
 /// Not a test, but the process that the tests of the parent module start.
 #[test]
-fn shop() {
+#[ignore = "the child process of the other tests"]
+fn child_main() {
     if std::env::var_os(PRINTS_LETTERS).is_some() {
         assert_eq!(main(), std::process::ExitCode::SUCCESS);
     }

@@ -27,7 +27,7 @@ impl Process {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args([
             "--exact",
-            "order_service::process::child",
+            "order_service::process::child_main",
             "--ignored",
             "--nocapture",
         ]);
@@ -75,7 +75,7 @@ impl Process {
 /// Stops gracefully when standard input closes, so that it cannot outlive the test.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "the child process of the other tests"]
-async fn child() {
+async fn child_main() {
     let Ok(config) = env::var(CONFIG_VARIABLE) else {
         return;
     };

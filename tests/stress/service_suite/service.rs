@@ -105,7 +105,7 @@ pub(super) fn start(scenario: &Scenario, connections: &str, directory: &Path) ->
     );
     lines.extend_from_slice(&scenario.settings);
     Process::start(
-        "service_suite::service::child",
+        "service_suite::service::child_main",
         &lines.join("\n"),
         directory,
     )
@@ -314,7 +314,7 @@ async fn report_health(checks: observability::Health, container: ListenerContain
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "the child process of the other tests"]
-async fn child() {
+async fn child_main() {
     let Some((builder, mut orders)) = enter_child() else {
         return;
     };

@@ -54,11 +54,11 @@ async fn run(deployment: &mut dyn Deployment, mut scenarios: Vec<Scenario>) {
         env::var("CORRIERE_SCENARIO").unwrap_or_default(),
     );
     scenarios.retain(|scenario| names.split(',').any(|name| scenario.name.starts_with(name)));
+    scenarios.retain(|scenario| scenario.runs_on(broker));
     assert!(
         !scenarios.is_empty(),
         "CORRIERE_SCENARIO matches no scenario of this test"
     );
-    scenarios.retain(|scenario| scenario.runs_on(broker));
 
     // Every connection of every instance passes through this process.
     let (_, most_files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();

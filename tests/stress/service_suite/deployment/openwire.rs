@@ -18,7 +18,7 @@ pub(crate) fn corriere() -> impl Deployment {
             directory.display()
         );
         Process::start(
-            "service_suite::deployment::openwire::child",
+            "service_suite::deployment::openwire::child_main",
             &config,
             directory,
         )
@@ -95,7 +95,7 @@ impl<P> Deployment for Server<P> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "the child process of the other tests"]
-async fn child() {
+async fn child_main() {
     let Some((builder, mut orders)) = enter_child() else {
         return;
     };
