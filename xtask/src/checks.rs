@@ -48,7 +48,7 @@ enum Lint {
     Unsafe,
     /// Check that the `corriere` crate does not exceed its maximum number of dependencies.
     CrateBudget,
-    /// Check that both tiers of tests can use the same build of their common dependencies.
+    /// Check that both tiers of tests and `test-framework` share the build of their dependencies.
     SharedBuild,
     /// Check that Clippy reports no warnings for any target.
     Clippy,
@@ -98,7 +98,7 @@ pub(crate) fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<(
 fn run_stage(workspace: &Workspace, stage: Stage) -> Result<()> {
     match stage {
         Stage::Tests => run_tests(Tier::Extended.cargo_test(workspace))?,
-        Stage::Doctests => workspace.cargo_test().arg("--doc").run()?,
+        Stage::Doctests => run_tests(workspace.cargo_test().arg("--doc"))?,
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use xshell::{Cmd, Shell, cmd};
 use crate::programs::{install_from_conda_forge, install_node_packages, succeeds};
 use crate::slow::SLOW_TESTS;
 use crate::tiers::Tier;
-use crate::workspace::{Workspace, run_tests};
+use crate::workspace::{Workspace, check_filters, run_tests};
 use crate::{book, deny};
 
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command
@@ -167,6 +167,9 @@ const ARTEMIS_VERSION: &str = "2.40.0";
 pub(crate) const ARTEMIS_VARIABLE: &str = "CORRIERE_ARTEMIS";
 /// A part of the name of each test that needs Artemis.
 const ARTEMIS_TESTS: &str = "artemis";
+/// The name of each function that a test starts as a process. Run directly, such a function would
+/// pass without checking anything.
+pub(crate) const CHILD_PROCESSES: &str = "::child_main";
 const SHORT_SERVICE_TESTS: &str = "service_suite::short::";
 /// The seeds and the further deployments of the service suite, which only `release-check` has time
 /// for.
@@ -186,11 +189,12 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.
     for tier in Tier::ALL {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
-        for name in
-            SLOW_TESTS
-                .iter()
-                .chain([&ARTEMIS_TESTS, &LONG_SERVICE_TESTS, &SHORT_SERVICE_TESTS])
-        {
+        for name in SLOW_TESTS.iter().chain([
+            &ARTEMIS_TESTS,
+            &LONG_SERVICE_TESTS,
+            &SHORT_SERVICE_TESTS,
+            &CHILD_PROCESSES,
+        ]) {
             ignored = ignored.args(["--skip", name]);
         }
         let ignored = skip_missing_orders(workspace, ignored);
@@ -294,10 +298,10 @@ pub(crate) fn install_artemis(workspace: &Workspace) -> Result<PathBuf> {
 /// Repeats the RabbitMQ provider's tests on RabbitMQ 4.
 pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
     let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
-    let provider_suite =
-        workspace
-            .cargo_test()
-            .args(["--test=providers", "--", "--ignored", "rabbitmq"]);
+    let provider_suite = workspace
+        .cargo_test()
+        .args(["--test=providers", "--", "--ignored", "rabbitmq"])
+        .args(["--skip", CHILD_PROCESSES]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
         .context("the provider suite failed on RabbitMQ 4")
 }
@@ -305,22 +309,27 @@ pub(crate) fn run_on_rabbitmq4(workspace: &Workspace) -> Result<()> {
 /// Runs the tests that depend most on the server with the oldest and the newest PostgreSQL that the
 /// guide names.
 pub(crate) fn run_on_other_postgres_versions(workspace: &Workspace) -> Result<()> {
+    let binaries = || {
+        workspace
+            .cargo_test()
+            .args(["--test=providers", "--test=optional"])
+    };
+    let filters = [
+        "postgres_conforms",
+        "claims_read_as_few_pages",
+        "outbox::schemas::",
+        "outbox::sql_sends::",
+        "statement_stores_the_same_rows_as_single_sends",
+    ];
+    check_filters(binaries(), &filters)?;
+
     for version in [13, 18] {
         let (name, package) = (
             format!("postgresql{version}"),
             format!("postgresql={version}"),
         );
         let installation = install_from_conda_forge(workspace, &name, &package)?;
-        let tests =
-            workspace
-                .cargo_test()
-                .args(["--test=providers", "--test=optional", "--", "--ignored"]);
-        let tests = tests.args([
-            "postgres_conforms",
-            "claims_read_as_few_pages",
-            "outbox::schemas::",
-            "outbox::sql_sends::",
-        ]);
+        let tests = binaries().args(["--", "--ignored"]).args(filters);
         run_tests(tests.env("CORRIERE_POSTGRES", installation))
             .with_context(|| format!("the tests failed on PostgreSQL {version}"))?;
     }
@@ -394,6 +403,17 @@ pub(crate) fn install_build_tools(shell: &Shell) -> Result<()> {
             package,
             "cmake" | "g++" | "libssl-dev" | "make" | "pkg-config"
         )
+    })
+}
+
+/// Installs the C compiler, PostgreSQL and psycopg2. Without `apt-get`, the build and the tests
+/// report what is missing.
+pub(crate) fn install_for_framework(shell: &Shell) -> Result<()> {
+    if !succeeds(&cmd!(shell, "apt-get --version")) {
+        return Ok(());
+    }
+    install_missing(shell, |package| {
+        matches!(package, "g++" | "postgresql" | "python3-psycopg2")
     })
 }
 

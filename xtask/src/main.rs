@@ -8,6 +8,7 @@ mod deny;
 mod dependencies;
 mod dist;
 mod first_release;
+mod framework;
 mod interop;
 mod modules;
 mod package;
@@ -34,6 +35,9 @@ use crate::workspace::Workspace;
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask")]
 enum Task {
+    /// Test the container, and the outbox, sagas and the console on SQLite and PostgreSQL. Needs a
+    /// C compiler, PostgreSQL and psycopg2, but does not compile librdkafka.
+    TestFramework(framework::Options),
     /// Run what `cargo test` leaves out: the tests of the optional features, the server and the
     /// macros' diagnostics, the stress tests and the doctests. Also needs C and C++ compilers,
     /// `cmake` and OpenSSL.
@@ -88,6 +92,7 @@ fn run(task: Task) -> Result<()> {
     }
 
     match task {
+        Task::TestFramework(options) => framework::run(&workspace, &options),
         Task::TestExtended(options) => checks::test_extended(&workspace, &options),
         Task::Lint(options) => checks::lint(&workspace, &options),
         Task::Interop => interop::run(&workspace),

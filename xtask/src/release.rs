@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 
 use crate::checks::{run_each, select};
 use crate::soak::SEED_VAR;
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, run_tests};
 use crate::{book, dist, interop, package, platforms, slow};
 
 #[derive(Debug, Args)]
@@ -86,7 +86,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
 
 fn test_separate_workspace(workspace: &Workspace, name: &str) -> Result<()> {
     let test = format!("test --manifest-path tests/{name}/Cargo.toml --target-dir target/{name}");
-    Ok(workspace.cargo(&test).run()?)
+    run_tests(workspace.cargo(&test))
 }
 
 fn check_each_feature(workspace: &Workspace) -> Result<()> {
@@ -138,5 +138,5 @@ fn run_service_suite(workspace: &Workspace, options: &Options) -> Result<()> {
             (SEED_VAR, first_seed.to_string()),
             ("CORRIERE_SEEDS", seeds.to_string()),
         ]);
-    Ok(tests.run()?)
+    run_tests(tests)
 }

@@ -7,13 +7,13 @@
 use anyhow::Result;
 
 use crate::interop;
-use crate::workspace::{Workspace, run_tests};
+use crate::workspace::{Workspace, check_filters, run_tests};
 
 /// Selects those of [`SLOW_TESTS`] that only repeat another test. They are left to
 /// `cargo xtask soak`.
 pub(crate) const REPETITIONS: &str = "with_faults_100_times";
 
-/// The names of the test functions. All are marked `#[ignore]`.
+/// The names of test functions, or of modules if they end with `::`. All are marked `#[ignore]`.
 pub(crate) const SLOW_TESTS: &[&str] = &[
     // Larger forms of tests that `cargo test` runs.
     "all_messages_can_be_consumed_when_a_real_disk_is_full",
@@ -124,8 +124,12 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "abandoned_statements_stay_within_the_limits_on_mariadb",
     "every_northwind_order_gets_its_email_on_kafka",
     "every_northwind_order_gets_its_email_on_nats",
-    "outbox_and_inbox_scenarios_pass_on_mariadb",
-    "saga_scenarios_pass_on_mariadb",
+    "outbox::on_mariadb::",
+    "sagas::on_mariadb::",
+    "committed_messages_survive_a_restart_on_mariadb",
+    "open_transaction_does_not_block_the_relay_on_mariadb",
+    "outage_dead_letters_nothing_on_mariadb",
+    "own_connections_commit_whatever_the_default_of_mariadb",
     "wait_for_an_abandoned_transaction_costs_no_attempt_on_mariadb",
     "spring_and_rust_exchange_json_requests_through_a_corriere_broker",
     // Compiles the framework a second time.
@@ -148,6 +152,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     interop::install_slow_peers(workspace)?;
     interop::install_apicurio(workspace)?;
+    check_filters(workspace.cargo_test().arg("--tests"), SLOW_TESTS)?;
+
     let tests = workspace
         .cargo_test()
         .args(["--tests", "--", "--ignored", "--skip", REPETITIONS]);
@@ -170,6 +176,12 @@ mod tests {
             .map(|file| std::fs::read_to_string(file).unwrap())
             .collect();
         for name in SLOW_TESTS {
+            if let Some(path) = name.strip_suffix("::") {
+                let exists = |module| source.contains(&format!("mod {module}"));
+                assert!(path.split("::").all(exists), "`{name}` is not a module");
+                continue;
+            }
+
             // A macro that declares tests takes each as `name: arguments`.
             let is_declared =
                 source.contains(&format!("fn {name}(")) || source.contains(&format!(" {name}: "));

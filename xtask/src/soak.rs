@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use crate::interop::{self, CHAOS_SECONDS_VAR};
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, run_tests};
 use crate::{dist, slow};
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
@@ -102,16 +102,16 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
                  --seed {seed} --cases {cases}"
             )
         };
-        tests(cases).arg("--lib").run().with_context(reproduce)?;
+        run_tests(tests(cases).arg("--lib")).with_context(reproduce)?;
         for args in &randomized {
-            tests(cases).args(args).run().with_context(reproduce)?;
+            run_tests(tests(cases).args(args)).with_context(reproduce)?;
         }
         // These cases take far longer than a simulated history.
         let timed =
             tests(cases.div_ceil(10))
                 .args(&timing)
                 .args(["--", "--ignored", "_at_random_times_"]);
-        timed.run().with_context(reproduce)?;
+        run_tests(timed).with_context(reproduce)?;
     }
 
     if cluster_faults > 0 {
@@ -124,31 +124,31 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             .cargo_test()
             .args(["--test=cluster", "--test=cli"])
             .envs(env);
-        tests
-            .args([
-                "--",
-                "--ignored",
-                "--nocapture",
-                "cluster_keeps_its_guarantees",
-            ])
-            .run()?;
+        run_tests(tests.args([
+            "--",
+            "--ignored",
+            "--nocapture",
+            "cluster_keeps_its_guarantees",
+        ]))?;
         dist::test_chart(workspace)?;
     }
 
     if minutes > 0 {
         eprintln!("\n==> repeated fault tests");
-        workspace
-            .cargo_test()
-            .args(["--tests", "--", "--ignored", slow::REPETITIONS])
-            .run()?;
+        run_tests(
+            workspace
+                .cargo_test()
+                .args(["--tests", "--", "--ignored", slow::REPETITIONS]),
+        )?;
 
         eprintln!("\n==> quotas with a backlog of a million messages");
         let test = ["--test=protocols", "backlog_above_a_lowered_quota"];
-        workspace
-            .cargo_test()
-            .args(test)
-            .envs([("CORRIERE_BACKLOG", 1_000_000.to_string())])
-            .run()?;
+        run_tests(
+            workspace
+                .cargo_test()
+                .args(test)
+                .envs([("CORRIERE_BACKLOG", 1_000_000.to_string())]),
+        )?;
 
         eprintln!(
             "\n==> order service with three sagas and 1,000 orders, and jobs with 30 kills, seed {first_seed}"
@@ -160,13 +160,15 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             "--nocapture",
             "--test-threads=1",
             "order_service::",
+            "--skip",
+            interop::CHILD_PROCESSES,
         ];
         let env = [
             (SEED_VAR, first_seed.to_string()),
             ("CORRIERE_ORDERS", 1_000.to_string()),
             ("CORRIERE_KILLS", 30.to_string()),
         ];
-        workspace.cargo_test().args(test).envs(env).run()?;
+        run_tests(workspace.cargo_test().args(test).envs(env))?;
     }
 
     if chaos_minutes > 0 {
@@ -177,12 +179,13 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             (CHAOS_SECONDS_VAR, seconds.to_string()),
         ];
         for args in &chaos {
-            workspace
-                .cargo_test()
-                .args(args)
-                .args(["--", "--ignored", "--nocapture"])
-                .envs(env.clone())
-                .run()?;
+            run_tests(
+                workspace
+                    .cargo_test()
+                    .args(args)
+                    .args(["--", "--ignored", "--nocapture"])
+                    .envs(env.clone()),
+            )?;
         }
     }
     run_mixed(workspace, options, first_seed)
@@ -225,9 +228,7 @@ fn run_mixed(workspace: &Workspace, options: &Options, seed: u64) -> Result<()> 
         ("CORRIERE_SOAK_RATE", options.mixed_rate),
     ];
     let test = test.env(SERVER_VAR, server).env(OUTPUT_VAR, output);
-    Ok(test
-        .envs(numbers.map(|(name, value)| (name, value.to_string())))
-        .run()?)
+    run_tests(test.envs(numbers.map(|(name, value)| (name, value.to_string()))))
 }
 
 /// Derives the seed for a round of randomized tests. Round 0 uses `first_seed` unchanged, so any

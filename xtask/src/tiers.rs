@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use cargo_metadata::{Package, Target};
 use xshell::Cmd;
 
@@ -12,6 +12,17 @@ use crate::workspace::{Workspace, report_violations};
 /// The only package with tests in both tiers. Its test binaries with required features are in the
 /// extended tier.
 const INTEGRATION_TESTS: &str = "corriere-tests";
+
+/// The packages and features of `cargo xtask test-framework`, which runs a part of each tier.
+pub(crate) const FRAMEWORK_PACKAGES: &[&str] = &[
+    "--package=corriere-config",
+    "--package=corriere-container",
+    "--package=corriere-macros",
+    "--package=corriere-sql",
+    "--package=corriere-templates",
+    "--package=corriere-tests",
+    "--features=corriere-tests/extended",
+];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Tier {
@@ -87,8 +98,8 @@ fn target_flag(target: &Target) -> String {
     }
 }
 
-/// Checks that each third-party crate has the same features in both tiers as in the whole
-/// workspace.
+/// Checks that each third-party crate has the same features in both tiers and in `test-framework`
+/// as in the whole workspace. Also checks that `test-framework` does not compile librdkafka.
 pub(crate) fn check_shared_build(workspace: &Workspace) -> Result<()> {
     let tree = || {
         workspace
@@ -96,7 +107,13 @@ pub(crate) fn check_shared_build(workspace: &Workspace) -> Result<()> {
             .args(["--format", "{p}: {f}"])
     };
     let whole = tree().args(["--workspace", "--all-features"]).read()?;
-    let mut violations = Vec::new();
+    let framework = tree().args(FRAMEWORK_PACKAGES).read()?;
+    ensure!(
+        !framework.contains("rdkafka"),
+        "`test-framework` must not depend on rdkafka"
+    );
+
+    let mut violations = differing_features(&framework, &whole);
     for tier in Tier::ALL {
         violations.extend(differing_features(
             &tree().args(tier.package_flags(workspace)).read()?,

@@ -134,17 +134,23 @@ impl Workspace {
 
 /// Runs a `cargo test` command. If it fails, the error repeats the failed tests and their panic
 /// messages, which would otherwise be thousands of lines from the end of the log.
+///
+/// Also fails if no test has run, which Cargo counts as a success.
 pub(crate) fn run_tests(command: Cmd<'_>) -> Result<()> {
     let description = command.to_string();
     eprintln!("$ {description}");
     let mut child = Command::from(command).stdout(Stdio::piped()).spawn()?;
     let mut failures = Failures::default();
+    let mut has_run_a_test = false;
     for line in BufReader::new(child.stdout.take().context("the output is not piped")?).split(b'\n')
     {
         let line = line?;
         let line = String::from_utf8_lossy(&line);
         println!("{line}");
         failures.read(&line);
+        if let Some(counts) = line.strip_prefix("test result: ") {
+            has_run_a_test |= !counts.contains(" 0 passed");
+        }
     }
     let status = child.wait()?;
     ensure!(
@@ -152,7 +158,20 @@ pub(crate) fn run_tests(command: Cmd<'_>) -> Result<()> {
         "`{description}` failed with {status}\n{}",
         failures.lines.join("\n")
     );
+    ensure!(has_run_a_test, "no test matches `{description}`");
     Ok(())
+}
+
+/// Fails unless each of `filters` matches an ignored test of the `cargo test` command. With several
+/// filters, [`run_tests`] cannot notice that one of them is out of date.
+pub(crate) fn check_filters(command: Cmd<'_>, filters: &[&str]) -> Result<()> {
+    let names = command.args(["--", "--ignored", "--list"]).read()?;
+    let unmatched: Vec<_> = filters
+        .iter()
+        .filter(|filter| !names.contains(**filter))
+        .map(ToString::to_string)
+        .collect();
+    report_violations("these filters match no ignored test", &unmatched)
 }
 
 /// The lines of the test harness's output that explain a failure.
@@ -229,6 +248,27 @@ mod tests {
             error.ends_with("\n---- b stdout ----\nthread 'b' panicked at b.rs:1:\nwhy"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn run_fails_unless_some_binary_has_run_a_test() {
+        let shell = Shell::new().unwrap();
+        let run = |counts: [&str; 2]| {
+            let summary = "test result: ok. %s passed; 0 failed; 3 ignored\n";
+            run_tests(shell.cmd("printf").arg(summary).args(counts))
+        };
+
+        run(["10", "0"]).unwrap();
+        let error = run(["0", "0"]).unwrap_err().to_string();
+        assert!(error.starts_with("no test matches"), "{error}");
+    }
+
+    #[test]
+    fn filter_without_a_test_is_named() {
+        let shell = Shell::new().unwrap();
+        let list = shell.cmd("echo").arg("outbox::sends: test");
+        let error = check_filters(list, &["outbox::", "renamed"]).unwrap_err();
+        assert!(error.to_string().ends_with(":\n  - renamed"), "{error}");
     }
 
     #[test]
