@@ -242,8 +242,8 @@ impl QueueCursor {
 #[ext(QueueCursorInternals)]
 pub impl QueueCursor {
     /// Returns a pagination token for the position after `message`. Pass the token to
-    /// [`QueueAdmin::browse_from`](crate::QueueAdmin::browse_from) to resume browsing from that
-    /// position. The token is valid until the broker restarts.
+    /// [`browse_from`](crate::internal::QueueAdminInternals::browse_from) to resume browsing from
+    /// that position. The token is valid until the broker restarts.
     ///
     /// Returns `None` if the broker has stopped.
     fn token_after(&self, message: &PendingMessage) -> Option<String> {

@@ -145,18 +145,6 @@ impl QueueAdmin {
         QueueCursor::new(Arc::clone(&self.runtime), self.source.clone())
     }
 
-    /// Returns a cursor that resumes browsing at the position encoded in `token`. Returns `None` if
-    /// `token` was not produced by [`QueueCursor::token_after`].
-    #[must_use]
-    pub fn browse_from(&self, token: &str) -> Option<QueueCursor> {
-        let cursor = BrowseCursor::from_token(token)?;
-        Some(QueueCursor::at(
-            Arc::clone(&self.runtime),
-            self.source.clone(),
-            Some(cursor),
-        ))
-    }
-
     /// Appends `messages` to the queue in order, keeping their ids, timestamps and properties.
     ///
     /// Use this method to restore a backup. An import bypasses duplicate detection, subscription
@@ -377,6 +365,18 @@ pub impl QueueAdmin {
     /// creates.
     fn with_payer(self, payer: Option<Account>) -> Self {
         Self { payer, ..self }
+    }
+
+    /// Returns a cursor that resumes browsing at the position encoded in `token`. Returns `None` if
+    /// `token` was not produced by
+    /// [`token_after`](crate::internal::QueueCursorInternals::token_after).
+    fn browse_from(&self, token: &str) -> Option<QueueCursor> {
+        let cursor = BrowseCursor::from_token(token)?;
+        Some(QueueCursor::at(
+            Arc::clone(&self.runtime),
+            self.source.clone(),
+            Some(cursor),
+        ))
     }
 
     /// Like [`QueueAdmin::import`], but skips a message if its duplicate id has been imported into

@@ -1,6 +1,6 @@
 //! The endpoints that read pending messages without consuming them.
 
-use corriere_broker::internal::QueueCursorInternals;
+use corriere_broker::internal::{QueueAdminInternals, QueueCursorInternals};
 use corriere_broker::{PendingMessage, QueueAdmin};
 use corriere_broker_net::security::Permission;
 
