@@ -539,8 +539,11 @@ impl State {
     pub(super) fn shuts_down_after_response(&self) -> bool {
         // A broker responds once it has accepted all sends, but `ShutdownInfo` makes it disconnect
         // at once. When the socket closes, Artemis also discards the acknowledgements and other
-        // commands that it has not yet executed.
-        self.has_unconfirmed_send || self.peer.dialect.is_artemis()
+        // commands that it has not yet executed. ActiveMQ discards them when a write fails, which
+        // happens behind a proxy that closes both directions together. A Corriere broker executes
+        // them in both cases.
+        let dialect = self.peer.dialect;
+        self.has_unconfirmed_send || dialect.is_artemis() || dialect.is_classic()
     }
 
     /// Sends `ShutdownInfo` and closes the outgoing queue, so that no further commands can be sent.

@@ -172,10 +172,29 @@ async fn client_sends_the_shutdown_info_command_on_close_but_not_on_drop() {
     drop(client);
     let info = peer.next().await;
     assert_eq!(info.name(), "RemoveInfo");
-    assert_eq!(peer.next().await.name(), "ShutdownInfo");
     peer.respond_ok(&info).await;
+    assert_eq!(peer.next().await.name(), "ShutdownInfo");
     closed.await.unwrap();
     assert!(peer.try_next().await.is_err());
+}
+
+/// A proxy may close both directions as soon as the client closes one.
+#[tokio::test]
+async fn socket_stays_open_until_the_broker_has_confirmed_the_close() {
+    let server = MockBroker::bind().await;
+    let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
+    let closed = client.connection.submit(Command::Close);
+    let info = peer.next().await;
+
+    peer.send(KeepAliveInfo {
+        response_required: true,
+        ..KeepAliveInfo::default()
+    })
+    .await;
+    peer.next_keep_alive().await;
+
+    peer.respond_ok(&info).await;
+    closed.await.unwrap();
 }
 
 async fn consume(client: &Client, peer: &mut MockPeer, credit: Credit) {
