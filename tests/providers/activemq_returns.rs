@@ -195,8 +195,8 @@ async fn stop_keeps_the_order_of_a_group_that_has_not_arrived_yet(peer: &Peer) {
         .next()
         .unwrap()
         .replace("localhost", "127.0.0.1");
-    for acknowledge in [Auto, Transacted] {
-        let queue = peer.queue(&format!("transit.{acknowledge:?}"));
+    for (acknowledge, prefetch) in [(Auto, 2), (Transacted, 2), (Auto, 0)] {
+        let queue = peer.queue(&format!("transit.{acknowledge:?}.{prefetch}"));
         let session = peer.session(AcknowledgeMode::Auto).await;
         let predecessor = session.create_consumer(&queue).await.unwrap();
         for text in texts {
@@ -217,7 +217,7 @@ async fn stop_keeps_the_order_of_a_group_that_has_not_arrived_yet(peer: &Peer) {
             factory: ConnectionFactory::from_url(&proxy.url()).unwrap(),
             acknowledge,
             concurrency: "1-4".parse().unwrap(),
-            prefetch: Some(2),
+            prefetch: Some(prefetch),
             ..settings(peer, &queue, "")
         });
         wait_until("the worker has subscribed", || {
@@ -236,6 +236,41 @@ async fn stop_keeps_the_order_of_a_group_that_has_not_arrived_yet(peer: &Peer) {
                 .map(|it| it.text),
         );
         assert_eq!(order, texts, "{queue}");
+    }
+}
+
+/// The listener pulls only the first of the messages that its predecessor has returned.
+async fn stop_without_prefetch_keeps_a_retry_ahead_of_later_messages(peer: &Peer) {
+    let texts = ["limit", "2", "3", "4", "5"];
+    for (group, concurrency) in [(Some("group"), "1-4"), (None, "1-1")] {
+        let queue = peer.queue(&format!("pulled.{concurrency}"));
+        let session = peer.session(AcknowledgeMode::Auto).await;
+        let predecessor = session.create_consumer(&queue).await.unwrap();
+        for text in texts {
+            let mut message = Message::from_text(text);
+            if let Some(group) = group {
+                message.set_property("JMSXGroupID", group).unwrap();
+            }
+            session
+                .send(&queue, &message, &SendOptions::default())
+                .await
+                .unwrap();
+        }
+        wait_until("the predecessor has the messages", || {
+            predecessor.buffered() == texts.len()
+        })
+        .await;
+        predecessor.close().await.unwrap();
+
+        let service = Service::start(ContainerSettings {
+            concurrency: concurrency.parse().unwrap(),
+            prefetch: Some(0),
+            ..settings(peer, &queue, "")
+        });
+        service.stop_after(1).await;
+
+        let returned = peer.drain(&queue, texts.len()).await;
+        assert_eq!(returned, texts.map(first), "{queue}");
     }
 }
 
@@ -264,4 +299,5 @@ on_both_brokers! {
     failures_behind_a_postponed_message_add_up_through_pauses,
     dead_letters_that_no_handler_reports_are_logged,
     stop_keeps_the_order_of_a_group_that_has_not_arrived_yet,
+    stop_without_prefetch_keeps_a_retry_ahead_of_later_messages,
 }

@@ -24,11 +24,7 @@ const COLLECTING_PREFETCH: i32 = 30_000;
 impl State {
     /// Prepares the broker for the removal of `leaving`, which must follow next.
     pub(super) fn prepare_handover(&mut self, leaving: &Subscription) {
-        // Order can matter to any listener, because its first grouped message may be in transit.
-        if !leaving.is_listener()
-            || !leaving.has_window
-            || leaving.destination.kind != DestinationKind::Queue
-        {
+        if leaving.destination.kind != DestinationKind::Queue || !leaving.needs_handover() {
             return;
         }
         if self.peer.dialect.is_artemis() {

@@ -91,6 +91,11 @@ impl Pull {
         !self.awaits_response && (self.is_outstanding || self.found_nothing)
     }
 
+    /// Returns whether a message may be in transit, or the broker may still dispatch one.
+    pub(super) fn expects_dispatch(&self) -> bool {
+        self.is_outstanding || self.awaits_response
+    }
+
     pub(super) fn on_message(&mut self) {
         self.is_outstanding = false;
     }
@@ -143,14 +148,15 @@ impl Pull {
         (can_pull && self.credit > 0).then(|| self.request(request))
     }
 
-    /// Consumes `self` and returns the `Confirmer` (completion handle) of every unfinished `Drain`
+    /// Stops pulling and returns the `Confirmer` (completion handle) of every unfinished `Drain`
     /// command, so that the caller can complete those commands with an error.
-    pub(super) fn into_drains(self) -> impl Iterator<Item = Confirmer> {
-        let queued = self.queued.into_iter().filter_map(|step| match step {
+    pub(super) fn close(&mut self) -> Vec<Confirmer> {
+        self.credit = 0;
+        let queued = self.queued.drain(..).filter_map(|step| match step {
             Step::Grant(_) => None,
             Step::Drain(confirmer) => Some(confirmer),
         });
-        self.drain.into_iter().chain(queued)
+        self.drain.take().into_iter().chain(queued).collect()
     }
 
     fn request(&mut self, request: Request) -> Request {

@@ -351,6 +351,28 @@ impl Subscription {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.scope != RetryScope::Consumer)
     }
 
+    /// Returns whether this is a listener that may return messages whose order matters.
+    pub(super) fn needs_handover(&self) -> bool {
+        let Redelivery::Client(policy) = &self.redelivery else {
+            return false;
+        };
+        if !self.is_listener() {
+            return false;
+        }
+
+        match &self.flow {
+            // ActiveMQ dispatches synchronously to a consumer that pulls, so a needless handover
+            // would make the close wait for a part of the backlog.
+            Flow::Pull(pull) if !pull.expects_dispatch() => {
+                self.unacked.iter().any(|(_, entry)| {
+                    policy.scope != RetryScope::Group || entry.message.group_id().is_some()
+                })
+            }
+            // The listener's first grouped message may be in transit.
+            _ => true,
+        }
+    }
+
     /// Returns the number of messages that wait for a retry, and must not use up a listener's
     /// window. That includes the postponed ones in the prefetch buffer, which could otherwise fill
     /// the window for as long as they keep coming due.
@@ -773,7 +795,7 @@ impl Subscription {
     /// error.
     pub(super) fn take_drains(&mut self) -> Vec<Confirmer> {
         match &mut self.flow {
-            Flow::Pull(pull) => std::mem::take(pull).into_drains().collect(),
+            Flow::Pull(pull) => pull.close(),
             Flow::BrokerManaged { drains, .. } => std::mem::take(drains).into(),
             Flow::Window { .. } | Flow::Browser { .. } => Vec::new(),
         }

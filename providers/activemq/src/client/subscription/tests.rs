@@ -374,3 +374,30 @@ fn followers_keep_out_of_the_window_until_their_postponed_message_is_settled() {
     subscription.settle(2, 2);
     assert_eq!(texts(&mut subscription), ["2", "3", "4"]);
 }
+
+#[test]
+fn pulling_listener_needs_a_handover_only_if_order_can_matter() {
+    let cases = [
+        (RetryScope::Exclusive, 0, false, false),
+        (RetryScope::Exclusive, 1, false, true),
+        (RetryScope::Group, 1, false, false),
+        (RetryScope::Group, 0, true, true),
+        (RetryScope::Consumer, 1, true, false),
+    ];
+    for case @ (scope, messages, is_pulling, expected) in cases {
+        let mut pull = Pull::default();
+        if is_pulling {
+            pull.grant(1);
+            pull.next_request(false, &mut Vec::new());
+            pull.on_response();
+        }
+        let mut policy = RedeliveryPolicy::default().with_delay(Duration::ZERO);
+        policy.scope = scope;
+        let mut subscription = new_subscription(Flow::Pull(pull), Redelivery::Client(policy));
+        arrive(&mut subscription, 1..=messages);
+
+        subscription.close();
+        subscription.take_drains();
+        assert_eq!(subscription.needs_handover(), expected, "{case:?}");
+    }
+}
