@@ -10,6 +10,7 @@ use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere::service::ServiceError;
 use corriere::sql::Inbox;
+use corriere_container::internal::SuspendInternals;
 use corriere_core::{AcknowledgeMode, DiscardReason, NativeRecord, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
@@ -895,6 +896,68 @@ async fn refused_declaration_only_degrades_health_until_it_is_accepted() {
     wait_for_health(&app, "connection_factories.mq", HealthStatus::Up).await;
     assert!(exists(&peer, "refusal.changed").await);
     or_timeout(app.stop()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn queue_that_is_recreated_during_a_pause_is_bound_again() {
+    let peer = Peer::rabbitmq();
+    // Health belongs to a URL, so the proxy separates this test from the others.
+    let proxy = FaultProxy::start(&peer.url().replace("rabbitmq", "tcp")).await;
+    let config = "exchanges.rebound = {}\n\
+        queues.rebound = { type = 'classic', bindings = ['rebound/#'] }";
+    let listener = ListenerDef::new("jobs", async || {}).queue("rebound");
+    let app = start(&proxy.url().replace("tcp", "rabbitmq"), config, [listener]).await;
+    let containers = app.listener_registry().all();
+    let container = &containers[0];
+    let channel = raw_channel(&peer).await;
+
+    let rounds = [
+        (1, "classic", false, HealthStatus::Up),
+        (2, "classic", true, HealthStatus::Up),
+        (3, "quorum", false, HealthStatus::Degraded),
+    ];
+    for (round, kind, deletes_exchange, health) in rounds {
+        container.pause().unwrap();
+        wait_for_consumers(&channel, "rebound", 0).await;
+        if deletes_exchange {
+            channel
+                .exchange_delete("rebound".into(), ExchangeDeleteOptions::default())
+                .await
+                .unwrap();
+        }
+        delete_queue(&peer, "rebound").await;
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+        channel
+            .queue_declare("rebound".into(), QueueDeclareOptions::durable(), arguments)
+            .await
+            .unwrap();
+
+        container.resume().unwrap();
+        wait_for_consumers(&channel, "rebound", 1).await;
+        publish(&peer, "rebound", "key", b"1", BasicProperties::default()).await;
+        wait_until("the message is handled", || {
+            container.status().handled == round
+        })
+        .await;
+        wait_for_health(&app, "connection_factories.mq", health).await;
+    }
+    or_timeout(app.stop()).await;
+}
+
+async fn wait_for_consumers(channel: &lapin::Channel, queue: &str, count: u32) {
+    let passive = QueueDeclareOptions {
+        passive: true,
+        ..QueueDeclareOptions::default()
+    };
+    let inspect = || channel.queue_declare(queue.into(), passive, FieldTable::default());
+    or_timeout(async {
+        while inspect().await.unwrap().consumer_count() != count {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,7 @@
 //! Opens AMQP connections, and reports their failures to the provider connection.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use corriere_core::provider::ProviderError;
@@ -42,6 +43,8 @@ pub(crate) struct Connector {
     pub(crate) context: Arc<Context>,
     /// The exchanges that would lose a message, because RabbitMQ has refused a configured binding.
     pub(crate) unbound_exchanges: Mutex<BTreeSet<String>>,
+    /// Whether a task repeats the configured declarations, because RabbitMQ has refused one.
+    pub(crate) is_redeclaring: AtomicBool,
 }
 
 impl Connector {

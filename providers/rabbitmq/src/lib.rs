@@ -99,6 +99,7 @@ impl Driver for Endpoint {
             endpoint: self.clone(),
             context,
             unbound_exchanges,
+            is_redeclaring: false.into(),
         }))
         .await
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_core::Destination;
@@ -75,6 +76,7 @@ impl Topology {
                 tracing::warn!(url = connector.endpoint.url, "{description}; retrying");
                 let alarm = raise_alarm(&connector.endpoint.url, description);
                 let topology = Self::new(Arc::clone(&self.connection));
+                connector.is_redeclaring.store(true, Ordering::Relaxed);
                 connector
                     .context
                     .spawn(topology.declare_until_accepted(Arc::clone(connector), alarm));
@@ -82,6 +84,32 @@ impl Topology {
             }
             Err(error) if reply(&error).is_some() => Err(rejected(describe_refusal(&error))),
             Err(error) => Err(connector.report(&error)),
+        }
+    }
+
+    /// Declares and binds `queue` again if the configuration lists it. A queue that someone has
+    /// recreated has no bindings, and RabbitMQ reports the deletion only to active consumers.
+    pub(crate) async fn restore_configured(
+        &mut self,
+        connector: &Arc<Connector>,
+        queue: &Destination,
+    ) -> Outcome {
+        let queue = routing_key(queue);
+        let queues = &connector.endpoint.queues;
+        let Some(declared) = queues.iter().find(|it| it.name == queue.as_str()) else {
+            return Ok(());
+        };
+
+        let guard = lock_declaration(&queue).await;
+        let result = self.declare_queue(declared, &mut BTreeSet::new()).await;
+        drop(guard);
+
+        match result {
+            Ok(()) => Ok(()),
+            Err(error) if !error.is_amqp_soft_error() => Err(connector.report(&error)),
+            Err(_) if connector.is_redeclaring.load(Ordering::Relaxed) => Ok(()),
+            // The exchange may be gone too. A refusal that remains must degrade health.
+            Err(_) => self.declare_configured(connector).await,
         }
     }
 
@@ -96,6 +124,7 @@ impl Topology {
 
             // The end of the connection aborts this task.
             let (Ok(Some(error)) | Err(error)) = self.declare_all(&connector).await else {
+                connector.is_redeclaring.store(false, Ordering::Relaxed);
                 return;
             };
             let description = describe_refusal(&error);

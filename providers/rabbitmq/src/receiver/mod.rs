@@ -33,7 +33,7 @@ use crate::connector::Connector;
 use crate::direct_reply::Replies;
 use crate::error::REPLY_SUCCESS;
 use crate::queue_settings::{Kind, QueueSettings};
-use crate::topology::inspect;
+use crate::topology::{Topology, inspect};
 use crate::{letter, message, names};
 
 /// The factor by which a listener may hold more than its workers ask for.
@@ -69,6 +69,9 @@ enum Supply {
 
 pub(crate) struct RabbitReceiver {
     connector: Arc<Connector>,
+    connection: Arc<Connection>,
+    /// Whether the receiver may have missed the deletion of its queue, because it did not consume.
+    may_be_unbound: bool,
     subscription: Subscription,
     kind: Kind,
     /// Whether the first AMQP consumer must stay, and with it the size of the window.
@@ -128,6 +131,7 @@ impl Receiver for RabbitReceiver {
     }
 
     async fn drain(&mut self, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
+        self.restore_bindings(window).await?;
         self.fill(window)
             .await
             .map_err(|error| self.connector.report(&error))
@@ -184,6 +188,7 @@ impl Receiver for RabbitReceiver {
                 .map_err(|error| self.connector.report(&error));
         }
 
+        self.may_be_unbound = true;
         if !window.has_consumers() {
             tags.extend(self.collect_for_close().await?);
         }
@@ -198,6 +203,7 @@ impl Receiver for RabbitReceiver {
             let reason = "an exclusive consumer on RabbitMQ needs a prefetch of at least 1";
             return Err(invalid_destination(&self.subscription.destination, reason));
         }
+        self.restore_bindings(window).await?;
         self.match_demand(window)
             .await
             .map_err(|error| self.connector.report(&error))?;
@@ -304,6 +310,8 @@ impl RabbitReceiver {
 
         Ok(Self {
             connector: Arc::clone(connector),
+            connection: Arc::clone(connection),
+            may_be_unbound: true,
             returns: Returns::new(
                 &subscription,
                 settings,
@@ -324,6 +332,22 @@ impl RabbitReceiver {
             warn_at: None,
             _lag_guard: stopped.drop_guard(),
         })
+    }
+
+    /// Binds a listener's configured queue when the listener starts or resumes.
+    async fn restore_bindings(&mut self, window: &Window<Unacked>) -> Result<(), ProviderError> {
+        let destination = &self.subscription.destination;
+        if self.subscription.redelivery.listener.is_none() || destination.is_topic() {
+            return Ok(());
+        }
+
+        self.may_be_unbound |= !window.has_consumers();
+        if window.has_demand() && take(&mut self.may_be_unbound) {
+            Topology::new(Arc::clone(&self.connection))
+                .restore_configured(&self.connector, destination)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Returns the prefetch count to request from RabbitMQ.
@@ -493,6 +517,8 @@ impl RabbitReceiver {
 
     /// Cancels the window's consumers, and keeps their messages.
     async fn end_window(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        self.may_be_unbound = true;
+
         // A cancel would return the messages in transit.
         self.await_transit(window, TRANSIT_TIMEOUT).await?;
         for delivery in self.reader.cancel_window().await? {
