@@ -275,9 +275,11 @@ async fn job_runs_on_request_and_keeps_its_schedule() {
 }
 
 async fn outbox_rows_are_listed_retried_and_discarded(url: &str) {
+    let (database, _) = url.split_once(':').unwrap();
     let (app, client) = start(
         Application::without_config()
             .listeners([])
+            .set("broker.name", format!("console-{database}").as_str())
             .set("broker.persistent", false)
             .set("data_sources.db.url", url),
     )

@@ -99,7 +99,11 @@ async fn own_connections_commit_whatever_the_default_of_mariadb() {
         "db_autocommit",
         "CREATE TABLE marks (id INT); SET GLOBAL autocommit = 0",
     );
-    let app = brokers::with_database_url(&url).start().await.unwrap();
+    let app = brokers::with_database_url(&url)
+        .set("broker.name", "autocommit")
+        .start()
+        .await
+        .unwrap();
     let mut pooled = app
         .bean::<sqlx::AnyPool>("database")
         .unwrap()
