@@ -965,6 +965,7 @@ async fn wait_for_consumers(channel: &lapin::Channel, queue: &str, count: u32) {
 async fn exchange_takes_no_send_while_a_configured_binding_is_missing() {
     let peer = Peer::rabbitmq();
     let config = "exchanges.'unbound.outer' = {}\n\
+        queues.'unbound.other' = { type = 'classic', bindings = ['amq.topic/unbound'] }\n\
         exchanges.'unbound.inner'.bindings = ['unbound.outer/#']\n\
         queues.'unbound.queue' = { arguments = { x-max-length = 'many' }, bindings = ['unbound.inner/#'] }";
     let app = start(peer.url(), config, []).await;
