@@ -148,3 +148,32 @@ async fn listener_returns_prefetched_messages_to_the_queue_when_its_handler_slow
         vec![("slow".to_owned(), 1); 391]
     );
 }
+
+// Sending acknowledgements would make the worker yield anyway, so this listener sends none.
+#[jms_listener(queue = "d", ack = "manual")]
+async fn starts_a_task(text: String, _delivery: Delivery, log: Bean<Log>) {
+    log.add(&text);
+    if text == "first" {
+        log.pass_gate().await;
+        tokio::spawn(async move { log.add("other task") });
+    }
+}
+
+#[tokio::test]
+async fn backlog_does_not_starve_other_tasks_if_the_handler_never_suspends() {
+    let fixture = Fixture::new().await;
+    for text in ["first"].into_iter().chain(["backlog"; 499]) {
+        fixture.send("d", text).await;
+    }
+    let _container = fixture
+        .start_with(starts_a_task::DEF, |it| it.prefetch = Some(2_000))
+        .await;
+    wait_until("the backlog is prefetched", || {
+        fixture.counts("d").in_flight == 500
+    })
+    .await;
+
+    fixture.log.gate.add_permits(1);
+    let seen = fixture.log.wait_for(501).await;
+    assert_eq!(seen.last().unwrap(), "backlog");
+}

@@ -9,6 +9,7 @@ mod guest;
 mod inbox;
 mod inbox_keys;
 mod instances;
+mod leases;
 mod messages;
 mod outcome_log;
 mod postgres;

@@ -418,3 +418,19 @@ async fn postponed_and_untried_messages_take_turns_if_each_gets_a_new_consumer()
         "one message had all turns: {polls:?}"
     );
 }
+
+/// Below the floor, a real queue has only dead rows and parked messages. A live row stands in for
+/// the dead rows here, because the result then shows whether the rotation has read it.
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn rotation_reads_below_the_floor_only_if_a_message_is_parked() {
+    let schema = Schema("rotation_floor");
+    send(&schema.process(""), ["a 1", "a 2", "a 3"]).await;
+    let rotate = "SELECT ids FROM queue_rotate( \
+                  'queue://jobs', p_floor => 2, p_level => 4::smallint, p_count => 1, \
+                  rotation => -9223372036854775808)";
+    assert_eq!(schema.sql(rotate), "{2}");
+
+    schema.sql("UPDATE queue_messages SET state = 'parked' WHERE id = 3");
+    assert_eq!(schema.sql(rotate), "{1}");
+}

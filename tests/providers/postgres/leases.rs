@@ -264,3 +264,38 @@ async fn newcomer_takes_a_lapsed_client_id_but_ends_other_leases_only_once_they_
         )
         .await;
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn renewals_resume_when_a_process_connects_again_after_closing_its_last_connection() {
+    let schema = Schema("renewals_resume");
+    let peer = schema.process("");
+    // Like an outbox, this handle keeps the provider's state between the connections.
+    let queues = corriere_postgres::Queues::of(&peer.factory("")).unwrap();
+    queues.migrate().await.unwrap();
+    let is_renewing = "SELECT count(*) > 0 FROM pg_stat_activity \
+                       WHERE query LIKE 'SELECT %renewals_resume%.queue_renew(%'";
+
+    let connection = peer.connect("").await;
+    schema.wait_for(is_renewing, "t").await;
+    connection.close().await.unwrap();
+    schema.wait_for(is_renewing, "f").await;
+
+    let _connection = peer.connect("").await;
+    schema.wait_for(is_renewing, "t").await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn first_connection_after_the_loss_of_the_schema_creates_it_again() {
+    let schema = Schema("lost_schema");
+    let peer = schema.process("");
+    let connection = peer.connect("").await;
+
+    // Dropping the schema instead could deadlock with a renewal.
+    schema.sql("ALTER SCHEMA lost_schema RENAME TO former_schema");
+    wait_until("the connection has ended", || !connection.is_open()).await;
+
+    peer.connect("").await;
+    assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "0");
+}

@@ -243,3 +243,18 @@ async fn stop_during_an_outage_waits_to_acknowledge_the_finished_jobs() {
     };
     tokio::join!(outage, stop);
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn receipts_for_lost_answers_do_not_pile_up_while_a_connection_is_open() {
+    let schema = Schema("receipts");
+    let peer = schema.process("");
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    for _ in 0..20 {
+        send_in(&session, "job").await;
+    }
+
+    // A commit that had to be repeated keeps its receipt, so a busy machine can leave a few.
+    let receipts = schema.sql("SELECT count(*) FROM queue_receipts");
+    assert!(receipts.parse::<u32>().unwrap() < 10, "{receipts} receipts");
+}

@@ -349,6 +349,19 @@ mod tests {
         assert_eq!(pool.summary().workers, 500);
     }
 
+    /// Two threads can both see that the pool may grow, and then call `grow` one after the other.
+    #[test]
+    fn pool_does_not_grow_again_while_its_new_worker_is_available() {
+        for maximum in [2, 8] {
+            let mut pool = Pool::new(Concurrency::new(1, maximum));
+            let busy = pool.add();
+            pool.set_occupancy(busy, Occupancy::Occupied);
+
+            assert_eq!(pool.grow().len(), 1);
+            assert!(pool.grow().is_empty());
+        }
+    }
+
     #[test]
     fn blocked_worker_retires_only_if_another_worker_is_available() {
         let mut pool = Pool::new(Concurrency::new(1, 2));
