@@ -1,5 +1,7 @@
 //! Tests the retries that wait in a data source, because their broker cannot delay them.
 
+mod starvation;
+
 use std::collections::BTreeSet;
 use std::future::ready;
 use std::process::Command;
@@ -15,7 +17,7 @@ use corriere_container::stored_retries::{
     POLL_INTERVAL, RetryState, RetryStore, StoredRetry, Wait,
 };
 use corriere_core::internal::ConnectionFactoryInternals;
-use corriere_core::{Timestamp, identity};
+use corriere_core::{Clock, Timestamp, identity};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
@@ -63,8 +65,13 @@ impl Service {
     }
 
     async fn start(&self, listener: ListenerDef) -> Running {
+        self.start_with(listener, Clock::system()).await
+    }
+
+    async fn start_with(&self, listener: ListenerDef, clock: Clock) -> Running {
         let app = or_timeout(Box::pin(
             application_builder(&self.config)
+                .clock(clock)
                 .listeners([listener])
                 .start(),
         ))

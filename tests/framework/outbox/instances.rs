@@ -547,6 +547,70 @@ async fn pause_belongs_to_what_a_listener_consumes() {
     );
 }
 
+/// Returns a listener that seems to be declared in the crate `service`.
+fn listener_of(service: &'static str, id: &'static str) -> ListenerDef {
+    let mut listener = ListenerDef::new(id, async || {});
+    listener.module = service;
+    listener
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn resume_spares_the_pause_of_another_subscriber_on_postgres() {
+    let url = Database::shared_postgres().create_unique();
+    let start = async |service| {
+        let listener = listener_of(service, "work").topic("orders");
+        with_database_url(&url)
+            .add_listener(listener)
+            .start()
+            .await
+            .unwrap()
+    };
+
+    let billing = start("billing").await;
+    let paused = billing.service().listener("work").unwrap();
+    paused.pause().await.unwrap();
+
+    let shipping = start("shipping").await;
+    let resumed = shipping.service().listener("work").unwrap();
+    resumed.resume().await.unwrap();
+
+    assert_eq!(state(&start("billing").await), ContainerState::Paused);
+}
+
+/// A listener's key changes when a second listener is added to its queue.
+#[tokio::test]
+async fn resume_ends_a_pause_under_a_former_key_only_for_its_own_service() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}/service.db", directory.path().display());
+    let broker = broker();
+    let start = async |service, ids: &[&'static str]| {
+        let listeners = ids.iter().map(|id| listener_of(service, id).queue("work"));
+        builder(&broker, &url)
+            .listeners(listeners)
+            .start()
+            .await
+            .unwrap()
+    };
+
+    let billing = start("billing", &["work"]).await;
+    let paused = billing.service().listener("work").unwrap();
+    paused.pause().await.unwrap();
+    billing.stop().await;
+
+    for (service, stays_paused) in [("shipping", true), ("billing", false)] {
+        let app = start(service, &["work", "second"]).await;
+        let resumed = app.service().listener("work").unwrap();
+        resumed.resume().await.unwrap();
+        app.stop().await;
+
+        let billing = start("billing", &["work"]).await;
+        let is_paused = state(&billing) == ContainerState::Paused;
+        assert_eq!(is_paused, stays_paused, "resumed by {service}");
+        billing.stop().await;
+    }
+}
+
 #[tokio::test]
 async fn shared_limit_needs_a_data_source() {
     for (key, value) in [("shared_concurrency", "2"), ("rate_limit.shared", "true")] {

@@ -3,6 +3,7 @@
 mod deployments;
 mod guide_example;
 mod hard_cases;
+mod locks;
 mod middleware;
 mod one_queue;
 mod operations;
@@ -64,6 +65,7 @@ on_each_database! {
     hard_cases::early_message_beyond_the_limit_is_dead_lettered,
     hard_cases::wildcard_method_receives_the_copy_from_each_destination,
     hard_cases::any_key_works_except_an_empty_or_missing_one,
+    locks::wait_for_an_instance_does_not_count_towards_the_timeout,
     one_queue::early_messages_are_applied_in_order_before_later_ones,
     one_queue::each_early_message_waits_for_its_own_hour,
     one_queue::failing_message_holds_back_only_its_own_instance,

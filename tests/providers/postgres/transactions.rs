@@ -173,6 +173,35 @@ async fn takeover_ends_the_transaction_of_a_silent_process() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn eviction_ends_a_transaction_despite_a_short_statement_timeout() {
+    const LOCK: &str = "SELECT pg_advisory_xact_lock_shared(hurried.queue_lock_key('client 1'))";
+    const EVICT: &str = "SELECT hurried.queue_evict('client 1')";
+    queues(&Schema("hurried").process("")).await;
+    let mut frozen = begin().await;
+    frozen.execute(LOCK).await.unwrap();
+
+    // Without a timeout, an eviction first waits for 500 ms.
+    let mut survivor = PgConnection::connect(&shared_postgres().url())
+        .await
+        .unwrap();
+    survivor
+        .execute("SET statement_timeout = '400ms'")
+        .await
+        .unwrap();
+
+    // On a busy machine, any single call can time out.
+    with_timeout("the eviction", async {
+        while !matches!(
+            sqlx::query_scalar(EVICT).fetch_one(&mut survivor).await,
+            Ok(true)
+        ) {}
+    })
+    .await;
+    frozen.execute("COMMIT").await.unwrap_err();
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn process_ends_its_own_transactions_whose_connections_it_has_lost() {
     let schema = Schema("orphaned_transaction");
     let (process, proxy) = schema.process_behind_proxy("").await;
