@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use corriere_core::Destination;
 use corriere_core::internal::DestinationRoutingInternals;
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{ProviderError, StartPosition};
 use corriere_provider_kit::{Context, Subscription};
 use parking_lot::Mutex;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication, TopicResult};
@@ -303,6 +303,42 @@ impl Cluster {
                 .zip(ends)
                 .map(|(start, end)| start..end)
                 .collect())
+        })
+        .await
+    }
+
+    /// Returns each partition with the offset that `start` stands for now.
+    pub(crate) async fn find_start(
+        &self,
+        topic: &str,
+        partitions: &[i32],
+        start: StartPosition,
+    ) -> KafkaResult<Vec<(i32, i64)>> {
+        if partitions.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let observer = Arc::clone(&self.observer);
+        let topic = topic.to_owned();
+        let ids = partitions.to_vec();
+        blocking::run(move || {
+            // This request tells the observer the current leaders.
+            observer.metadata(&topic, REQUEST_TIMEOUT)?;
+
+            // The ends come first, or a record that arrives between the queries could be skipped.
+            let ends = observer.offsets(&topic, &ids, Offset::End, REQUEST_TIMEOUT)?;
+            let position = match start {
+                StartPosition::Latest => return Ok(ids.into_iter().zip(ends).collect()),
+                StartPosition::Earliest => Offset::Beginning,
+                StartPosition::Time(time) => Offset::Offset(time.as_millis()),
+            };
+
+            let found = observer.find_offsets(&topic, &ids, position, REQUEST_TIMEOUT)?;
+            let starts = found
+                .into_iter()
+                .zip(ends)
+                .map(|(found, end)| found.unwrap_or(end));
+            Ok(ids.into_iter().zip(starts).collect())
         })
         .await
     }

@@ -1,7 +1,8 @@
 //! A client that asks for metadata and offsets, and can neither send nor fetch.
 //!
 //! When a leader changes, a query for offsets frees metadata that librdkafka reads without a lock
-//! while it handles the answer to a send or a fetch. Doing both could crash the process.
+//! while it handles the answer to a send or a fetch. Doing both could crash the process. So only
+//! `Observer` has such queries, and `Producer` and `Reader` keep their clients private.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -49,6 +50,21 @@ impl Observer {
         position: Offset,
         timeout: Duration,
     ) -> KafkaResult<Vec<i64>> {
+        self.find_offsets(topic, partitions, position, timeout)?
+            .into_iter()
+            .map(|offset| offset.ok_or(KafkaError::OffsetFetch(Code::NoOffset)))
+            .collect()
+    }
+
+    /// Works like [`Self::offsets`], but `position` can also be a time. The offset is `None` if the
+    /// partition has no record at or after that time.
+    pub(crate) fn find_offsets(
+        &self,
+        topic: &str,
+        partitions: &[i32],
+        position: Offset,
+        timeout: Duration,
+    ) -> KafkaResult<Vec<Option<i64>>> {
         if partitions.is_empty() {
             return Ok(Vec::new());
         }
@@ -64,10 +80,10 @@ impl Observer {
             let entry = response.find_partition(topic, *id);
             let entry = entry.ok_or(KafkaError::OffsetFetch(Code::UnknownPartition))?;
             entry.error()?;
-            let Offset::Offset(offset) = entry.offset() else {
-                return Err(KafkaError::OffsetFetch(Code::NoOffset));
-            };
-            offsets.push(offset);
+            offsets.push(match entry.offset() {
+                Offset::Offset(offset) => Some(offset),
+                _ => None,
+            });
         }
         Ok(offsets)
     }

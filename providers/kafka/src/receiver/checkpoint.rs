@@ -26,6 +26,18 @@ const METADATA_PREFIX: &str = "corriere:";
 /// Checkpoints by partition.
 pub(super) type Commit = Vec<(i32, Checkpoint)>;
 
+/// Returns the commit for partitions that start at these offsets.
+pub(super) fn initial_commit(starts: Vec<(i32, i64)>) -> Commit {
+    let at = |offset| Checkpoint {
+        offset,
+        ..Checkpoint::default()
+    };
+    starts
+        .into_iter()
+        .map(|(id, offset)| (id, at(offset)))
+        .collect()
+}
+
 /// Returns the number of bits that an unsettled record needs at `distance` from the previous one.
 /// The sum over all of them bounds the list of settled ranges, and does not grow when any of them
 /// is settled.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corriere_core::provider::StartPosition;
 use parking_lot::Mutex;
 use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel;
@@ -18,10 +17,8 @@ use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 use tokio::sync::Notify;
 
-use super::checkpoint::{Checkpoint, Commit};
-use crate::cluster::REQUEST_TIMEOUT;
+use crate::error;
 use crate::oauth::{self, Tokens};
-use crate::{blocking, error};
 
 /// A change of a member's partitions. The group waits until it is [answered](Self::answer).
 #[derive(Clone)]
@@ -89,57 +86,6 @@ impl Client {
             // Each partition has its own queue. Continuing would lose this record.
             Some(Ok(_)) => Err(KafkaError::MessageConsumptionFatal(Code::Inconsistent)),
         }
-    }
-
-    /// Returns the position in each partition that `start` stands for now.
-    ///
-    /// This client must not have fetched yet. If a leader changes, a query for offsets frees
-    /// metadata that librdkafka reads without a lock while it handles the answer to a fetch.
-    pub(super) async fn find_start(
-        &self,
-        partitions: &[i32],
-        start: StartPosition,
-    ) -> KafkaResult<Commit> {
-        let ends = self.find_offsets(partitions, Offset::End).await?;
-        let found = match start {
-            StartPosition::Latest => ends.clone(),
-            StartPosition::Earliest => self.find_offsets(partitions, Offset::Beginning).await?,
-            StartPosition::Time(time) => {
-                self.find_offsets(partitions, Offset::Offset(time.as_millis()))
-                    .await?
-            }
-        };
-        let mut commit = Commit::new();
-        for (index, partition) in partitions.iter().enumerate() {
-            let offset = found[index]
-                .or(ends[index])
-                .ok_or(KafkaError::OffsetFetch(Code::NoOffset))?;
-            commit.push((
-                *partition,
-                Checkpoint {
-                    offset,
-                    ..Checkpoint::default()
-                },
-            ));
-        }
-        Ok(commit)
-    }
-
-    /// Returns the first offset of each partition at or after `time`, which can also be the
-    /// beginning or the end.
-    async fn find_offsets(
-        &self,
-        partitions: &[i32],
-        time: Offset,
-    ) -> KafkaResult<Vec<Option<i64>>> {
-        if partitions.is_empty() {
-            return Ok(Vec::new());
-        }
-        let consumer = Arc::clone(&self.consumer);
-        let request = self.list(partitions, time);
-        let response =
-            blocking::run(move || consumer.offsets_for_times(request, REQUEST_TIMEOUT)).await?;
-        self.read(&response, partitions, |offset, _| offset)
     }
 
     pub(super) fn list(&self, partitions: &[i32], offset: Offset) -> TopicPartitionList {

@@ -11,7 +11,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::partition::Partition;
-use super::reader::Survey;
+use super::survey::Survey;
 use super::{COMMIT_TIMEOUT, KafkaReceiver, Membership};
 use crate::cluster::Purpose;
 use crate::error;
@@ -39,10 +39,11 @@ impl KafkaReceiver {
     ) -> Result<(), ProviderError> {
         let result = match self.survey.as_mut().map(oneshot::Receiver::try_recv) {
             None if now >= self.next_survey => {
-                self.survey = Some(
-                    self.reader
-                        .start_survey(Arc::clone(&self.cluster), self.partition_ids()),
-                );
+                self.survey = Some(Survey::start(
+                    &self.reader,
+                    Arc::clone(&self.cluster),
+                    self.partition_ids(),
+                ));
                 return Ok(());
             }
             None | Some(Err(TryRecvError::Empty)) => return Ok(()),

@@ -12,10 +12,10 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
-use super::checkpoint::{Checkpoint, Commit};
+use super::checkpoint::{Checkpoint, Commit, initial_commit};
 use super::client::{Client, Rebalance};
 use crate::blocking::{self, Detached};
-use crate::cluster::REQUEST_TIMEOUT;
+use crate::cluster::{Cluster, REQUEST_TIMEOUT};
 use crate::error;
 use crate::oauth::Tokens;
 
@@ -54,11 +54,13 @@ impl Member {
     /// already consuming another topic, because only its members can commit then.
     pub(super) async fn fix_start(
         &self,
+        cluster: &Cluster,
         partitions: &[i32],
         start: StartPosition,
     ) -> KafkaResult<Commit> {
         let unstarted = self.unstarted(partitions).await?;
-        let mut commit = self.0.find_start(&unstarted, start).await?;
+        let mut commit =
+            initial_commit(cluster.find_start(&self.0.topic, &unstarted, start).await?);
         // If another process has subscribed in the meantime, these later offsets would skip its
         // messages.
         let unstarted = self.unstarted(&unstarted).await?;

@@ -16,6 +16,7 @@ mod member;
 mod partition;
 mod reader;
 mod records;
+mod survey;
 mod turn;
 
 use std::collections::{HashMap, HashSet};
@@ -31,7 +32,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use self::checkpoint::{Checkpoint, Commit};
+use self::checkpoint::{Checkpoint, Commit, initial_commit};
 use self::client::Rebalance;
 pub(crate) use self::counter::Counter;
 use self::group::group_of;
@@ -40,8 +41,9 @@ use self::instance::InstanceId;
 use self::ledger::Ledger;
 use self::member::Member;
 use self::partition::Partition;
-use self::reader::{Reader, Survey};
+use self::reader::Reader;
 use self::records::Records;
+use self::survey::Survey;
 use crate::blocking::Detached;
 use crate::cluster::{Cluster, Purpose, REQUEST_TIMEOUT, retry};
 use crate::error::{self, Operation};
@@ -190,13 +192,13 @@ impl KafkaReceiver {
     /// Fixes where the partitions `ids` start, and asks for them.
     async fn start(&mut self, ids: &[i32]) -> KafkaResult<()> {
         let start = start_of(&self.subscription, &self.cluster.settings);
-        let client = self.reader.client();
+        let cluster = &self.cluster;
         let starts = match self.member.as_deref() {
             Some(member) => tokio::select! {
-                starts = retry(|| member.fix_start(ids, start)) => starts?,
+                starts = retry(|| member.fix_start(cluster, ids, start)) => starts?,
                 error = member.wait_for_refusal() => return Err(error),
             },
-            None => retry(|| client.find_start(ids, start)).await?,
+            None => initial_commit(retry(|| cluster.find_start(&self.topic, ids, start)).await?),
         };
         self.uncommitted_starts.extend(starts);
         // Nobody competes for a temporary queue, and a broker makes a new group wait for further

@@ -10,29 +10,21 @@ use std::time::Duration;
 use rdkafka::consumer::Consumer;
 use rdkafka::consumer::base_consumer::PartitionQueue;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::metadata::Metadata;
 use rdkafka::{ClientConfig, Offset};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
 use super::client::{Client, Events};
 use crate::blocking::{self, Detached};
-use crate::cluster::{Cluster, REQUEST_TIMEOUT};
+use crate::cluster::REQUEST_TIMEOUT;
 use crate::error;
 use crate::oauth::Tokens;
 
-/// What the nodes have told the reader about its topic.
-pub(super) struct Survey {
-    pub(super) node_count: usize,
-    pub(super) partition_count: i32,
-    /// The requested partitions that have no leader.
-    pub(super) leaderless: Vec<i32>,
-    /// The offset after the last readable record of each other one.
-    pub(super) ends: Vec<(i32, i64)>,
-    /// A partition whose leader has not answered the query for the end offset.
-    pub(super) unanswered: Option<i32>,
-    /// Why the group's coordinator has not answered. It is asked only if there are no partitions.
-    pub(super) coordinator_error: Option<KafkaError>,
-}
-
+/// The client that fetches. Its last clone must not be dropped on the async runtime.
+///
+/// The consumer is private, because a query for offsets could crash it. Only the
+/// [observer](crate::observer) has such queries.
+#[derive(Clone)]
 pub(super) struct Reader(Client);
 
 impl Reader {
@@ -57,8 +49,8 @@ impl Reader {
         .await
     }
 
-    pub(super) fn client(&self) -> &Client {
-        &self.0
+    pub(super) fn topic(&self) -> &str {
+        &self.0.topic
     }
 
     /// Serves the next event.
@@ -121,77 +113,19 @@ impl Reader {
             .read(&self.0.consumer.position()?, partitions, |offset, _| offset)
     }
 
-    /// Asks for the topic's leaders, and for the ends of `partitions`.
-    pub(super) fn start_survey(
-        &self,
-        cluster: Arc<Cluster>,
-        partitions: Vec<i32>,
-    ) -> oneshot::Receiver<KafkaResult<Survey>> {
-        let (sender, result) = oneshot::channel();
-        let topic = Arc::clone(&self.0.topic);
-        let metadata = self.ask_for_metadata(partitions);
-        tokio::spawn(async move {
-            let survey = async {
-                let (mut survey, led) = metadata.await.unwrap_or(Err(KafkaError::Canceled))?;
-                // The reader must not ask for offsets itself, because that can crash a client that
-                // fetches.
-                for (&id, end) in led.iter().zip(cluster.log_ends(&topic, &led).await) {
-                    match end {
-                        Some(end) => survey.ends.push((id, end)),
-                        None => survey.unanswered = Some(id),
-                    }
-                }
-                Ok(survey)
-            };
-            _ = sender.send(survey.await);
-        });
-        result
+    /// Asks for the nodes, and for the topic's partitions. This method blocks.
+    pub(super) fn metadata(&self) -> KafkaResult<Metadata> {
+        self.0
+            .consumer
+            .fetch_metadata(Some(&self.0.topic), REQUEST_TIMEOUT)
     }
 
-    /// Returns a survey without end offsets, and those of `partitions` that have a leader.
-    fn ask_for_metadata(
-        &self,
-        partitions: Vec<i32>,
-    ) -> oneshot::Receiver<KafkaResult<(Survey, Vec<i32>)>> {
-        let client = self.0.clone();
-        blocking::start(move || {
-            let metadata = client
-                .consumer
-                .fetch_metadata(Some(&client.topic), REQUEST_TIMEOUT)?;
-            let topic = metadata
-                .topics()
-                .first()
-                .ok_or(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition))?;
-            if let Some(code) = topic.error() {
-                return Err(KafkaError::MetadataFetch(code.into()));
-            }
-            // librdkafka tells a member of a lost coordinator only by revoking its partitions. The
-            // member cannot ask either, because its requests wait for as long as the group
-            // rebalances.
-            let mut coordinator_error = None;
-            if partitions.is_empty() {
-                let request = client.list(&[0], Offset::Invalid);
-                coordinator_error = client
-                    .consumer
-                    .committed_offsets(request, REQUEST_TIMEOUT)
-                    .err();
-            }
-            let has_leader = |id: &i32| {
-                topic
-                    .partitions()
-                    .iter()
-                    .any(|it| it.id() == *id && it.leader() >= 0)
-            };
-            let (led, leaderless): (Vec<_>, Vec<_>) = partitions.into_iter().partition(has_leader);
-            let survey = Survey {
-                node_count: metadata.brokers().len(),
-                partition_count: topic.partitions().len() as i32,
-                leaderless,
-                ends: Vec::new(),
-                unanswered: None,
-                coordinator_error,
-            };
-            Ok((survey, led))
-        })
+    /// Checks that the group's coordinator answers. This method blocks.
+    pub(super) fn probe_coordinator(&self) -> KafkaResult<()> {
+        let request = self.0.list(&[0], Offset::Invalid);
+        self.0
+            .consumer
+            .committed_offsets(request, REQUEST_TIMEOUT)
+            .map(drop)
     }
 }
