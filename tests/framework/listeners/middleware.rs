@@ -1,6 +1,7 @@
 //! Tests custom middleware, the timeout, the rate limit, the circuit breaker and the idempotent
 //! consumer.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere::listener::Outcome;
@@ -267,6 +268,39 @@ async fn rate_limit_throttles_deliveries_but_does_not_delay_shutdown(app: TestAp
         app.settled(throttled::DEF).await.acked().times(handled);
     }
     assert!(app.into_application().stop().await.is_clean());
+}
+
+#[corriere::test]
+async fn workers_take_turns_at_a_rate_limit(app: TestApp) {
+    const MESSAGES: usize = 100;
+    type Handled = Mutex<Vec<usize>>;
+    let record = async |number: usize, handled: Bean<Handled>| handled.lock().unwrap().push(number);
+    let app = app
+        .config(
+            "[listeners.limited]
+             concurrency = '4-4'
+             prefetch = 1
+             rate_limit = { messages = 1, per = '1s' }",
+        )
+        .listeners([ListenerDef::new("limited", record).queue("in")])
+        .bean(Handled::default())
+        .start()
+        .await;
+
+    for number in 0..MESSAGES {
+        app.send("in", &number).await;
+    }
+    for _ in 0..MESSAGES {
+        app.idle().await.advance(secs(1));
+    }
+
+    // A message stays with the worker that has prefetched it, until that worker gets a turn.
+    let handled: Bean<Handled> = app.idle().await.bean_by_type();
+    let handled = handled.lock().unwrap();
+    assert_eq!(handled.len(), MESSAGES);
+    for (position, number) in handled.iter().enumerate() {
+        assert!(position <= number + 8, "{number} is late in {handled:?}");
+    }
 }
 
 #[jms_listener(

@@ -26,6 +26,8 @@ pub(crate) struct Chain {
     pub(crate) error_handler: Option<Bean<dyn ErrorHandler>>,
     pub(crate) rate_limited: Arc<RateLimited>,
     pub(crate) stored_retries: Option<Arc<StoredRetries>>,
+    /// The fair lock at which the workers queue for the `rate_limit`. Its holder goes next.
+    pub(crate) rate_limit_turn: tokio::sync::Mutex<()>,
 }
 
 impl Chain {
@@ -112,6 +114,7 @@ impl Chain {
             error_handler,
             rate_limited,
             stored_retries,
+            rate_limit_turn: tokio::sync::Mutex::default(),
         })
     }
 

@@ -24,7 +24,7 @@ use super::batcher::Batcher;
 use super::scaling::Backlog;
 use super::{ActiveConsumer, BACKLOG_THRESHOLD, Next, Worker, close_consumer, dispatch, retry};
 use crate::controls::{Admission, Controls, SLOW_ADMISSION};
-use crate::hold::MAX_SHORT_HOLD;
+use crate::hold::{HoldReason, MAX_SHORT_HOLD};
 use crate::listener::Shutdown;
 use crate::listener_container::ContainerState;
 use crate::listener_container::settle::report;
@@ -329,15 +329,34 @@ impl<'a> ReceiveLoop<'a> {
 
         let end_of_pause = async {
             match pause {
+                Some(pause) if self.needs_turn(pause) => self.await_turn().await,
                 Some(pause) => settings.clock.sleep_until_steady(pause.until).await,
                 None => pending().await,
             }
         };
         let needs_connection = pause.is_some() || !settings.can_release_prefetch();
+        let mut container_state = self.container_state.clone();
         tokio::select! {
-            () = unseen_change(&mut self.container_state) => State::Deciding,
+            () = unseen_change(&mut container_state) => State::Deciding,
             () = end_of_pause => State::Deciding,
             error = connection_loss(self.session), if needs_connection => State::Failed(error),
+        }
+    }
+
+    /// Returns whether the worker keeps messages while it competes with others for the
+    /// `rate_limit`. Those messages would never run if the same other worker always woke first.
+    fn needs_turn(&self, pause: Pause) -> bool {
+        pause.reason == HoldReason::RateLimitReached && self.keeps_messages_during(Some(pause))
+    }
+
+    /// Waits for the `rate_limit`, behind the workers that have waited longer.
+    async fn await_turn(&self) {
+        let clock = &self.worker.shared.settings.clock;
+        let _turn = self.chain.rate_limit_turn.lock().await;
+        while let Some(pause) = self.chain.pause(clock)
+            && self.needs_turn(pause)
+        {
+            clock.sleep_until_steady(pause.until).await;
         }
     }
 
