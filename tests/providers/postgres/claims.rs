@@ -364,7 +364,6 @@ async fn claims_read_as_few_pages_behind_100_000_messages_as_behind_1_000() {
     }
 }
 
-/// A listener closes its consumer like this while it waits for a slow limit.
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn postponed_and_untried_messages_take_turns_if_each_gets_a_new_consumer() {
@@ -377,14 +376,44 @@ async fn postponed_and_untried_messages_take_turns_if_each_gets_a_new_consumer()
     )
     .await;
 
+    let polls = handle_each_with_a_new_consumer(schema, &peer, 40).await;
+    assert!(
+        (14..=26).contains(&polls.len()),
+        "of 40 turns, the postponed messages had {polls:?}"
+    );
+    assert!(
+        polls[2..].windows(2).any(|pair| pair[0] != pair[1]),
+        "one message had all turns: {polls:?}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn due_retries_take_turns_with_each_other_if_each_gets_a_new_consumer() {
+    let schema = Schema("turns_of_due_retries");
+    let peer = schema.process("");
+    let texts = ["x polls", "y polls", "z polls"];
+    send(&peer, texts).await;
+
+    let polls = handle_each_with_a_new_consumer(schema, &peer, 15).await;
+    for text in texts {
+        assert!(polls[9..].iter().any(|it| it == text), "{polls:?}");
+    }
+}
+
+/// Handles `count` messages, and returns the texts of those that it has postponed.
+///
+/// A listener closes its consumer like this while it waits for a slow limit.
+async fn handle_each_with_a_new_consumer(schema: Schema, peer: &Peer, count: usize) -> Vec<String> {
     let session = peer.session(AcknowledgeMode::Individual).await;
     let mut redelivery = RedeliveryOverrides::default();
     redelivery.scope = RetryScope::GroupOrConsumer;
     let options = ConsumerOptions::default()
         .with_prefetch(2)
         .with_redelivery(redelivery);
+
     let mut polls = Vec::new();
-    for _ in 0..40 {
+    for _ in 0..count {
         let consumer = session
             .create_consumer_with(&jobs(), &options)
             .await
@@ -409,14 +438,7 @@ async fn postponed_and_untried_messages_take_turns_if_each_gets_a_new_consumer()
             )
             .await;
     }
-    assert!(
-        (14..=26).contains(&polls.len()),
-        "of 40 turns, the postponed messages had {polls:?}"
-    );
-    assert!(
-        polls[2..].windows(2).any(|pair| pair[0] != pair[1]),
-        "one message had all turns: {polls:?}"
-    );
+    polls
 }
 
 /// Below the floor, a real queue has only dead rows and parked messages. A live row stands in for
