@@ -229,6 +229,17 @@ impl Database {
         ))
     }
 
+    /// Gives a PostgreSQL `database` an owner that cannot log in. Each new session of the tests'
+    /// user switches to that role.
+    pub fn switch_role_at_login(&self, database: &str) {
+        let sql = format!(
+            "CREATE ROLE owner_of_{database} ROLE corriere; \
+             ALTER DATABASE {database} OWNER TO owner_of_{database}; \
+             ALTER ROLE corriere IN DATABASE {database} SET role = owner_of_{database}"
+        );
+        self.execute(database, &sql);
+    }
+
     /// Runs `sql` in `database` as the superuser and returns the result rows, one per line.
     #[track_caller]
     pub fn execute(&self, database: &str, sql: &str) -> String {

@@ -39,7 +39,10 @@ const MAX_TRANSIT_TIME: Duration = Duration::from_secs(1);
 ///
 /// Any user may run this query. It includes sessions that wait for a lock, because the server
 /// reports such a session as idle while it describes a prepared statement.
+///
+/// A session that has switched to another role cannot see the statements of its own login role.
 const POSTGRES_AGES: &str = "\
+    SET LOCAL ROLE NONE; \
     SELECT (EXTRACT(EPOCH FROM now() - COALESCE(query_start, backend_start)) * 1000)::bigint \
     FROM pg_catalog.pg_stat_activity \
     WHERE (state = 'active' OR wait_event_type = 'Lock') AND backend_type = 'client backend' \

@@ -88,10 +88,11 @@ async fn either_kind_of_pool_recovers_from_silent_connections() {
 
 /// The server keeps the dead transaction open, with the lock on its key.
 async fn work_resumes_after_the_connections_fall_silent(database: &Database, is_own_pool: bool) {
-    let ((proxy, url), gate) = (
-        proxied(database, &format!("db_silent_{is_own_pool}")).await,
-        Gate::new(),
-    );
+    let name = format!("db_silent_{is_own_pool}");
+    let (proxy, url) = proxied(database, &name).await;
+    // The owner may not end the dead transaction, but the login role may.
+    database.switch_role_at_login(&name);
+    let gate = Gate::new();
     let fixture = Fixture::start_with(&url, |mut builder| {
         if is_own_pool {
             builder = builder.data_source("db", PgPoolOptions::new().connect_lazy(&url).unwrap());

@@ -47,6 +47,7 @@ impl Lock {
             "SELECT COUNT(*) FROM information_schema.PROCESSLIST \
              WHERE DB = DATABASE() AND INFO LIKE 'UPDATE effects%'"
         } else {
+            self.observer.execute("SET ROLE NONE").await.unwrap();
             "SELECT COUNT(*) FROM pg_stat_activity \
              WHERE datname = current_database() AND wait_event_type = 'Lock'"
         };
@@ -320,6 +321,17 @@ async fn abandoned_statements_stay_within_the_limits_on_mariadb() {
         check_limits(&database, database.port(), Caller::OF_THE_APPLICATION),
         Box::pin(dead_connection_loses_its_place(&database)),
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn abandoned_statements_stay_within_the_limit_if_the_login_switches_its_role() {
+    let database = Database::shared_postgres();
+    let url = database.create("db_switched_role");
+    database.switch_role_at_login("db_switched_role");
+
+    let sessions = Box::pin(block_the_application(Caller::Request, &url, &url)).await;
+    assert!(sessions <= POOL_SIZE, "{sessions}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -202,6 +202,29 @@ async fn eviction_ends_a_transaction_despite_a_short_statement_timeout() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn eviction_ends_a_transaction_although_the_login_switches_its_role() {
+    const LOCK: &str = "BEGIN; SELECT corriere_queues.queue_lock('client 1', false)";
+    const EVICT: &str = "SELECT corriere_queues.queue_evict('client 1')";
+    let url = shared_postgres().create("switched");
+    shared_postgres().switch_role_at_login("switched");
+    let peer = Peer::on_postgres(url.clone());
+    peer.connect("").await.close().await.unwrap();
+    let mut frozen = PgConnection::connect(&url).await.unwrap();
+    frozen.execute(LOCK).await.unwrap();
+
+    let mut survivor = PgConnection::connect(&url).await.unwrap();
+    survivor.execute("BEGIN").await.unwrap();
+    survivor.execute(EVICT).await.unwrap();
+    frozen.execute("SELECT pg_sleep(30)").await.unwrap_err();
+
+    // A handler can follow in the same transaction, and must not run as the login role.
+    let role = sqlx::query_scalar::<_, String>("SELECT current_user::text");
+    let role = role.fetch_one(&mut survivor).await.unwrap();
+    assert_eq!(role, "owner_of_switched");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn process_ends_its_own_transactions_whose_connections_it_has_lost() {
     let schema = Schema("orphaned_transaction");
     let (process, proxy) = schema.process_behind_proxy("").await;

@@ -467,9 +467,13 @@ impl KeyLock {
 
     /// Ends the idle transactions that hold the locks. The server may not notice a vanished client
     /// for hours.
+    ///
+    /// Those sessions belong to the login role, even if each switches to another role. The caller's
+    /// transaction returns to the login role for that reason, so it must not be used afterwards.
     async fn evict_holders<DB: Driver>(&self, connection: &mut DB::Connection) -> sqlx::Result<()> {
         let terminate = format!(
-            "SELECT pg_terminate_backend(pid)::text FROM pg_stat_activity \
+            "SET LOCAL ROLE NONE; \
+             SELECT pg_terminate_backend(pid)::text FROM pg_stat_activity \
              WHERE datname = current_database() AND state LIKE 'idle in transaction%' AND pid IN (\
                  SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1 \
                  AND ((classid::bigint << 32) | objid::bigint) IN ({}))",

@@ -357,6 +357,13 @@ CREATE OR REPLACE FUNCTION corriere.queue_lock_holders() RETURNS TABLE (key bigi
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 $$;
 
+-- Terminates a session, with the privileges of the login role. Another instance's sessions belong
+-- to that role, even if each session switches to another role.
+CREATE OR REPLACE FUNCTION corriere.queue_terminate(p_pid integer) RETURNS boolean
+LANGUAGE sql SET role = 'none' AS $$
+    SELECT pg_catalog.pg_terminate_backend(p_pid)
+$$;
+
 -- Tries to take one of the locks that `queue_enlist` uses, and returns true on success. Otherwise
 -- it terminates the sessions that hold the lock. The server would keep the transaction of a
 -- vanished host open for hours, with all of its row locks.
@@ -379,9 +386,9 @@ BEGIN
         PERFORM pg_sleep(0.02);
     END LOOP;
     BEGIN
-        PERFORM pg_terminate_backend(pid) FROM corriere.queue_lock_holders() WHERE key = v_key;
+        PERFORM corriere.queue_terminate(pid) FROM corriere.queue_lock_holders() WHERE key = v_key;
     EXCEPTION WHEN insufficient_privilege THEN
-        RAISE WARNING 'cannot end the abandoned transaction of %; grant pg_signal_backend to %', p_name, current_user;
+        RAISE WARNING 'cannot end the abandoned transaction of %; grant pg_signal_backend to %', p_name, session_user;
     END;
     RETURN false;
 END $$;
