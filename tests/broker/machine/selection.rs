@@ -521,15 +521,20 @@ proptest! {
 }
 
 #[test]
-fn replacement_keeps_the_place_of_its_key_unless_it_has_a_group() {
-    for (group, expected) in [("", [1, 6, 3, 5]), ("g", [1, 3, 5, 6])] {
+fn replacement_keeps_the_place_of_its_key_unless_its_group_has_other_messages() {
+    for (keyed_group, other_group, expected) in [
+        ("", "", [1, 6, 3, 5]),
+        ("g", "h", [1, 6, 3, 5]),
+        ("g", "g", [1, 3, 5, 6]),
+    ] {
         let mut harness = Harness::new();
         let connection = harness.connect();
         // Its cursor passes the place before the last replacement arrives.
         let picky = selective(&mut harness, connection, "n = 6", window(1));
         for n in 1..=6 {
-            let mut message = numbered(n, group);
+            let mut message = numbered(n, other_group);
             if n % 2 == 0 {
+                message = numbered(n, keyed_group);
                 message.set_property(REPLACE_KEY, "even").unwrap();
             }
             harness.send(connection, message);

@@ -518,6 +518,21 @@ async fn replacement_keeps_the_place_at_any_isolation_level_but_never_overtakes_
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn replacement_keeps_the_place_unless_its_group_has_other_messages() {
+    let peer = Schema("replaced_in_group").process("");
+    let queues = queues(&peer).await;
+    for (other, expected) in [("b 1", ["a 4", "b 1"]), ("a 2", ["a 2", "a 4"])] {
+        for message in [keyed("a 1"), message(other), keyed("a 3"), keyed("a 4")] {
+            let mut transaction = begin().await;
+            insert(&queues, &mut transaction, message).await;
+            transaction.execute("COMMIT").await.unwrap();
+        }
+        assert_eq!(peer.drain(&jobs(), 2).await, expected.map(first));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn delayed_messages_are_listed_and_cancelled_and_reach_a_later_subscriber() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let schema = Schema("delays");

@@ -416,13 +416,14 @@ impl Backlog {
     }
 
     /// Returns the position of the waiting message that `message` replaces, if `message` should
-    /// take it over. At the back, a key that is sent often would never get its turn. A grouped
-    /// message goes there anyway, to stay behind its group.
+    /// take it over. At the back, a key that is sent often would never get its turn. A message goes
+    /// there anyway if its group has other messages, which it must not overtake.
     pub(crate) fn place_to_inherit(&self, message: &MessageRef) -> Option<Position> {
         let (index, body) = (self.last_values.as_ref()?, message.body()?);
         let position = index.replaced_by(body)?;
         let replaced = self.get(position)?;
-        if !replaced.is_waiting() || group_key(body).is_some() {
+        let may_overtake = group_key(body).is_some_and(|it| !index.is_alone_in(it, position));
+        if !replaced.is_waiting() || may_overtake {
             return None;
         }
         let is_alike = self.position(message.priority(), position.sequence()) == position
@@ -434,8 +435,9 @@ impl Backlog {
         (is_alike && !is_referenced && self.len() > 1).then_some(position)
     }
 
-    /// Inserts an ungrouped entry at the position of one that has just been removed.
-    pub(super) fn push_at(&mut self, position: Position, entry: Entry) {
+    /// Inserts an entry at the position of one that has just been removed.
+    pub(super) fn push_at(&mut self, position: Position, mut entry: Entry) {
+        entry.group = entry.body().and_then(|body| group_key(body));
         self.restore(position, entry);
         self.requeued.push(position);
     }

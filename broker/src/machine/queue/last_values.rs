@@ -8,12 +8,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_broker_store::StoredId;
+use corriere_broker_store::{StoredId, group_key};
 use corriere_core::collections::LookupMap;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::REPLACE_KEY;
 use corriere_core::{Message, Value};
 
+use super::groups::GroupKey;
 use crate::machine::ids::Position;
 
 /// Name of the property that orders the sends with one replace key. Positions cannot: a scheduled
@@ -62,6 +63,10 @@ pub(crate) struct LastValues {
     unknown: BTreeSet<Position>,
     /// The messages that were superseded since the last dispatch pass.
     superseded: Vec<Position>,
+    /// The group of each message that has one, with or without a key.
+    groups: LookupMap<Position, GroupKey>,
+    /// How often each group occurs in `groups`.
+    group_sizes: LookupMap<GroupKey, usize>,
 }
 
 impl LastValues {
@@ -77,6 +82,12 @@ impl LastValues {
             self.unknown.insert(position);
             return;
         };
+        if let Some(group) = group_key(body)
+            && self.groups.insert(position, group).is_none()
+        {
+            *self.group_sizes.entry(group).or_default() += 1;
+        }
+
         let (key, order) = if let Some((key, order)) = replace_key(body) {
             self.new_replace_keys.push((Arc::clone(&key), order));
             (key, order)
@@ -100,6 +111,13 @@ impl LastValues {
         let (key, order) = replace_key(message)?;
         let (earlier_order, position) = *self.newest.get(&key)?;
         (earlier_order <= order).then_some(position)
+    }
+
+    /// Returns whether the message at `position` is known to be the only one of `group`.
+    pub(super) fn is_alone_in(&self, group: GroupKey, position: Position) -> bool {
+        self.unknown.is_empty()
+            && self.groups.get(&position) == Some(&group)
+            && self.group_sizes.get(&group) == Some(&1)
     }
 
     fn policy_key(&self, message: &Message) -> Option<Arc<str>> {
@@ -129,6 +147,12 @@ impl LastValues {
 
     pub(super) fn remove(&mut self, position: Position) {
         self.unknown.remove(&position);
+        if let Some(group) = self.groups.remove(&position)
+            && let Some(size) = self.group_sizes.remove(&group)
+            && size > 1
+        {
+            self.group_sizes.insert(group, size - 1);
+        }
         if let Some(key) = self.keys.remove(&position)
             && self.is_newest(&key, position)
         {

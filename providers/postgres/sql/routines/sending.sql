@@ -28,8 +28,8 @@ BEGIN
     IF p_replace_key <> '' THEN
         v_revision := nextval('corriere.queue_message_ids');
         SELECT * INTO v_has_replaced, v_place FROM corriere.queue_replace(p_replace_key, v_revision);
-        -- A message with a group does not inherit the earlier place, where it could overtake other
-        -- messages of its group.
+        -- In the earlier place, a message could overtake others of its group. Only a consumer can
+        -- rule that out, in `queue_inherit_in_group`.
         IF p_group_key <> 0 THEN
             v_place := NULL;
         END IF;
@@ -114,6 +114,45 @@ BEGIN
         AND NOT EXISTS (SELECT FROM corriere.queue_replacements WHERE revision = message.revision OFFSET 0);
 END $$;
 
+-- Gives `p_place`, the id of a replaced message of `p_group`, to its successor. Does nothing if the
+-- successor would overtake another message of the group.
+--
+-- Also deletes the replaced messages in between, which would each give the key another turn, and
+-- returns their groups.
+CREATE OR REPLACE FUNCTION corriere.queue_inherit_in_group(
+    p_place bigint, p_group bigint, p_successor bigint
+) RETURNS bigint[] LANGUAGE plpgsql AS $$
+DECLARE
+    v_successor record;
+    v_groups bigint[];
+BEGIN
+    SELECT queue, state, group_key, replace_key, revision INTO v_successor
+    FROM corriere.queue_messages WHERE id = p_successor FOR UPDATE SKIP LOCKED;
+    IF v_successor.group_key IS DISTINCT FROM p_group OR v_successor.state NOT IN ('ready', 'parked') OR EXISTS (
+        SELECT FROM corriere.queue_messages
+        WHERE queue = v_successor.queue AND group_key = p_group AND state IN ('ready', 'parked')
+            AND replace_key IS DISTINCT FROM v_successor.replace_key
+    ) OR EXISTS (
+        SELECT FROM corriere.queue_messages
+        WHERE queue = v_successor.queue AND group_key = p_group AND state IN ('claimed', 'retrying')
+    ) THEN
+        RETURN '{}';
+    END IF;
+
+    UPDATE corriere.queue_messages SET id = p_place WHERE id = p_successor;
+    WITH deleted AS (
+        DELETE FROM corriere.queue_messages WHERE id = ANY (ARRAY (
+            SELECT id FROM corriere.queue_messages
+            WHERE replace_key = v_successor.replace_key AND revision < v_successor.revision
+                AND group_key = p_group AND state::text IN ('ready', 'parked')
+            FOR UPDATE SKIP LOCKED
+        ))
+        RETURNING group_key
+    )
+    SELECT coalesce(array_agg(group_key), '{}') INTO v_groups FROM deleted;
+    RETURN v_groups;
+END $$;
+
 -- Deletes those of the given messages that have been replaced, and returns their groups.
 --
 -- Concurrent senders do not see each other's messages, so a later waiting message with the same key
@@ -143,6 +182,10 @@ BEGIN
                 SELECT id FROM corriere.queue_messages
                 WHERE id = v_successor AND state::text = 'ready' AND group_key IS NULL FOR UPDATE SKIP LOCKED
             );
+            IF NOT FOUND AND v_message.group_key IS NOT NULL THEN
+                v_groups := v_groups
+                    || corriere.queue_inherit_in_group(v_message.id, v_message.group_key, v_successor);
+            END IF;
         END IF;
     END LOOP;
     RETURN v_groups;
