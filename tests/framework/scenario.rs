@@ -32,7 +32,7 @@ macro_rules! on_each_database {
 
         mod on_mariadb {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "needs MariaDB, which `cargo xtask interop` installs"]
+            #[ignore = "needs MariaDB; run `cargo xtask interop` and `release-check slow`"]
             async fn $name() {
                 let url = corriere_tests::databases::Database::shared_mariadb().create_unique();
                 Box::pin($scenario(&url)).await;

@@ -20,7 +20,7 @@ const LEFT_OUT: &[&str] = &[
     // The guide's snippets and the test kit's faults use the Kafka provider.
     "docs::",
     "faults::",
-    // The admin API belongs to the broker.
+    // The admin API and the application's admin operations belong to the broker.
     "admin::",
 ];
 

@@ -90,8 +90,10 @@ async fn either_kind_of_pool_recovers_from_silent_connections() {
 async fn work_resumes_after_the_connections_fall_silent(database: &Database, is_own_pool: bool) {
     let name = format!("db_silent_{is_own_pool}");
     let (proxy, url) = proxied(database, &name).await;
-    // The owner may not end the dead transaction, but the login role may.
-    database.switch_role_at_login(&name);
+    if is_own_pool {
+        // The owner may not end the dead transaction, but the login role may.
+        database.switch_role_at_login(&name);
+    }
     let gate = Gate::new();
     let fixture = Fixture::start_with(&url, |mut builder| {
         if is_own_pool {

@@ -135,8 +135,8 @@ pub(crate) async fn batch_skips_only_its_duplicates(url: &str) {
     fixture.app.stop().await;
 }
 
-/// Needs PostgreSQL. The handler records the connection's sequential scans of the inbox, and a
-/// trigger that runs during the commit records how many have been added.
+/// The handler records the connection's sequential scans of the inbox, and a trigger that runs
+/// during the commit records how many have been added.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn commit_does_not_scan_an_inbox_that_was_analysed_while_empty() {

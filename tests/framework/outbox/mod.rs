@@ -34,10 +34,6 @@ use support::Fixture;
 
 use crate::jobs;
 
-/// A `DATABASE_URL` for MariaDB starts an embedded broker with the default name. A process can run
-/// only one such broker, and configuring another name would make the application ignore the URL.
-static DEFAULT_BROKER_NAME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-
 on_each_database! {
     // The scenarios name our tables without a schema, as on the other databases.
     postgres_options = "?postgres.schema=public";
@@ -91,7 +87,6 @@ async fn committed_messages_survive_a_restart_on_postgres() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
 async fn committed_messages_survive_a_restart_on_mariadb() {
-    let _name = DEFAULT_BROKER_NAME.lock().await;
     brokers::committed_messages_survive_a_restart(&Database::shared_mariadb().create_unique())
         .await;
 }
@@ -99,7 +94,6 @@ async fn committed_messages_survive_a_restart_on_mariadb() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
 async fn own_connections_commit_whatever_the_default_of_mariadb() {
-    let _name = DEFAULT_BROKER_NAME.lock().await;
     let database = Database::mariadb();
     let url = database.create("db_autocommit");
     database.execute(

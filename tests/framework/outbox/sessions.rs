@@ -298,7 +298,7 @@ async fn timeout_of_an_inbox_handler_ends_its_statement_on_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs MariaDB; run `cargo xtask interop`"]
+#[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
 async fn wait_for_an_abandoned_transaction_costs_no_attempt_on_mariadb() {
     retry_follows_an_abandoned_statement(&Database::mariadb().url(), "SELECT SLEEP(7)", 10).await;
 }
@@ -314,7 +314,7 @@ async fn abandoned_statements_stay_within_the_limits_on_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs MariaDB; run `cargo xtask interop`"]
+#[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
 async fn abandoned_statements_stay_within_the_limits_on_mariadb() {
     let database = Database::mariadb();
     tokio::join!(

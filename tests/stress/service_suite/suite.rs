@@ -57,7 +57,7 @@ async fn run(deployment: &mut dyn Deployment, mut scenarios: Vec<Scenario>) {
     scenarios.retain(|scenario| scenario.runs_on(broker));
     assert!(
         !scenarios.is_empty(),
-        "CORRIERE_SCENARIO matches no scenario of this test"
+        "CORRIERE_SCENARIO matches no scenario that runs on {broker:?}"
     );
 
     // Every connection of every instance passes through this process.
