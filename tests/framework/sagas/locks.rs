@@ -14,10 +14,10 @@ pub(super) async fn wait_for_an_instance_does_not_count_towards_the_timeout(url:
         .listeners(Tally::DEFS)
         .bean(Fault::default())
         .set("data_sources.db.url", url)
-        .set(&format!("listeners.{hurried}.timeout"), "2s")
-        .set(&format!("listeners.{hurried}.prefetch"), "0")
+        .set(format!("listeners.{hurried}.timeout"), "2s")
+        .set(format!("listeners.{hurried}.prefetch"), "0")
         .set(
-            &format!("listeners.{hurried}.redelivery.maximum_redeliveries"),
+            format!("listeners.{hurried}.redelivery.maximum_redeliveries"),
             "0",
         )
         .start()

@@ -5,6 +5,7 @@ mod claims;
 mod failovers;
 mod guest;
 mod leases;
+mod limits;
 mod outages;
 mod poolers;
 mod transactions;

@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use corriere_core::Clock;
 use corriere_core::panic::catch_panic_sync;
+use tokio::sync::Mutex;
 
 use crate::beans::{Bean, BeanError, Beans};
+use crate::hold::MAX_SHORT_HOLD;
 use crate::internal::{BeanInternals, BeansInternals};
 use crate::listener_container::ContainerSettings;
 use crate::listener_container::retries::stored::StoredRetries;
@@ -27,7 +29,10 @@ pub(crate) struct Chain {
     pub(crate) rate_limited: Arc<RateLimited>,
     pub(crate) stored_retries: Option<Arc<StoredRetries>>,
     /// The fair lock at which the workers queue for the `rate_limit`. Its holder goes next.
-    pub(crate) rate_limit_turn: tokio::sync::Mutex<()>,
+    pub(crate) rate_limit_turn: Mutex<()>,
+    /// The fair lock that makes messages reach the middleware in the order in which the workers
+    /// took them. It exists only if the `rate_limit` is so slow that it returns all but the first.
+    pub(crate) arrival_order: Option<Mutex<()>>,
 }
 
 impl Chain {
@@ -50,13 +55,18 @@ impl Chain {
         if let Some(job) = &settings.job {
             layers.push(Arc::clone(job) as _);
         }
+
+        let mut arrival_order = None;
         if let Some(limit) = options.rate_limit
             && (!limit.shared || settings.controls.is_none())
         {
-            layers.push(Arc::new(RateLimit::new(
-                limit.per / limit.messages.max(1),
-                clock.clone(),
-            )));
+            let interval = limit.per / limit.messages.max(1);
+            layers.push(Arc::new(RateLimit::new(interval, clock.clone())));
+
+            let messages_per_call = if is_batch { options.batch.size } else { 1 };
+            if interval.saturating_mul(messages_per_call) > MAX_SHORT_HOLD {
+                arrival_order = Some(Mutex::default());
+            }
         }
 
         let rate_limited = Arc::new(RateLimited::new(clock.clone()));
@@ -114,7 +124,8 @@ impl Chain {
             error_handler,
             rate_limited,
             stored_retries,
-            rate_limit_turn: tokio::sync::Mutex::default(),
+            rate_limit_turn: Mutex::default(),
+            arrival_order,
         })
     }
 

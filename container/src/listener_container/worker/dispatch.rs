@@ -145,6 +145,12 @@ pub(crate) async fn handle(
         invocation.set_deliveries(batch.to_vec());
     }
 
+    // Without this lock, a redelivery would lose each turn of a slow `rate_limit` to a later
+    // message that does not have to wait below.
+    let in_order = match &chain.arrival_order {
+        Some(order) => Some(order.lock().await),
+        None => None,
+    };
     if admitted.is_redelivered {
         // The broker may have taken this message back from another worker, whose handler may still
         // be running.
@@ -153,6 +159,7 @@ pub(crate) async fn handle(
             delivery.attempt_recorded().await;
         }
     }
+    drop(in_order);
 
     let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
     let outcome = {
