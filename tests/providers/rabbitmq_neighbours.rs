@@ -946,6 +946,44 @@ async fn queue_that_is_recreated_during_a_pause_is_bound_again() {
     or_timeout(app.stop()).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn listener_without_prefetch_binds_its_queue_again_after_a_pause() {
+    let peer = Peer::rabbitmq();
+    let config = "exchanges.pulled = {}\n\
+        queues.pulled = { bindings = ['pulled/#'] }";
+    let listener = ListenerDef::new("jobs", async || {})
+        .queue("pulled")
+        .set("prefetch", "0");
+    let app = start(peer.url(), config, [listener]).await;
+    let containers = app.listener_registry().all();
+    let container = &containers[0];
+    let channel = raw_channel(&peer).await;
+    wait_for_consumers(&channel, "pulled", 1).await;
+
+    container.pause().unwrap();
+    wait_for_consumers(&channel, "pulled", 0).await;
+    wait_until("the consumer is closed", || {
+        container.status().subscribed == 0
+    })
+    .await;
+    channel
+        .queue_unbind(
+            "pulled".into(),
+            "pulled".into(),
+            "#".into(),
+            FieldTable::default(),
+        )
+        .await
+        .unwrap();
+
+    container.resume().unwrap();
+    wait_for_consumers(&channel, "pulled", 1).await;
+    publish(&peer, "pulled", "key", b"1", BasicProperties::default()).await;
+    wait_until("the message is handled", || container.status().handled == 1).await;
+    or_timeout(app.stop()).await;
+}
+
 async fn wait_for_consumers(channel: &lapin::Channel, queue: &str, count: u32) {
     let passive = QueueDeclareOptions {
         passive: true,

@@ -47,7 +47,7 @@ pub(super) struct Consumer<T> {
     /// The unused credit of a consumer with [`Credit::Explicit`].
     granted: usize,
     pub(super) policy: RedeliveryPolicy,
-    is_open: bool,
+    pub(super) is_open: bool,
     is_exclusive: bool,
     /// Whether the consumer is open, and does not have to give way to an exclusive consumer.
     is_active: bool,

@@ -385,6 +385,12 @@ impl<T> Window<T> {
         !self.consumers.is_empty()
     }
 
+    /// Returns `true` if a consumer is open. A paused listener has closed its consumers.
+    #[must_use]
+    pub fn has_open_consumers(&self) -> bool {
+        self.consumers.values().any(|consumer| consumer.is_open)
+    }
+
     /// Returns `true` if any message is with a consumer, or waits for a consumer.
     ///
     /// A message does not count while it waits for a retry or is being dead-lettered. A postponed

@@ -341,7 +341,7 @@ impl RabbitReceiver {
             return Ok(());
         }
 
-        self.may_be_unbound |= !window.has_consumers();
+        self.may_be_unbound |= !window.has_open_consumers();
         if window.has_demand() && take(&mut self.may_be_unbound) {
             Topology::new(Arc::clone(&self.connection))
                 .restore_configured(&self.connector, destination)
