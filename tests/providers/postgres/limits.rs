@@ -10,10 +10,12 @@ use corriere_tests::databases::Database;
 
 const DELAY: Duration = Duration::from_millis(50);
 
-type Calls = Mutex<Vec<String>>;
+/// The text of each call's message, and whether it was flagged as redelivered.
+type Calls = Mutex<Vec<(String, bool)>>;
 
-async fn work(text: String, calls: Bean<Calls>) -> Result<(), ListenerError> {
-    calls.lock().unwrap().push(text.clone());
+async fn work(text: String, delivery: Delivery, calls: Bean<Calls>) -> Result<(), ListenerError> {
+    let is_redelivered = delivery.headers().redelivered();
+    calls.lock().unwrap().push((text.clone(), is_redelivered));
     if text == "polls" {
         Err(ListenerError::postpone(DELAY, "not ready"))
     } else {
@@ -55,7 +57,9 @@ async fn postponed_message_does_not_take_the_turns_of_a_failed_one() {
         clock.advance(secs(10));
     }
 
-    let failures = calls().iter().filter(|text| *text == "fails").count();
+    let failures = calls().iter().filter(|(text, _)| text == "fails").count();
     assert!(failures >= 3, "{:?}", calls());
+    // A message that a worker takes only to return it gets the flag.
+    assert!(!calls().contains(&("polls".into(), true)), "{:?}", calls());
     app.stop().await;
 }

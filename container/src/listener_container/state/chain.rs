@@ -151,6 +151,13 @@ impl Chain {
         }
     }
 
+    /// Returns whether a worker holds [`Self::arrival_order`].
+    pub(crate) fn has_arriving_message(&self) -> bool {
+        self.arrival_order
+            .as_ref()
+            .is_some_and(|order| order.try_lock().is_err())
+    }
+
     fn longest_pause(&self, clock: &Clock) -> Option<Pause> {
         let pauses = self
             .layers

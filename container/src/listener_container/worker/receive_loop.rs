@@ -191,6 +191,10 @@ impl<'a> ReceiveLoop<'a> {
                             .map_or(0, |open| open.consumer.prefetch());
                         self.settler.wait_for_room(prefetch).await;
                     }
+                    if let Some(order) = &self.chain.arrival_order {
+                        // A message that is taken while another is arriving would only be returned.
+                        drop(order.lock().await);
+                    }
                     self.decide()
                 }
                 State::Paused(pause) => self.pause(pause).await,
@@ -419,7 +423,7 @@ impl<'a> ReceiveLoop<'a> {
         } = *self;
         let clock = &worker.shared.settings.clock;
         let paused = poll_fn(|_| {
-            if chain.pause(clock).is_some() {
+            if chain.pause(clock).is_some() || chain.has_arriving_message() {
                 Poll::Ready(())
             } else {
                 Poll::Pending
