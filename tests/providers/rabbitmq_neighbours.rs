@@ -951,7 +951,7 @@ async fn queue_that_is_recreated_during_a_pause_is_bound_again() {
 async fn listener_without_prefetch_binds_its_queue_again_after_a_pause() {
     let peer = Peer::rabbitmq();
     let config = "exchanges.pulled = {}\n\
-        queues.pulled = { bindings = ['pulled/#'] }";
+        queues.pulled = { type = 'classic', bindings = ['pulled/#'] }";
     let listener = ListenerDef::new("jobs", async || {})
         .queue("pulled")
         .set("prefetch", "0");
@@ -959,28 +959,34 @@ async fn listener_without_prefetch_binds_its_queue_again_after_a_pause() {
     let containers = app.listener_registry().all();
     let container = &containers[0];
     let channel = raw_channel(&peer).await;
-    wait_for_consumers(&channel, "pulled", 1).await;
+    let send = || publish(&peer, "pulled", "key", b"1", BasicProperties::default());
+    send().await;
+    wait_until("the message is handled", || container.status().handled == 1).await;
 
     container.pause().unwrap();
-    wait_for_consumers(&channel, "pulled", 0).await;
     wait_until("the consumer is closed", || {
         container.status().subscribed == 0
     })
     .await;
+    delete_queue(&peer, "pulled").await;
+    let options = QueueDeclareOptions::durable();
+    let mut arguments = FieldTable::default();
+    arguments.insert(
+        "x-queue-type".into(),
+        AMQPValue::LongString("classic".into()),
+    );
     channel
-        .queue_unbind(
-            "pulled".into(),
-            "pulled".into(),
-            "#".into(),
-            FieldTable::default(),
-        )
+        .queue_declare("pulled".into(), options, arguments)
         .await
         .unwrap();
 
     container.resume().unwrap();
     wait_for_consumers(&channel, "pulled", 1).await;
-    publish(&peer, "pulled", "key", b"1", BasicProperties::default()).await;
-    wait_until("the message is handled", || container.status().handled == 1).await;
+    send().await;
+    wait_until("the next one is handled", || {
+        container.status().handled == 2
+    })
+    .await;
     or_timeout(app.stop()).await;
 }
 
