@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_core::Clock;
 use corriere_core::panic::catch_panic_sync;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, RwLock};
 
 use crate::beans::{Bean, BeanError, Beans};
 use crate::hold::MAX_SHORT_HOLD;
@@ -32,7 +32,10 @@ pub(crate) struct Chain {
     pub(crate) rate_limit_turn: Mutex<()>,
     /// The fair lock that makes messages reach the middleware in the order in which the workers
     /// took them. It exists only if the `rate_limit` is so slow that it returns all but the first.
-    pub(crate) arrival_order: Option<Mutex<()>>,
+    ///
+    /// A worker with a message takes the write lock. The others wait with the read lock, so that
+    /// they do not keep each other waiting.
+    pub(crate) arrival_order: Option<RwLock<()>>,
 }
 
 impl Chain {
@@ -65,7 +68,7 @@ impl Chain {
 
             let messages_per_call = if is_batch { options.batch.size } else { 1 };
             if interval.saturating_mul(messages_per_call) > MAX_SHORT_HOLD {
-                arrival_order = Some(Mutex::default());
+                arrival_order = Some(RwLock::default());
             }
         }
 
@@ -151,11 +154,11 @@ impl Chain {
         }
     }
 
-    /// Returns whether a worker holds [`Self::arrival_order`].
+    /// Returns whether a worker has a message that is about to reach a slow `rate_limit`.
     pub(crate) fn has_arriving_message(&self) -> bool {
         self.arrival_order
             .as_ref()
-            .is_some_and(|order| order.try_lock().is_err())
+            .is_some_and(|order| order.try_read().is_err())
     }
 
     fn longest_pause(&self, clock: &Clock) -> Option<Pause> {

@@ -148,7 +148,7 @@ pub(crate) async fn handle(
     // Without this lock, a redelivery would lose each turn of a slow `rate_limit` to a later
     // message that does not have to wait below.
     let in_order = match &chain.arrival_order {
-        Some(order) => Some(order.lock().await),
+        Some(order) => Some(order.write().await),
         None => None,
     };
     if admitted.is_redelivered {

@@ -193,7 +193,7 @@ impl<'a> ReceiveLoop<'a> {
                     }
                     if let Some(order) = &self.chain.arrival_order {
                         // A message that is taken while another is arriving would only be returned.
-                        drop(order.lock().await);
+                        drop(order.read().await);
                     }
                     self.decide()
                 }
