@@ -29,7 +29,7 @@ BEGIN
         v_revision := nextval('corriere.queue_message_ids');
         SELECT * INTO v_has_replaced, v_place FROM corriere.queue_replace(p_replace_key, v_revision);
         -- In the earlier place, a message could overtake others of its group. Only a consumer can
-        -- rule that out, in `queue_inherit_in_group`.
+        -- rule that out, when it drops the old one.
         IF p_group_key <> 0 THEN
             v_place := NULL;
         END IF;
