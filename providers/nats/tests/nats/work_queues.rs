@@ -65,11 +65,13 @@ async fn wildcard_queue_has_one_stream_for_its_subjects_and_one_for_their_dead_l
     }
     session.recover().await.unwrap();
     let letters = consume(&session, "DLQ.jobs.>").await.unwrap();
+    // The letters go to two destinations, between which there is no order.
+    let origins = [
+        next(&letters).await.original_destination(),
+        next(&letters).await.original_destination(),
+    ];
     for (subject, _) in expected {
-        assert_eq!(
-            next(&letters).await.original_destination(),
-            Some(destination(subject))
-        );
+        assert!(origins.contains(&Some(destination(subject))), "{origins:?}");
     }
     assert_eq!(jetstream.stream_names().count().await, 2);
 
