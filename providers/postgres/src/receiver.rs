@@ -95,8 +95,8 @@ pub(crate) struct PostgresReceiver {
     /// Whether the next claim starts with the retries that are due. They take turns with the other
     /// messages.
     is_retry_turn: bool,
-    /// Whether the retries have not had a turn in this receiver yet.
-    is_first_retry_turn: bool,
+    /// Whether this receiver has neither claimed retries nor seen a message handled.
+    is_new: bool,
     /// Whether a claim has left due retries behind, and no retry has been handled since.
     has_passed_retries: bool,
     /// Whether a claim may find a message.
@@ -194,7 +194,7 @@ impl PostgresReceiver {
             is_rotation_due: false,
             rotation: i64::MIN,
             is_retry_turn,
-            is_first_retry_turn: true,
+            is_new: true,
             has_passed_retries: false,
             has_more: true,
             next_due: None,
@@ -257,6 +257,7 @@ impl PostgresReceiver {
 
     /// Records that the message of `tag` has had its turn.
     fn on_handled(&mut self, tag: &Tag) {
+        self.is_new = false;
         self.has_passed_retries &= !tag.is_retry;
         self.client
             .is_retry_turn
@@ -305,7 +306,7 @@ impl PostgresReceiver {
         let mut demand = Demand::of(window);
         let per_group = demand.per_group;
         let wants_messages = demand.messages > 0;
-        if wants_messages && self.is_retry_turn && take(&mut self.is_first_retry_turn) {
+        if wants_messages && self.is_retry_turn && take(&mut self.is_new) {
             // Claim only one retry, because this receiver may be closed after a single message. If
             // it claimed several retries, the oldest retry would run every time.
             demand.messages = 1;
