@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use corriere::listener::{ListenerDef, Shutdown};
+use corriere::listener::{Invocation, ListenerDef, Outcome, Shutdown};
 use corriere::listener_container::ListenerContainer;
+use corriere::middleware::{Middleware, Next, async_trait};
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Delivery, Destination};
@@ -64,6 +65,27 @@ impl Drop for End<'_> {
     }
 }
 
+/// The group of the messages that [`SlowMiddleware`] delays.
+const DELAYED_GROUP: &str = "delayed";
+
+/// Delays the first delivery of [`DELAYED_GROUP`] until the broker has taken it back.
+struct SlowMiddleware(Arc<Calls>);
+
+#[async_trait]
+impl Middleware for SlowMiddleware {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        if invocation.message().group_id() != Some(DELAYED_GROUP) || self.0.count("delayed") > 0 {
+            return next.run(invocation).await;
+        }
+
+        self.0.add("delayed");
+        invocation.shutdown().requested().await;
+        let outcome = next.run(invocation).await;
+        self.0.add("returned");
+        outcome
+    }
+}
+
 /// The workers of a listener, and the order that they keep.
 #[derive(Clone, Copy, PartialEq)]
 enum Workers {
@@ -116,6 +138,7 @@ impl Service {
                 .parse()
                 .unwrap(),
             acknowledge: ack.parse().unwrap(),
+            layers: vec![Arc::new(SlowMiddleware(Arc::clone(&calls)))],
             ..ContainerSettings::new(factory, destination, Arc::new(JsonConverter::new()))
         };
         settings.options.redelivery.non_blocking =
@@ -222,8 +245,22 @@ async fn only_worker_is_cancelled_before_a_later_message_runs(peer: &Peer, form:
         .await;
 }
 
+async fn handler_does_not_start_on_a_lost_message(peer: &Peer, form: &str) {
+    let queue = peer.queue("delayed");
+    let service = Service::start(peer, form, queue, Workers::OneInOrder, "auto").await;
+    service.send(0, Some(DELAYED_GROUP)).await;
+    service.wait_for("delayed", 1).await;
+
+    service.proxy.cut();
+    service.wait_for("quick", 1).await;
+    service
+        .assert_ends_with(&["delayed", "returned", "quick"])
+        .await;
+}
+
 async fn run_scenarios(peer: Peer, form: &str) {
     tokio::join!(
+        Box::pin(handler_does_not_start_on_a_lost_message(&peer, form)),
         Box::pin(listener_receives_while_the_handler_of_a_lost_message_finishes(&peer, form)),
         Box::pin(only_worker_is_cancelled_before_a_later_message_runs(
             &peer, form

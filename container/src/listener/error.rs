@@ -220,6 +220,11 @@ impl ListenerError {
         self.0.condition == Some(Condition::Interruption)
     }
 
+    /// Returns the interruption of a call whose message the broker has taken back.
+    pub(crate) fn message_lost() -> Self {
+        Self::redeliver("the broker has taken the message back").into_interruption()
+    }
+
     pub(crate) fn is_outage(&self) -> bool {
         self.0.condition == Some(Condition::Outage)
             && matches!(self.0.disposition, Disposition::Postpone { .. })

@@ -52,7 +52,11 @@ impl Shutdown {
     /// Returns whether the listener has begun to stop or the broker has taken the message back.
     #[must_use]
     pub fn is_requested(&self) -> bool {
-        self.stop.is_cancelled() || self.message.as_ref().is_some_and(LossWatch::is_lost)
+        self.stop.is_cancelled() || self.is_message_lost()
+    }
+
+    pub(super) fn is_message_lost(&self) -> bool {
+        self.message.as_ref().is_some_and(LossWatch::is_lost)
     }
 
     /// Waits until the listener begins to stop or the broker takes the message back.

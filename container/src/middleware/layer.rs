@@ -9,7 +9,7 @@ use corriere_core::{DiscardReason, Message, Timestamp};
 
 use crate::beans::Upcast;
 use crate::hold::HoldReason;
-use crate::listener::{Bypass, Invocation, ListenerDef, Outcome};
+use crate::listener::{Bypass, Invocation, ListenerDef, ListenerError, Outcome};
 
 /// A layer around a listener's handler. All workers of a listener share one instance.
 ///
@@ -136,10 +136,19 @@ impl<'a> Next<'a> {
     ///
     /// A panic is returned as a failure whose source is [`HandlerPanic`]. Dropping the future
     /// cancels an async handler.
+    ///
+    /// If the broker has already taken the message back, the handler is not called. The outcome is
+    /// then a failure, and the broker delivers the message again.
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {
         // Middleware may call the handler again, and each call gets a new database transaction.
         invocation.roll_back_participants();
         invocation.bypass = None;
+
+        // The message may have waited for a limit, for middleware or for another handler. If the
+        // broker has taken it back meanwhile, later messages may already have run elsewhere.
+        if self.layers.is_empty() && invocation.is_lost() {
+            return Outcome::Failed(ListenerError::message_lost());
+        }
 
         let result = catch_panic(|| match self.layers.split_first() {
             Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),

@@ -110,6 +110,13 @@ impl Invocation {
         self.shutdown.clone().unwrap_or_default()
     }
 
+    /// Returns whether the broker has taken the message back, and will deliver it again.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.shutdown
+            .as_ref()
+            .is_some_and(Shutdown::is_message_lost)
+    }
+
     /// Returns whether `error` says that the handler was cancelled, or has stopped early on
     /// request.
     pub(crate) fn is_interrupted_by(&self, error: &ListenerError) -> bool {

@@ -87,7 +87,7 @@ impl RunningCall<'_> {
 
         tokio::select! {
             biased;
-            () = message_lost => ListenerError::redeliver("the broker has taken the message back").into_interruption(),
+            () = message_lost => ListenerError::message_lost(),
             () = permit_lost => ListenerError::redeliver("another instance has taken the permit").into_interruption(),
             () = self.settler.window.cancellation() => ListenerError::dead_letter(Cancelled),
         }
