@@ -21,7 +21,9 @@ use crate::{ALLOCATOR, MEASURING};
 /// The number of destinations in each of two rounds. The first round fills the broker's bounded
 /// caches.
 const DESTINATIONS: usize = 2_048;
-const PER_TRANSACTION: usize = 128;
+/// Reused buffers grow to the largest burst that they have seen, which depends on the timing of
+/// threads. Small transactions keep that growth from counting as memory of the destinations.
+const PER_TRANSACTION: usize = 16;
 
 /// Passes one message through each of many destinations, and returns the bytes that each of them
 /// keeps.
