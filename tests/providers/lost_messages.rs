@@ -1,8 +1,9 @@
 //! Tests what happens to a running handler when the broker takes its message back.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use corriere::listener::{Invocation, ListenerDef, Outcome, Shutdown};
+use corriere::listener::{Batch, Invocation, ListenerDef, Outcome, Shutdown};
 use corriere::listener_container::ListenerContainer;
 use corriere::middleware::{Middleware, Next, async_trait};
 use corriere_container::internal::ListenerContainerInternals;
@@ -354,4 +355,36 @@ async fn handler_is_left_alone_if_its_message_will_not_come_again() {
             .assert_ends_with(&["began", "quick", "finished"])
             .await;
     }
+}
+
+/// If a redelivered batch waited for its whole `linger`, further losses would use up its attempts.
+#[tokio::test]
+async fn batch_that_is_lost_while_it_gathers_runs_once_without_lingering() {
+    let peer = Peer::corriere().await;
+    let queue = peer.queue("gathering");
+    let proxy = FaultProxy::start(peer.url()).await;
+    let factory = ConnectionFactory::from_url(&format!("failover:({})", proxy.url())).unwrap();
+    let converter = Arc::new(JsonConverter::new());
+    let mut settings = ContainerSettings::new(factory, queue.clone(), converter);
+    settings.options.batch.linger = Duration::from_hours(1);
+
+    let handled = Arc::new(Mutex::new(Vec::new()));
+    let shared = Arc::clone(&handled);
+    let handler = move |batch: Batch<String>| {
+        shared.lock().unwrap().extend(batch);
+        async {}
+    };
+    let container = ListenerContainer::start(ListenerDef::new("batch", handler), settings).unwrap();
+    or_timeout(container.ready()).await;
+
+    peer.send_numbered(&queue, 4).await;
+    wait_until("the batch is gathering", || {
+        peer.stats(&queue).in_flight == 4
+    })
+    .await;
+    proxy.cut();
+
+    wait_until("the queue is empty", || peer.stats(&queue).pending == 0).await;
+    assert_eq!(*handled.lock().unwrap(), ["m1", "m2", "m3", "m4"]);
+    assert!(or_timeout(container.stop()).await.is_clean());
 }

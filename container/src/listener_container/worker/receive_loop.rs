@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use corriere_core::client::LossWatch;
 use corriere_core::internal::{
     ClockInternals, ConsumerInternals, DeliveryInternals, DestinationInternals,
 };
@@ -691,20 +692,23 @@ impl<'a> ReceiveLoop<'a> {
     }
 
     async fn gather(&mut self, first: Delivery) -> State<'a> {
+        let can_return = self.worker.shared.settings.outlives_connection();
         let mut batch = vec![first.clone()];
         if let (Some(batcher), Some(open)) = (&*self.batcher, &self.consumer) {
-            // A pause or a stop ends the wait, and the handler gets the messages that have arrived.
+            let watch = LossWatch::new(&first, &first);
             tokio::select! {
                 biased;
+                // A lost batch will not reach the handler, so it must take no further messages.
+                () = watch.wait_until(LossWatch::is_lost), if can_return => {}
                 () = batcher.fill(&mut batch, &self.window.session, &open.consumer) => {}
+                // After a pause or a stop, the handler gets the messages that have arrived.
                 () = unseen_change(&mut self.container_state) => {}
             }
         }
 
         // Do not handle the batch if the connection was lost, because the broker has already given
         // its messages to other consumers.
-        if !self.session.connection().is_open() && self.worker.shared.settings.outlives_connection()
-        {
+        if !self.session.connection().is_open() && can_return {
             return State::Failed(ProviderError::ConnectionLost.into());
         }
 
@@ -771,6 +775,10 @@ impl<'a> ReceiveLoop<'a> {
             close_consumer(&mut self.consumer, self.window).await;
         }
 
+        let is_lost_batch = self.batcher.is_some() && {
+            let last = deliveries_of(&delivery, &batch).last().unwrap_or(&delivery);
+            LossWatch::new(&delivery, last).is_lost()
+        };
         let should_yield = {
             let handled = pin!(dispatch::handle(
                 shared,
@@ -796,7 +804,10 @@ impl<'a> ReceiveLoop<'a> {
             && self.session.is_transacted();
         let is_unusable = is_in_use || self.window.is_broken();
         if let Some(batcher) = self.batcher {
-            if self.settler.take_failed() || is_unusable {
+            let has_failed = self.settler.take_failed() || is_unusable;
+            if is_lost_batch {
+                // A batch that was lost before its call shows nothing about its messages.
+            } else if has_failed {
                 batcher.on_failure(admitted.count);
             } else {
                 batcher.on_success(admitted.count, admitted.is_redelivered);
