@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use corriere::listener::{Batch, Invocation, ListenerDef, Outcome, Shutdown};
+use corriere::listener::{Batch, Invocation, ListenerDef, ListenerError, Outcome, Shutdown};
 use corriere::listener_container::ListenerContainer;
 use corriere::middleware::{Middleware, Next, async_trait};
 use corriere_container::internal::ListenerContainerInternals;
@@ -66,17 +66,22 @@ impl Drop for End<'_> {
     }
 }
 
-/// The group of the messages that [`SlowMiddleware`] delays.
-const DELAYED_GROUP: &str = "delayed";
+/// The property with the delivery count at which [`SlowMiddleware`] delays a message.
+const DELAYED_COUNT: &str = "delayedCount";
 
-/// Delays the first delivery of [`DELAYED_GROUP`] until the broker has taken it back.
+/// Fails a message until its [`DELAYED_COUNT`], and then delays it until the broker takes it back.
 struct SlowMiddleware(Arc<Calls>);
 
 #[async_trait]
 impl Middleware for SlowMiddleware {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        if invocation.message().group_id() != Some(DELAYED_GROUP) || self.0.count("delayed") > 0 {
+        let count = invocation.message().properties().get(DELAYED_COUNT);
+        let count: Option<u32> = count.map(|count| count.to_string().parse().unwrap());
+        if count.is_none() || self.0.count("delayed") > 0 {
             return next.run(invocation).await;
+        }
+        if Some(invocation.delivery().delivery_count()) < count {
+            return Outcome::Failed(ListenerError::redeliver("not yet"));
         }
 
         self.0.add("delayed");
@@ -246,22 +251,35 @@ async fn only_worker_is_cancelled_before_a_later_message_runs(peer: &Peer, form:
         .await;
 }
 
-async fn handler_does_not_start_on_a_lost_message(peer: &Peer, form: &str) {
-    let queue = peer.queue("delayed");
-    let service = Service::start(peer, form, queue, Workers::OneInOrder, "auto").await;
-    service.send(0, Some(DELAYED_GROUP)).await;
-    service.wait_for("delayed", 1).await;
+async fn lost_message_runs_only_if_it_is_a_redelivery_without_order(peer: &Peer, form: &str) {
+    let skipped = ["delayed", "returned", "quick"].as_slice();
+    let called = ["delayed", "quick", "returned", "quick"].as_slice();
+    for (name, count, group, events) in [
+        ("first", 1, None, skipped),
+        ("grouped.retry", 2, Some("a"), skipped),
+        ("plain.retry", 2, None, called),
+    ] {
+        let queue = peer.queue(name);
+        let service = Service::start(peer, form, queue.clone(), Workers::OneInOrder, "auto").await;
+        let mut send = service.template.to(&queue).property(DELAYED_COUNT, count);
+        if let Some(group) = group {
+            send = send.group(group);
+        }
+        or_timeout(send.convert_and_send(&0)).await.unwrap();
+        service.wait_for("delayed", 1).await;
 
-    service.proxy.cut();
-    service.wait_for("quick", 1).await;
-    service
-        .assert_ends_with(&["delayed", "returned", "quick"])
-        .await;
+        service.proxy.cut();
+        let calls = events.iter().filter(|event| **event == "quick").count();
+        service.wait_for("quick", calls).await;
+        service.assert_ends_with(events).await;
+    }
 }
 
 async fn run_scenarios(peer: Peer, form: &str) {
     tokio::join!(
-        Box::pin(handler_does_not_start_on_a_lost_message(&peer, form)),
+        Box::pin(lost_message_runs_only_if_it_is_a_redelivery_without_order(
+            &peer, form
+        )),
         Box::pin(listener_receives_while_the_handler_of_a_lost_message_finishes(&peer, form)),
         Box::pin(only_worker_is_cancelled_before_a_later_message_runs(
             &peer, form

@@ -137,8 +137,8 @@ impl<'a> Next<'a> {
     /// A panic is returned as a failure whose source is [`HandlerPanic`]. Dropping the future
     /// cancels an async handler.
     ///
-    /// If the broker is known to have taken the message back, the handler is not called. The
-    /// outcome is then a failure, and the broker delivers the message again.
+    /// If the broker has taken the message back, the handler may be skipped. The outcome is then
+    /// a failure, and the broker delivers the message again.
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {
         // Middleware may call the handler again, and each call gets a new database transaction.
         invocation.roll_back_participants();
@@ -146,7 +146,7 @@ impl<'a> Next<'a> {
 
         // The message may have waited for a limit, for middleware or for another handler. If the
         // broker has taken it back meanwhile, later messages may already have run elsewhere.
-        if self.layers.is_empty() && invocation.is_lost() {
+        if self.layers.is_empty() && invocation.must_skip_handler() {
             return Outcome::Failed(ListenerError::message_lost());
         }
 

@@ -39,6 +39,8 @@ pub struct Invocation {
     pub(crate) has_handler_succeeded: bool,
     /// Whether the message is a dead letter that an operator retries.
     pub(crate) is_dead_letter: bool,
+    /// Whether the handler starts even if the broker has taken the message back.
+    pub(crate) runs_if_lost: bool,
     /// The listener's `timeout`, which is set when the timeout starts to run.
     pub(crate) timeout: Option<Duration>,
     converter: Arc<dyn MessageConverter>,
@@ -77,6 +79,7 @@ impl Invocation {
             attempt: None,
             has_handler_succeeded: false,
             is_dead_letter: false,
+            runs_if_lost: false,
             timeout: None,
             converter,
             beans,
@@ -110,11 +113,13 @@ impl Invocation {
         self.shutdown.clone().unwrap_or_default()
     }
 
-    /// Returns whether the broker has taken the message back, and will deliver it again.
-    pub(crate) fn is_lost(&self) -> bool {
-        self.shutdown
-            .as_ref()
-            .is_some_and(Shutdown::is_message_lost)
+    /// Returns whether the handler must not start, because the broker has taken the message back.
+    pub(crate) fn must_skip_handler(&self) -> bool {
+        !self.runs_if_lost
+            && self
+                .shutdown
+                .as_ref()
+                .is_some_and(Shutdown::is_message_lost)
     }
 
     /// Returns whether `error` says that the handler was cancelled, or has stopped early on

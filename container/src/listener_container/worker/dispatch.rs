@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::client::{LossWatch, Output};
+use corriere_core::internal::DestinationInternals;
 use corriere_core::{Delivery, Message};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
@@ -144,6 +145,15 @@ pub(crate) async fn handle(
     if let Some(batch) = batch {
         invocation.set_deliveries(batch.to_vec());
     }
+
+    // The broker counts a redelivery's attempt in advance. Skipping the handler would waste that
+    // attempt, which is justified only if the call could break an order.
+    invocation.runs_if_lost = admitted.is_redelivered
+        && !shared.settings.destination.consumer_exclusive()
+        && invocation
+            .deliveries()
+            .iter()
+            .all(|delivery| delivery.group_id().is_none());
 
     // Without this lock, a redelivery would lose each turn of a slow `rate_limit` to a later
     // message that does not have to wait below.

@@ -698,7 +698,7 @@ impl<'a> ReceiveLoop<'a> {
             let watch = LossWatch::new(&first, &first);
             tokio::select! {
                 biased;
-                // A lost batch will not reach the handler, so it must take no further messages.
+                // A lost batch cannot be acknowledged, so it must take no further messages.
                 () = watch.wait_until(LossWatch::is_lost), if can_return => {}
                 () = batcher.fill(&mut batch, &self.window.session, &open.consumer) => {}
                 // After a pause or a stop, the handler gets the messages that have arrived.
