@@ -257,6 +257,7 @@ async fn lost_message_runs_only_if_it_is_a_redelivery_without_order(peer: &Peer,
     for (name, count, group, events) in [
         ("first", 1, None, skipped),
         ("grouped.retry", 2, Some("a"), skipped),
+        ("exclusive.retry?consumer.exclusive=true", 2, None, skipped),
         ("plain.retry", 2, None, called),
     ] {
         let queue = peer.queue(name);
