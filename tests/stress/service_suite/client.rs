@@ -57,9 +57,17 @@ impl Client {
             .unwrap();
         let ((submissions, receiver), confirmed) =
             (mpsc::unbounded_channel(), Arc::<AtomicU64>::default());
+        // The broker gives all dead letters of a group to one consumer, whatever its selector.
+        // Scenarios that share a dead-letter queue must therefore not share a group.
+        let group_prefix = if scenario.shares_dead_letter_queue {
+            format!("{}.", scenario.name)
+        } else {
+            String::new()
+        };
         let sender = Sender {
             template: app.template().unwrap(),
             destination: scenario.destination(),
+            group_prefix,
             directory: directory.to_owned(),
             confirmed: Arc::clone(&confirmed),
         };
@@ -113,6 +121,7 @@ impl Client {
 struct Sender {
     template: JmsTemplate,
     destination: String,
+    group_prefix: String,
     directory: PathBuf,
     confirmed: Arc<AtomicU64>,
 }
@@ -134,7 +143,7 @@ impl Sender {
     async fn send(&self, job: Job, group: Option<u64>) -> Result<(), TemplateError> {
         let mut send = self.template.to(self.destination.clone());
         if let Some(group) = group {
-            send = send.group(group.to_string());
+            send = send.group(format!("{}{group}", self.group_prefix));
         }
         send.convert_and_send(&job).await.map(drop)
     }
