@@ -3,6 +3,7 @@
 //! A closing consumer can name only one message, and these brokers count an attempt for all
 //! messages up to that one.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -21,6 +22,7 @@ use corriere_templates::JsonConverter;
 use corriere_tests::artemis::Artemis;
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
+use tokio::sync::mpsc;
 
 use crate::peer::*;
 
@@ -274,6 +276,79 @@ async fn stop_without_prefetch_keeps_a_retry_ahead_of_later_messages(peer: &Peer
     }
 }
 
+async fn receive_that_has_timed_out_leaves_later_messages_to_others(peer: &Peer) {
+    let queue = peer.queue("timed_out");
+    let connection = peer.connect("jms.prefetchPolicy.all=0").await;
+    let session = connection
+        .create_session(AcknowledgeMode::Auto)
+        .await
+        .unwrap();
+    let consumer = session.create_consumer(&queue).await.unwrap();
+    let received = consumer.receive_timeout(Duration::from_millis(100)).await;
+    assert!(received.unwrap().is_none());
+
+    send_text(&session, &queue, "later").await;
+    assert_eq!(peer.drain(&queue, 1).await, [first("later")]);
+}
+
+/// The order depends on a race between two threads of Artemis, so the test has many rounds.
+#[tokio::test]
+#[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
+async fn stop_on_artemis_keeps_the_order_of_a_group_while_the_connection_sends() {
+    let server = Artemis::start();
+    let peer = Peer::on_artemis(&server);
+    let session = peer.session(AcknowledgeMode::Auto).await;
+    let texts = ["1", "2", "3", "4", "5", "6", "7", "8"];
+    for round in 0..100 {
+        let queue = peer.queue(&format!("sending.{round}"));
+        for text in texts {
+            let mut message = Message::from_text(text);
+            message.set_property("JMSXGroupID", "group").unwrap();
+            session
+                .send(&queue, &message, &SendOptions::default())
+                .await
+                .unwrap();
+        }
+
+        let (connections, mut connection) = mpsc::unbounded_channel();
+        let listener = ListenerDef::new("jobs", move |delivery: Delivery, shutdown: Shutdown| {
+            connections.send(delivery.session().connection()).unwrap();
+            async move {
+                shutdown.requested().await;
+                shutdown.check().map_err(ListenerError::from)
+            }
+        });
+        let settings = ContainerSettings {
+            prefetch: Some(2),
+            ..settings(&peer, &queue, "")
+        };
+        let container = ListenerContainer::start(listener, settings).unwrap();
+        let connection = or_timeout(connection.recv()).await.unwrap();
+        let sender = connection
+            .create_session(AcknowledgeMode::Auto)
+            .await
+            .unwrap();
+        let successor = session.create_consumer(&queue).await.unwrap();
+
+        let (outputs, output) = (peer.queue("outputs"), Message::from_text("output"));
+        let options = SendOptions::default();
+        let is_stopped = Cell::new(false);
+        let keep_sending = async {
+            while !is_stopped.get() && sender.send(&outputs, &output, &options).await.is_ok() {}
+        };
+        let stop = async {
+            or_timeout(container.stop()).await;
+            is_stopped.set(true);
+        };
+        tokio::join!(keep_sending, stop);
+
+        for expected in texts {
+            let delivery = or_timeout(successor.receive()).await.unwrap().unwrap();
+            assert_eq!(text(&delivery), expected, "round {round}");
+        }
+    }
+}
+
 macro_rules! on_both_brokers {
     ($($name:ident,)*) => {
         mod activemq {
@@ -300,4 +375,5 @@ on_both_brokers! {
     dead_letters_that_no_handler_reports_are_logged,
     stop_keeps_the_order_of_a_group_that_has_not_arrived_yet,
     stop_without_prefetch_keeps_a_retry_ahead_of_later_messages,
+    receive_that_has_timed_out_leaves_later_messages_to_others,
 }

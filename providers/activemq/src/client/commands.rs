@@ -267,7 +267,7 @@ impl State {
                     prefetch,
                     extension,
                 },
-                Credit::Explicit => Flow::Pull(Pull::default()),
+                Credit::Explicit => Flow::Pull(Pull::new(self.peer.dialect)),
             };
             (
                 flow,

@@ -9,9 +9,11 @@ use tokio::time::Instant;
 use super::acks::AckTemplate;
 use super::commands::done;
 use super::error::RequestContext;
+use super::outgoing::Outgoing;
+use super::pull::Request;
 use super::state::{PendingAction, State};
 use super::subscription::{AckRange, Flow, Subscription};
-use crate::codec::structures::{AckType, MessageId, MessagePull, ProducerAck};
+use crate::codec::structures::{AckType, ConsumerControl, MessageId, MessagePull, ProducerAck};
 
 impl State {
     pub(super) fn mark_delivered(
@@ -186,17 +188,14 @@ impl State {
             Flow::Pull(pull) => {
                 let mut drained = Vec::new();
                 let request = pull.next_request(is_blocked, &mut drained);
-                let pull = request.map(|request| MessagePull {
-                    response_required: true,
-                    ..pull_command(subscription, request.timeout())
-                });
+                let command = request.map(|request| credit_command(subscription, request));
                 let drained = drained
                     .into_iter()
                     .map(|confirmer| (confirmer, Ok(Confirmation::Done)));
                 self.effects.confirmations.extend(drained);
-                if let Some(pull) = pull {
+                if let Some(command) = command {
                     self.request_with(
-                        pull,
+                        command,
                         None,
                         RequestContext::Other,
                         PendingAction::PullCompleted(id),
@@ -216,6 +215,27 @@ pub(super) fn pull_command(subscription: &Subscription, timeout: i64) -> Message
         destination: Some(subscription.destination.clone()),
         timeout,
         ..MessagePull::default()
+    }
+}
+
+/// Returns the command that sends `request` to ActiveMQ or Artemis.
+fn credit_command(subscription: &Subscription, request: Request) -> Outgoing {
+    // The timeout is in milliseconds. It is 0 to wait indefinitely, or -1 not to wait.
+    let pull = |timeout| MessagePull {
+        response_required: true,
+        ..pull_command(subscription, timeout)
+    };
+    match request {
+        Request::Wait => pull(0).into(),
+        Request::WaitAgain => pull(60_000).into(),
+        Request::NoWait => pull(-1).into(),
+        Request::Revoke => Outgoing::from(ConsumerControl {
+            response_required: true,
+            destination: Some(subscription.destination.clone()),
+            consumer_id: Some(subscription.consumer.clone()),
+            prefetch: 0,
+            ..ConsumerControl::default()
+        }),
     }
 }
 

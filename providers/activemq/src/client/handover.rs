@@ -21,6 +21,13 @@ use crate::codec::structures::{ConsumerControl, ConsumerId, ConsumerInfo, Remove
 /// backlog can fill it.
 const COLLECTING_PREFETCH: i32 = 30_000;
 
+/// How often a leaving consumer makes Artemis wait for its writes.
+///
+/// Artemis ends each wait from a callback, and treats that callback as a pending write until it has
+/// returned. On a busy server, the next command often comes first. Each further wait about halves
+/// that risk, and the waits after a successful one end at once. They cost no round trip.
+const ARTEMIS_WAITS: usize = 16;
+
 impl State {
     /// Prepares the broker for the removal of `leaving`, which must follow next.
     pub(super) fn prepare_handover(&mut self, leaving: &Subscription) {
@@ -28,7 +35,9 @@ impl State {
             return;
         }
         if self.peer.dialect.is_artemis() {
-            self.await_writes(leaving);
+            for _ in 0..ARTEMIS_WAITS {
+                self.await_writes(leaving);
+            }
         } else if self.peer.dialect.is_classic() {
             self.collect_returned(leaving);
         }

@@ -8,10 +8,16 @@
 //! To drain a consumer, the client first waits for the response to the outstanding pull. The client
 //! then sends non-blocking pulls until the consumer's credit is used up or the broker signals an
 //! empty queue with an empty `MessageDispatch`.
+//!
+//! Artemis adds up the credit of all pulls, including those that found nothing. The client
+//! therefore revokes that credit after each empty dispatch. Artemis would otherwise send further
+//! messages to a worker that is busy with a long job.
 
 use std::collections::VecDeque;
 
 use corriere_core::provider::Confirmer;
+
+use crate::dialect::Dialect;
 
 /// The credit state of a consumer that pulls its messages from ActiveMQ.
 #[derive(Debug, Default)]
@@ -20,11 +26,15 @@ pub(super) struct Pull {
     credit: u32,
     /// Whether a pull is outstanding, which means that the broker may still dispatch one message.
     is_outstanding: bool,
-    /// Whether the client is waiting for the broker's response to the most recent `MessagePull`.
+    /// Whether the client is waiting for the broker's response to the most recent [`Request`].
     awaits_response: bool,
     /// Whether the broker answered the last pull with an empty `MessageDispatch`, meaning that no
     /// message was available.
     found_nothing: bool,
+    /// Whether the broker keeps the credit of a pull that found nothing.
+    keeps_unused_credit: bool,
+    /// Whether the broker has such credit now.
+    must_revoke: bool,
     drain: Option<Confirmer>,
     /// Credit grants and drain requests that are deferred until the current drain completes.
     queued: VecDeque<Step>,
@@ -36,7 +46,7 @@ enum Step {
     Drain(Confirmer),
 }
 
-/// Selects whether a `MessagePull` request is blocking or non-blocking.
+/// A request that changes the consumer's credit at the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     /// A blocking pull. The broker keeps the request open until a message is available.
@@ -46,21 +56,19 @@ pub(super) enum Request {
     WaitAgain,
     /// A non-blocking pull. The broker answers immediately, even if no message is available.
     NoWait,
-}
-
-impl Request {
-    /// Returns the value for `MessagePull.timeout`: milliseconds, 0 to wait indefinitely, or -1 not
-    /// to wait.
-    pub(super) fn timeout(self) -> i64 {
-        match self {
-            Self::Wait => 0,
-            Self::WaitAgain => 60_000,
-            Self::NoWait => -1,
-        }
-    }
+    /// Sets the credit to 0. The next pull waits for the response, because a message may have used
+    /// the credit in the meantime.
+    Revoke,
 }
 
 impl Pull {
+    pub(super) fn new(dialect: Dialect) -> Self {
+        Self {
+            keeps_unused_credit: dialect.is_artemis(),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn grant(&mut self, credit: u32) {
         if self.drain.is_some() {
             self.queued.push_back(Step::Grant(credit));
@@ -101,6 +109,7 @@ impl Pull {
     }
 
     pub(super) fn on_empty_dispatch(&mut self) {
+        self.must_revoke |= self.keeps_unused_credit && self.is_outstanding;
         self.is_outstanding = false;
         self.found_nothing = true;
     }
@@ -120,6 +129,12 @@ impl Pull {
         is_blocked: bool,
         drained: &mut Vec<Confirmer>,
     ) -> Option<Request> {
+        if self.must_revoke && !self.awaits_response {
+            self.must_revoke = false;
+            self.awaits_response = true;
+            return Some(Request::Revoke);
+        }
+
         while !self.awaits_response && self.drain.is_some() {
             if self.credit > 0 && !self.found_nothing && !is_blocked {
                 return Some(self.request(Request::NoWait));
@@ -211,6 +226,23 @@ mod tests {
         pull.on_empty_dispatch();
         pull.on_response();
         assert_eq!(next(&mut pull).0, Some(Request::WaitAgain));
+    }
+
+    #[test]
+    fn message_that_arrives_during_a_revocation_makes_another_pull_unnecessary() {
+        let mut pull = Pull {
+            keeps_unused_credit: true,
+            ..Pull::default()
+        };
+        pull.grant(1);
+        assert_eq!(next(&mut pull).0, Some(Request::Wait));
+        pull.on_empty_dispatch();
+        pull.on_response();
+        assert_eq!(next(&mut pull).0, Some(Request::Revoke));
+        assert_eq!(next(&mut pull).0, None);
+        arrive(&mut pull);
+        pull.on_response();
+        assert_eq!(next(&mut pull).0, None);
     }
 
     #[test]
