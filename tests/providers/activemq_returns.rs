@@ -310,9 +310,11 @@ async fn stop_on_artemis_keeps_the_order_of_a_group_while_the_connection_sends()
                 .unwrap();
         }
 
-        let (connections, mut connection) = mpsc::unbounded_channel();
+        let (connection_sender, mut connection_receiver) = mpsc::unbounded_channel();
         let listener = ListenerDef::new("jobs", move |delivery: Delivery, shutdown: Shutdown| {
-            connections.send(delivery.session().connection()).unwrap();
+            connection_sender
+                .send(delivery.session().connection())
+                .unwrap();
             async move {
                 shutdown.requested().await;
                 shutdown.check().map_err(ListenerError::from)
@@ -323,14 +325,15 @@ async fn stop_on_artemis_keeps_the_order_of_a_group_while_the_connection_sends()
             ..settings(&peer, &queue, "")
         };
         let container = ListenerContainer::start(listener, settings).unwrap();
-        let connection = or_timeout(connection.recv()).await.unwrap();
+        let connection = or_timeout(connection_receiver.recv()).await.unwrap();
         let sender = connection
             .create_session(AcknowledgeMode::Auto)
             .await
             .unwrap();
         let successor = session.create_consumer(&queue).await.unwrap();
 
-        let (outputs, output) = (peer.queue("outputs"), Message::from_text("output"));
+        let outputs = peer.queue("outputs");
+        let output = Message::from_text("output");
         let options = SendOptions::default();
         let is_stopped = Cell::new(false);
         let keep_sending = async {

@@ -10,10 +10,11 @@ use super::acks::AckTemplate;
 use super::commands::done;
 use super::error::RequestContext;
 use super::outgoing::Outgoing;
+use super::prefetch_window::prefetch_command;
 use super::pull::Request;
 use super::state::{PendingAction, State};
 use super::subscription::{AckRange, Flow, Subscription};
-use crate::codec::structures::{AckType, ConsumerControl, MessageId, MessagePull, ProducerAck};
+use crate::codec::structures::{AckType, MessageId, MessagePull, ProducerAck};
 
 impl State {
     pub(super) fn mark_delivered(
@@ -198,7 +199,7 @@ impl State {
                         command,
                         None,
                         RequestContext::Other,
-                        PendingAction::PullCompleted(id),
+                        PendingAction::CreditRequestCompleted(id),
                     );
                 }
             }
@@ -229,13 +230,7 @@ fn credit_command(subscription: &Subscription, request: Request) -> Outgoing {
         Request::Wait => pull(0).into(),
         Request::WaitAgain => pull(60_000).into(),
         Request::NoWait => pull(-1).into(),
-        Request::Revoke => Outgoing::from(ConsumerControl {
-            response_required: true,
-            destination: Some(subscription.destination.clone()),
-            consumer_id: Some(subscription.consumer.clone()),
-            prefetch: 0,
-            ..ConsumerControl::default()
-        }),
+        Request::Revoke => prefetch_command(subscription, 0).into(),
     }
 }
 

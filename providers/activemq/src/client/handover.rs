@@ -13,20 +13,21 @@ use corriere_core::provider::Confirmation;
 
 use super::error::RequestContext;
 use super::outgoing::Outgoing;
+use super::prefetch_window::prefetch_command;
 use super::state::{PendingAction, State};
 use super::subscription::Subscription;
-use crate::codec::structures::{ConsumerControl, ConsumerId, ConsumerInfo, RemoveInfo};
+use crate::codec::structures::{ConsumerId, ConsumerInfo, RemoveInfo};
 
 /// A prefetch size with room for what other consumers have returned. The consumer ends before a
 /// backlog can fill it.
 const COLLECTING_PREFETCH: i32 = 30_000;
 
-/// How often a leaving consumer makes Artemis wait for its writes.
+/// How many times a leaving consumer makes Artemis wait for its writes.
 ///
 /// Artemis ends each wait from a callback, and treats that callback as a pending write until it has
-/// returned. On a busy server, the next command often comes first. Each further wait about halves
-/// that risk, and the waits after a successful one end at once. They cost no round trip.
-const ARTEMIS_WAITS: usize = 16;
+/// returned. On a busy server, the consumer's removal often runs first, which can reorder a group.
+/// Each further wait about halves that risk. The client sends all waits without awaiting responses.
+const ARTEMIS_WAIT_COUNT: usize = 16;
 
 impl State {
     /// Prepares the broker for the removal of `leaving`, which must follow next.
@@ -35,7 +36,7 @@ impl State {
             return;
         }
         if self.peer.dialect.is_artemis() {
-            for _ in 0..ARTEMIS_WAITS {
+            for _ in 0..ARTEMIS_WAIT_COUNT {
                 self.await_writes(leaving);
             }
         } else if self.peer.dialect.is_classic() {
@@ -60,13 +61,7 @@ impl State {
 
     /// Makes ActiveMQ assign the returned messages to `leaving`.
     fn collect_returned(&mut self, leaving: &Subscription) {
-        self.attempt(ConsumerControl {
-            response_required: true,
-            destination: Some(leaving.destination.clone()),
-            consumer_id: Some(leaving.consumer.clone()),
-            prefetch: COLLECTING_PREFETCH,
-            ..ConsumerControl::default()
-        });
+        self.attempt(prefetch_command(leaving, COLLECTING_PREFETCH));
         // The queue would use the larger prefetch only later, but it dispatches at once when any
         // consumer is removed.
         self.open_and_remove(

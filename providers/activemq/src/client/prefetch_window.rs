@@ -7,7 +7,7 @@ use corriere_core::provider::{Confirmation, Event, ProviderError, Receipt};
 use super::commands::done;
 use super::error::RequestContext;
 use super::state::{PendingAction, State};
-use super::subscription::Flow;
+use super::subscription::{Flow, Subscription};
 use crate::codec::structures::{ConsumerControl, ConsumerInfo};
 use crate::extensions::ConsumerExtensions;
 
@@ -24,7 +24,6 @@ impl State {
         let subscription = self.subscription(id)?;
         let size = i32::try_from(prefetch).unwrap_or(i32::MAX);
         let consumer_id = subscription.consumer.clone();
-        let destination = Some(subscription.destination.clone());
         let change = PendingAction::Confirm(Confirmation::Done);
         if !subscription.has_window {
             return Ok(done());
@@ -51,13 +50,7 @@ impl State {
             prefetch,
             extension,
         };
-        let control = ConsumerControl {
-            response_required: true,
-            destination,
-            consumer_id: Some(consumer_id),
-            prefetch: size,
-            ..ConsumerControl::default()
-        };
+        let control = prefetch_command(subscription, size);
         let receipt = self.request(control, RequestContext::Other, change);
         // A smaller prefetch lowers the threshold for extending the window.
         self.refresh_subscription(id);
@@ -129,6 +122,17 @@ impl State {
             subscription: id,
             error,
         });
+    }
+}
+
+/// Returns the request that sets a consumer's prefetch size on ActiveMQ or Artemis.
+pub(super) fn prefetch_command(subscription: &Subscription, prefetch: i32) -> ConsumerControl {
+    ConsumerControl {
+        response_required: true,
+        destination: Some(subscription.destination.clone()),
+        consumer_id: Some(subscription.consumer.clone()),
+        prefetch,
+        ..ConsumerControl::default()
     }
 }
 

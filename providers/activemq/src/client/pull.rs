@@ -19,7 +19,7 @@ use corriere_core::provider::Confirmer;
 
 use crate::dialect::Dialect;
 
-/// The credit state of a consumer that pulls its messages from ActiveMQ.
+/// The credit state of a consumer that pulls its messages from ActiveMQ or Artemis.
 #[derive(Debug, Default)]
 pub(super) struct Pull {
     /// The number of additional messages that the consumer is ready to receive.
@@ -32,8 +32,8 @@ pub(super) struct Pull {
     /// message was available.
     found_nothing: bool,
     /// Whether the broker keeps the credit of a pull that found nothing.
-    keeps_unused_credit: bool,
-    /// Whether the broker has such credit now.
+    broker_keeps_unused_credit: bool,
+    /// Whether the broker still holds the credit of a pull that found nothing.
     must_revoke: bool,
     drain: Option<Confirmer>,
     /// Credit grants and drain requests that are deferred until the current drain completes.
@@ -49,22 +49,22 @@ enum Step {
 /// A request that changes the consumer's credit at the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// A blocking pull. The broker keeps the request open until a message is available.
+    /// A blocking pull. ActiveMQ keeps the request open until a message is available.
     Wait,
     /// A blocking pull with a timeout. It follows a blocking pull that ended without a message,
     /// because Artemis answers [`Self::Wait`] at once, and repeating that would be a busy loop.
     WaitAgain,
     /// A non-blocking pull. The broker answers immediately, even if no message is available.
     NoWait,
-    /// Sets the credit to 0. The next pull waits for the response, because a message may have used
-    /// the credit in the meantime.
+    /// Sets the credit on Artemis to 0. The next pull waits for the response, because a message may
+    /// have used the credit in the meantime.
     Revoke,
 }
 
 impl Pull {
     pub(super) fn new(dialect: Dialect) -> Self {
         Self {
-            keeps_unused_credit: dialect.is_artemis(),
+            broker_keeps_unused_credit: dialect.is_artemis(),
             ..Self::default()
         }
     }
@@ -94,7 +94,7 @@ impl Pull {
         self.found_nothing = false;
     }
 
-    /// Returns whether the broker has answered the latest pull without a message.
+    /// Returns whether the latest pull found no message and no request awaits a response.
     pub(super) fn has_found_nothing(&self) -> bool {
         !self.awaits_response && (self.is_outstanding || self.found_nothing)
     }
@@ -109,7 +109,10 @@ impl Pull {
     }
 
     pub(super) fn on_empty_dispatch(&mut self) {
-        self.must_revoke |= self.keeps_unused_credit && self.is_outstanding;
+        // A refused revocation has no outstanding pull, so it is not repeated.
+        if self.broker_keeps_unused_credit && self.is_outstanding {
+            self.must_revoke = true;
+        }
         self.is_outstanding = false;
         self.found_nothing = true;
     }
@@ -118,7 +121,7 @@ impl Pull {
         self.awaits_response = false;
     }
 
-    /// Returns the next pull request to send, if any. Must be called after every state change. For
+    /// Returns the next [`Request`] to send, if any. Must be called after every state change. For
     /// each drain request that has completed, appends its `Confirmer` to `drained` so that the
     /// caller can report the completion.
     ///
@@ -231,7 +234,7 @@ mod tests {
     #[test]
     fn message_that_arrives_during_a_revocation_makes_another_pull_unnecessary() {
         let mut pull = Pull {
-            keeps_unused_credit: true,
+            broker_keeps_unused_credit: true,
             ..Pull::default()
         };
         pull.grant(1);

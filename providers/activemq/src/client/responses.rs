@@ -115,7 +115,7 @@ impl State {
                 self.finish_transaction(acknowledged, is_commit && outcome.is_ok());
                 Confirmation::Done
             }
-            PendingAction::PullCompleted(subscription) => {
+            PendingAction::CreditRequestCompleted(subscription) => {
                 if let Some(Flow::Pull(pull)) = self.flow(subscription) {
                     pull.on_response();
                     if outcome.is_err() {

@@ -184,7 +184,7 @@ pub(super) enum PendingAction {
     Recovered,
     /// Completes the caller's receipt with the subscriptions that preceded the response.
     SubscriptionsListed,
-    PullCompleted(SubscriptionId),
+    CreditRequestCompleted(SubscriptionId),
     /// Handles the broker's response to the request that opens the advisory consumer.
     WatchStarted,
     /// Handles the broker's response to closing the connection.
