@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corriere::listener::{ListenerDef, ListenerError, Shutdown};
 use corriere::listener_container::ListenerContainer;
@@ -350,6 +350,51 @@ async fn stop_on_artemis_keeps_the_order_of_a_group_while_the_connection_sends()
             assert_eq!(text(&delivery), expected, "round {round}");
         }
     }
+}
+
+/// Eight stopping workers open 128 browsers. If each searched the backlog, the stop would delay the
+/// queue by 128 searches.
+#[tokio::test]
+#[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
+async fn stop_on_artemis_does_not_search_the_backlog() {
+    let server = Artemis::start();
+    let peer = Peer::on_artemis(&server);
+    let queue = peer.queue("backlog");
+    let session = peer.session(AcknowledgeMode::Transacted).await;
+    for _ in 0..40 {
+        for _ in 0..1_000 {
+            send_text(&session, &queue, "work").await;
+        }
+        session.commit().await.unwrap();
+    }
+
+    let service = Service::start(ContainerSettings {
+        concurrency: "8-8".parse().unwrap(),
+        prefetch: Some(1),
+        ..settings(&peer, &queue, "")
+    });
+    service.wait_for_calls(8).await;
+
+    let search = async |count| {
+        for _ in 0..count {
+            let mut browser = session
+                .create_browser_with_selector(&queue, "1 = 0")
+                .await
+                .unwrap();
+            assert!(or_timeout(browser.next()).await.unwrap().is_none());
+        }
+    };
+    let start = Instant::now();
+    search(40).await;
+    let limit = start.elapsed();
+
+    let start = Instant::now();
+    or_timeout(service.container.stop()).await;
+    // A queue runs one search at a time, so this one waits for any that the stop has left behind.
+    search(1).await;
+    let delay = start.elapsed();
+    println!("the stop took {delay:?}, and 40 searches took {limit:?}");
+    assert!(delay < limit);
 }
 
 macro_rules! on_both_brokers {

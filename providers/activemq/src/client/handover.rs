@@ -16,7 +16,7 @@ use super::outgoing::Outgoing;
 use super::prefetch_window::prefetch_command;
 use super::state::{PendingAction, State};
 use super::subscription::Subscription;
-use crate::codec::structures::{ConsumerId, ConsumerInfo, RemoveInfo};
+use crate::codec::structures::{AckType, ConsumerId, ConsumerInfo, MessageAck, RemoveInfo};
 
 /// A prefetch size with room for what other consumers have returned. The consumer ends before a
 /// backlog can fill it.
@@ -47,16 +47,28 @@ impl State {
     /// Makes Artemis finish its pending writes. When it removes a consumer with a prefetch above 1,
     /// it executes no further command until they are done.
     fn await_writes(&mut self, leaving: &Subscription) {
-        let selector = Some("1 = 0".into());
-        self.open_and_remove(
+        const PREFETCH: i32 = 2;
+
+        let browser = self.open_auxiliary(
             leaving,
             ConsumerInfo {
                 browser: true,
-                prefetch_size: 2,
-                selector,
+                prefetch_size: PREFETCH,
+                selector: Some("1 = 0".into()),
                 ..ConsumerInfo::default()
             },
         );
+        // A browser with credit searches the whole backlog, even after its removal. The queue
+        // delivers nothing meanwhile. A negative count takes the credit away.
+        self.attempt(MessageAck {
+            response_required: true,
+            destination: Some(leaving.destination.clone()),
+            consumer_id: browser.clone(),
+            ack_type: AckType::Delivered,
+            message_count: -PREFETCH,
+            ..MessageAck::default()
+        });
+        self.remove_auxiliary(browser);
     }
 
     /// Makes ActiveMQ assign the returned messages to `leaving`.
@@ -64,31 +76,35 @@ impl State {
         self.attempt(prefetch_command(leaving, COLLECTING_PREFETCH));
         // The queue would use the larger prefetch only later, but it dispatches at once when any
         // consumer is removed.
-        self.open_and_remove(
+        let trigger = self.open_auxiliary(
             leaving,
             ConsumerInfo {
                 prefetch_size: 0,
                 ..ConsumerInfo::default()
             },
         );
+        self.remove_auxiliary(trigger);
     }
 
-    /// Opens a consumer on the queue of `leaving`, with a number that no other has, and removes it
-    /// again.
-    fn open_and_remove(&mut self, leaving: &Subscription, settings: ConsumerInfo) {
-        let trigger = ConsumerId {
+    /// Opens a consumer on the queue of `leaving`, with a number that no other has.
+    fn open_auxiliary(&mut self, leaving: &Subscription, settings: ConsumerInfo) -> ConsumerId {
+        let consumer = ConsumerId {
             value: i64::MAX - leaving.consumer.value,
             ..leaving.consumer.clone()
         };
         self.attempt(ConsumerInfo {
             response_required: true,
-            consumer_id: trigger.clone(),
+            consumer_id: consumer.clone(),
             destination: Some(leaving.destination.clone()),
             ..settings
         });
+        consumer
+    }
+
+    fn remove_auxiliary(&mut self, consumer: ConsumerId) {
         self.attempt(RemoveInfo {
             response_required: true,
-            object_id: Some(trigger.into()),
+            object_id: Some(consumer.into()),
             ..RemoveInfo::default()
         });
     }
