@@ -636,15 +636,15 @@ impl<M, O> Machine<M, O> {
         !self.retry_delay.is_zero()
     }
 
-    /// Returns how long the oldest message has been waiting for the broker to answer its sends or
-    /// its commit.
+    /// Returns how long the oldest message has been waiting for the broker to answer its sends, its
+    /// commit, its ack or its release.
     #[must_use]
     pub fn time_unanswered(&self, now: Duration) -> Duration {
-        match (
-            self.window.front().map(|oldest| &oldest.stage),
-            self.pending,
-        ) {
-            (Some(Stage::Retained | Stage::Prepared), Some(pending)) => {
+        let (Some(oldest), Some(pending)) = (self.window.front(), self.pending) else {
+            return Duration::ZERO;
+        };
+        match oldest.stage {
+            Stage::Retained | Stage::Prepared | Stage::Accepted | Stage::Decided(_) => {
                 now.saturating_sub(pending.since)
             }
             _ => Duration::ZERO,

@@ -140,8 +140,8 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
         .unwrap_or_default();
     if unanswered >= BLOCKED_SEND_THRESHOLD || windows.iter().any(|window| window.is_resending()) {
         let mut description =
-            "the broker has not accepted a send or a commit of the listener; a destination may be full, \
-            or the broker silent"
+            "the broker has not accepted a send, a commit or an acknowledgement of the listener; \
+            a destination may be full, or the broker silent"
                 .to_owned();
         if let Some(destination) = &settings.send_to {
             description += &format!(" (`send_to` is `{destination}`)");

@@ -344,8 +344,8 @@ impl Window {
             .is_some_and(|machine| machine.is_resending())
     }
 
-    /// Returns how long an output, a commit or a send that the handler awaits has been waiting for
-    /// the broker's answer.
+    /// Returns how long a step of the settlement, or a send that the handler awaits, has been
+    /// waiting for the broker's answer.
     pub(crate) fn time_unanswered(&self) -> Duration {
         let now = self.session.session().connection().clock().monotonic();
         let machine = self.machine.try_lock_for(STATUS_TIMEOUT);
