@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Tag;
 use super::crashes::CrashCounts;
 use super::monitor::{Monitor, Pulls};
+use super::recent_acks::RecentAcks;
 use super::returns::Returns;
 use super::unreadable::{Search, Unreadable};
 use crate::connection::{Connection, REPLY_TIMEOUT, RETRY_DELAY, request_number};
@@ -77,6 +78,7 @@ pub(crate) struct PullReceiver {
     wanted: Option<Vec<String>>,
     /// The latest acknowledgement, unless the server is known to have processed it.
     unconfirmed_ack: Option<Subject>,
+    recent_acks: RecentAcks,
     tasks: JoinSet<()>,
 }
 
@@ -170,6 +172,7 @@ impl PullReceiver {
                     .filters(&subscription.destination)
             }),
             unconfirmed_ack: None,
+            recent_acks: RecentAcks::default(),
             tasks: JoinSet::new(),
         };
 
@@ -320,18 +323,33 @@ impl PullReceiver {
         }
     }
 
-    async fn push_arrived(&mut self, window: &mut Window<Tag>) {
-        for message in self.take_arrived().await {
+    async fn push_arrived(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
+        for message in self.take_arrived().await? {
             window.push(message);
         }
+        Ok(())
     }
 
     /// Returns the messages that have arrived, after subtracting from their `requeues` the
-    /// deliveries that were not attempts.
-    async fn take_arrived(&mut self) -> Vec<Incoming<Tag>> {
-        let mut messages = take(&mut self.arrived);
+    /// deliveries that were not attempts. A message that this receiver has already acknowledged is
+    /// acknowledged again instead.
+    async fn take_arrived(&mut self) -> Result<Vec<Incoming<Tag>>, ProviderError> {
+        let mut messages = Vec::new();
+        for message in take(&mut self.arrived) {
+            if self.recent_acks.contains(&message.tag) {
+                tracing::debug!(
+                    consumer = self.consumer.name,
+                    sequence = message.tag.sequence,
+                    "NATS has redelivered an acknowledged message; acknowledging it again"
+                );
+                self.acknowledge(vec![message.tag]).await?;
+            } else {
+                messages.push(message);
+            }
+        }
+
         if self.is_foreign() || messages.iter().all(|message| message.requeues == 0) {
-            return messages;
+            return Ok(messages);
         }
         match Box::pin(Returns::read(&self.consumer)).await {
             Ok(returns) => {
@@ -345,7 +363,7 @@ impl PullReceiver {
                 tracing::warn!(consumer = self.consumer.name, %failure, "cannot read the returns of messages; they count as attempts");
             }
         }
-        messages
+        Ok(messages)
     }
 
     /// Records that the current deliveries of `messages` are not attempts, unless they have failed
@@ -377,7 +395,7 @@ impl PullReceiver {
     }
 
     pub(super) async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
-        self.push_arrived(window).await;
+        self.push_arrived(window).await?;
         self.monitor.note_window(window);
         if self.held.is_empty() {
             self.extended_at = None;
@@ -433,10 +451,10 @@ impl PullReceiver {
     }
 
     pub(super) async fn drain(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
-        self.push_arrived(window).await;
+        self.push_arrived(window).await?;
         while window.has_demand() && self.pull.remaining > 0 {
             self.receive(window).await?;
-            self.push_arrived(window).await;
+            self.push_arrived(window).await?;
         }
         while window.has_demand() {
             let request = self.batch(window.room(), None);
@@ -445,13 +463,14 @@ impl PullReceiver {
             if self.arrived.is_empty() {
                 break;
             }
-            self.push_arrived(window).await;
+            self.push_arrived(window).await?;
         }
         Ok(())
     }
 
     pub(super) async fn acknowledge(&mut self, tags: Vec<Tag>) -> Result<(), ProviderError> {
         for tag in tags {
+            self.recent_acks.add(&tag);
             if tag.requeues >= SUSPECT_REQUEUES {
                 self.acknowledge_durably(tag).await?;
             } else {
@@ -544,7 +563,7 @@ impl PullReceiver {
     ) -> Result<(), ProviderError> {
         // An open pull would fetch the released messages again.
         self.finish_pull().await?;
-        messages.extend(self.take_arrived().await);
+        messages.extend(self.take_arrived().await?);
         self.record_returns(&messages).await;
         let Some(last) = messages.pop() else {
             return Ok(());
@@ -724,6 +743,9 @@ impl PullReceiver {
         }
 
         self.search.note_arrival(metadata.sequence);
+        if metadata.deliveries == 1 {
+            self.recent_acks.note_first_delivery(metadata.sequence);
+        }
         if let Some(wanted) = &self.wanted
             && !wanted
                 .iter()
@@ -775,6 +797,7 @@ impl PullReceiver {
         let tag = Tag {
             ack_subject,
             sequence: metadata.sequence,
+            stored_at_nanos: metadata.stored_at_nanos,
             requeues,
             original: None,
         };

@@ -12,6 +12,8 @@ use corriere_core::provider::LagGauge;
 use corriere_core::{Clock, Message, Schedule, SendOptions};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::task::spawn_blocking;
 
@@ -49,6 +51,62 @@ async fn held_message_is_extended_until_it_is_acknowledged() {
         .await
         .unwrap();
     wait_until(async || stream.get_info().await.unwrap().state.messages == 0).await;
+}
+
+/// Returns the URL of the proxy, which serves one connection.
+async fn start_proxy_that_loses_first_ack(nats: &Nats) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("nats://{}", listener.local_addr().unwrap());
+    let server = TcpStream::connect(nats.url().trim_start_matches("nats://"))
+        .await
+        .unwrap();
+    tokio::spawn(async move {
+        let (from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
+        let (mut from_server, mut to_server) = server.into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
+
+        let mut lines = BufReader::new(from_client).lines();
+        let mut has_lost_ack = false;
+        while let Ok(Some(mut line)) = lines.next_line().await {
+            if line == "+ACK" && !has_lost_ack {
+                // "Work in progress" has the same length, and leaves the message unacknowledged.
+                line = "+WPI".to_owned();
+                has_lost_ack = true;
+            }
+            line.push_str("\r\n");
+            to_server.write_all(line.as_bytes()).await.unwrap();
+        }
+    });
+    url
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn lost_ack_is_repeated_without_a_second_receive() {
+    let nats = Nats::start(1, "");
+    let proxy = start_proxy_that_loses_first_ack(&nats).await;
+    let session = connect(&format!("{proxy}?nats.ackWait=1000"))
+        .await
+        .unwrap();
+    send(&session, "q", &Message::from_text("first"))
+        .await
+        .unwrap();
+    let consumer = consume(&session, "q").await.unwrap();
+    next(&consumer).await.acknowledge().await.unwrap();
+
+    let stream = native(&nats)
+        .await
+        .get_stream("corriere-queue-q")
+        .await
+        .unwrap();
+    let send_when_empty = async {
+        wait_until(async || stream.get_info().await.unwrap().state.messages == 0).await;
+        send(&session, "q", &Message::from_text("second"))
+            .await
+            .unwrap();
+    };
+    let receive = async { assert_eq!(next_text(&consumer).await, "second") };
+    tokio::join!(send_when_empty, receive);
 }
 
 #[tokio::test(flavor = "multi_thread")]

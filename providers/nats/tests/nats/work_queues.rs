@@ -1,9 +1,11 @@
 //! Tests queues with wildcards, and consumers that a listener names.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::jetstream::stream::{Config, RetentionPolicy, Source};
+use corriere::prelude::{ListenerDef, ListenerError};
 use corriere_core::message::NativeRecord;
 use corriere_core::provider::{Cursor, StartPosition};
 use corriere_core::{Consumer, ConsumerOptions, JmsError, Message, Session, Timestamp};
@@ -11,7 +13,8 @@ use futures_util::StreamExt;
 
 use crate::server::Nats;
 use crate::support::{
-    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send,
+    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send, start,
+    wait_until,
 };
 
 fn jobs(retention: RetentionPolicy) -> Config {
@@ -268,4 +271,43 @@ async fn new_consumer_begins_at_its_start_position_and_an_unsuitable_one_is_refu
             .await
     };
     assert_fails(or_timeout(received).await, "exceeds its `max_bytes` of 10");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn message_that_fails_in_a_replay_is_retried_although_it_was_once_acknowledged() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    let nats = Nats::start(1, "");
+    let jetstream = native(&nats).await;
+    let stream = jetstream
+        .create_stream(jobs(RetentionPolicy::Limits))
+        .await
+        .unwrap();
+    let config = pull::Config {
+        durable_name: Some("workers".to_owned()),
+        ..pull::Config::default()
+    };
+    let consumer = stream.create_consumer(config.clone()).await.unwrap();
+    let session = connect(&nats.url()).await.unwrap();
+    send(&session, "jobs.mail", &Message::from_text("1"))
+        .await
+        .unwrap();
+
+    let fail_second_call = async || match CALLS.fetch_add(1, Ordering::Relaxed) {
+        1 => Err(ListenerError::redeliver("the replay fails")),
+        _ => Ok(()),
+    };
+    // With several workers, the retry waits on the server.
+    let listener = ListenerDef::new("replayed", fail_second_call)
+        .queue("jobs.mail")
+        .set("consumer_group", "JOBS.workers")
+        .set("concurrency", "2-2");
+    let app = start(&nats.url(), [listener]).await;
+    wait_until(async || consumer.get_info().await.unwrap().ack_floor.stream_sequence == 1).await;
+
+    stream.delete_consumer("workers").await.unwrap();
+    stream.create_consumer(config).await.unwrap();
+    wait_until(async || consumer.get_info().await.unwrap().ack_floor.stream_sequence == 1).await;
+    assert_eq!(CALLS.load(Ordering::Relaxed), 3);
+    app.stop().await;
 }

@@ -1,0 +1,93 @@
+//! Remembers a receiver's latest acknowledgements, so that a redelivery does not reach the handler.
+//!
+//! NATS redelivers a message if its acknowledgement is lost. NATS can also redeliver a message
+//! whose `ack_wait` has ended, because the next pull can overtake the acknowledgement. After a
+//! silence of the network, that can happen to every prefetched message in turn.
+
+use std::collections::VecDeque;
+
+use super::Tag;
+
+const MAX_REMEMBERED_ACKS: usize = 1_000;
+
+#[derive(Default)]
+pub(super) struct RecentAcks {
+    /// The acknowledged messages, oldest first.
+    messages: VecDeque<StoredMessage>,
+    highest_sequence: u64,
+}
+
+/// The identity of a message. The sequence is not enough, because a recreated stream reuses it.
+#[derive(PartialEq)]
+struct StoredMessage {
+    sequence: u64,
+    stored_at_nanos: u64,
+}
+
+impl StoredMessage {
+    fn of(tag: &Tag) -> Self {
+        Self {
+            sequence: tag.sequence,
+            stored_at_nanos: tag.stored_at_nanos,
+        }
+    }
+}
+
+impl RecentAcks {
+    pub(super) fn add(&mut self, tag: &Tag) {
+        if self.messages.len() == MAX_REMEMBERED_ACKS {
+            self.messages.pop_front();
+        }
+        self.messages.push_back(StoredMessage::of(tag));
+        self.highest_sequence = self.highest_sequence.max(tag.sequence);
+    }
+
+    /// Forgets all acknowledgements if the consumer has gone back in the stream. An operator is
+    /// then replaying the messages, so they must run again, and be retried if they fail.
+    pub(super) fn note_first_delivery(&mut self, sequence: u64) {
+        if sequence <= self.highest_sequence {
+            *self = Self::default();
+        }
+    }
+
+    /// Returns whether `tag` belongs to the redelivery of an acknowledged message.
+    pub(super) fn contains(&self, tag: &Tag) -> bool {
+        tag.requeues > 0 && self.messages.contains(&StoredMessage::of(tag))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use async_nats::Subject;
+
+    use super::*;
+
+    fn redelivery(sequence: u64, stored_at_nanos: u64) -> Tag {
+        Tag {
+            ack_subject: Subject::from_static(""),
+            sequence,
+            stored_at_nanos,
+            requeues: 1,
+            original: None,
+        }
+    }
+
+    #[test]
+    fn message_is_known_by_its_sequence_and_its_storage_time() {
+        let mut acks = RecentAcks::default();
+        acks.add(&redelivery(7, 100));
+        assert!(acks.contains(&redelivery(7, 100)));
+        assert!(!acks.contains(&redelivery(8, 100)));
+        assert!(!acks.contains(&redelivery(7, 200)));
+    }
+
+    #[test]
+    fn oldest_ack_is_forgotten_first() {
+        let mut acks = RecentAcks::default();
+        for sequence in 0..=MAX_REMEMBERED_ACKS as u64 {
+            acks.add(&redelivery(sequence, 100));
+        }
+        assert!(!acks.contains(&redelivery(0, 100)));
+        assert!(acks.contains(&redelivery(1, 100)));
+    }
+}
