@@ -351,6 +351,8 @@ pub(crate) struct Metadata {
     pub(crate) deliveries: u32,
     /// The position in the stream.
     pub(crate) sequence: u64,
+    /// The number of this delivery among all deliveries of the consumer.
+    pub(crate) consumer_sequence: u64,
     pub(crate) stored_at_nanos: u64,
 }
 
@@ -359,14 +361,15 @@ impl Metadata {
     /// `$JS.ACK.[DOMAIN.ACCOUNT.]STREAM.CONSUMER.DELIVERIES.SEQUENCE.CONSUMER_SEQUENCE.TIME.PENDING`.
     pub(crate) fn parse(subject: &str) -> Option<Self> {
         let segments = Vec::from_iter(subject.strip_prefix("$JS.ACK.")?.split('.'));
-        let ([_, _, deliveries, sequence, _, time, _]
-        | [_, _, _, _, deliveries, sequence, _, time, _, ..]) = segments.as_slice()
+        let ([_, _, deliveries, sequence, number, time, _]
+        | [_, _, _, _, deliveries, sequence, number, time, _, ..]) = segments.as_slice()
         else {
             return None;
         };
         Some(Self {
             deliveries: deliveries.parse().ok()?,
             sequence: sequence.parse().ok()?,
+            consumer_sequence: number.parse().ok()?,
             stored_at_nanos: time.parse().ok()?,
         })
     }
@@ -415,6 +418,7 @@ mod tests {
                 Some(Metadata {
                     deliveries: 1,
                     sequence: 2,
+                    consumer_sequence: 3,
                     stored_at_nanos: 4
                 })
             );

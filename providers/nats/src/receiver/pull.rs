@@ -282,6 +282,7 @@ impl PullReceiver {
             let metadata = Metadata {
                 deliveries: 1,
                 sequence,
+                consumer_sequence: info.delivered.consumer_sequence,
                 stored_at_nanos,
             };
             let mut incoming = self.incoming(
@@ -743,9 +744,7 @@ impl PullReceiver {
         }
 
         self.search.note_arrival(metadata.sequence);
-        if metadata.deliveries == 1 {
-            self.recent_acks.note_first_delivery(metadata.sequence);
-        }
+        self.recent_acks.note_delivery(metadata.consumer_sequence);
         if let Some(wanted) = &self.wanted
             && !wanted
                 .iter()

@@ -14,7 +14,8 @@ const MAX_REMEMBERED_ACKS: usize = 1_000;
 pub(super) struct RecentAcks {
     /// The acknowledged messages, oldest first.
     messages: VecDeque<StoredMessage>,
-    highest_sequence: u64,
+    /// The consumer sequence of the latest delivery to this receiver.
+    consumer_sequence: u64,
 }
 
 /// The identity of a message. The sequence is not enough, because a recreated stream reuses it.
@@ -39,15 +40,15 @@ impl RecentAcks {
             self.messages.pop_front();
         }
         self.messages.push_back(StoredMessage::of(tag));
-        self.highest_sequence = self.highest_sequence.max(tag.sequence);
     }
 
-    /// Forgets all acknowledgements if the consumer has gone back in the stream. An operator is
-    /// then replaying the messages, so they must run again, and be retried if they fail.
-    pub(super) fn note_first_delivery(&mut self, sequence: u64) {
-        if sequence <= self.highest_sequence {
-            *self = Self::default();
+    /// Forgets all acknowledgements if the consumer has begun to number its deliveries again. An
+    /// operator is then replaying the messages, so they must be retried if they fail.
+    pub(super) fn note_delivery(&mut self, consumer_sequence: u64) {
+        if consumer_sequence <= self.consumer_sequence {
+            self.messages.clear();
         }
+        self.consumer_sequence = consumer_sequence;
     }
 
     /// Returns whether `tag` belongs to the redelivery of an acknowledged message.

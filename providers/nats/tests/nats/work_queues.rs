@@ -1,11 +1,10 @@
 //! Tests queues with wildcards, and consumers that a listener names.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use async_nats::jetstream::consumer::{AckPolicy, pull};
+use async_nats::jetstream::AckKind;
+use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use async_nats::jetstream::stream::{Config, RetentionPolicy, Source};
-use corriere::prelude::{ListenerDef, ListenerError};
 use corriere_core::message::NativeRecord;
 use corriere_core::provider::{Cursor, StartPosition};
 use corriere_core::{Consumer, ConsumerOptions, JmsError, Message, Session, Timestamp};
@@ -13,7 +12,7 @@ use futures_util::StreamExt;
 
 use crate::server::Nats;
 use crate::support::{
-    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send, start,
+    assert_fails, connect, consume, destination, native, next, next_text, or_timeout, send,
     wait_until,
 };
 
@@ -275,39 +274,38 @@ async fn new_consumer_begins_at_its_start_position_and_an_unsuitable_one_is_refu
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
-async fn message_that_fails_in_a_replay_is_retried_although_it_was_once_acknowledged() {
-    static CALLS: AtomicUsize = AtomicUsize::new(0);
+async fn message_that_fails_elsewhere_in_a_replay_is_retried_although_it_was_once_acknowledged() {
     let nats = Nats::start(1, "");
     let jetstream = native(&nats).await;
     let stream = jetstream
         .create_stream(jobs(RetentionPolicy::Limits))
         .await
         .unwrap();
-    let config = pull::Config {
+    let config = |start_sequence| pull::Config {
         durable_name: Some("workers".to_owned()),
+        deliver_policy: DeliverPolicy::ByStartSequence { start_sequence },
         ..pull::Config::default()
     };
-    let consumer = stream.create_consumer(config.clone()).await.unwrap();
+    let original = stream.create_consumer(config(1)).await.unwrap();
     let session = connect(&nats.url()).await.unwrap();
-    send(&session, "jobs.mail", &Message::from_text("1"))
+    let queue = "jobs.mail?consumer.prefetchSize=0";
+    let consumer = consume_as(&session, queue, group("JOBS.workers"))
         .await
         .unwrap();
+    for text in ["1", "2"] {
+        send(&session, "jobs.mail", &Message::from_text(text))
+            .await
+            .unwrap();
+        next(&consumer).await.acknowledge().await.unwrap();
+    }
+    wait_until(async || original.get_info().await.unwrap().num_ack_pending == 0).await;
 
-    let fail_second_call = async || match CALLS.fetch_add(1, Ordering::Relaxed) {
-        1 => Err(ListenerError::redeliver("the replay fails")),
-        _ => Ok(()),
-    };
-    // With several workers, the retry waits on the server.
-    let listener = ListenerDef::new("replayed", fail_second_call)
-        .queue("jobs.mail")
-        .set("consumer_group", "JOBS.workers")
-        .set("concurrency", "2-2");
-    let app = start(&nats.url(), [listener]).await;
-    wait_until(async || consumer.get_info().await.unwrap().ack_floor.stream_sequence == 1).await;
-
+    // Another worker gets the first delivery of the replay, and fails.
     stream.delete_consumer("workers").await.unwrap();
-    stream.create_consumer(config).await.unwrap();
-    wait_until(async || consumer.get_info().await.unwrap().ack_floor.stream_sequence == 1).await;
-    assert_eq!(CALLS.load(Ordering::Relaxed), 3);
-    app.stop().await;
+    let replay = stream.create_consumer(config(2)).await.unwrap();
+    let mut batch = replay.batch().max_messages(1).messages().await.unwrap();
+    let failed = or_timeout(batch.next()).await.unwrap().unwrap();
+    failed.ack_with(AckKind::Nak(None)).await.unwrap();
+
+    assert_eq!(next_text(&consumer).await, "2");
 }
