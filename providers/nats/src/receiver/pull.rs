@@ -172,7 +172,7 @@ impl PullReceiver {
                     .filters(&subscription.destination)
             }),
             unconfirmed_ack: None,
-            recent_acks: RecentAcks::default(),
+            recent_acks: RecentAcks::new(info.created.into()),
             tasks: JoinSet::new(),
         };
 
@@ -335,6 +335,15 @@ impl PullReceiver {
     /// deliveries that were not attempts. A message that this receiver has already acknowledged is
     /// acknowledged again instead.
     async fn take_arrived(&mut self) -> Result<Vec<Incoming<Tag>>, ProviderError> {
+        let is_acknowledged = |message: &Incoming<Tag>| self.recent_acks.contains(&message.tag);
+        if self.arrived.iter().any(is_acknowledged) {
+            match Box::pin(self.consumer.info()).await {
+                Ok(Some(info)) => self.recent_acks.note_consumer(info.created.into()),
+                // This could be a replay, and a duplicate does less harm than a skipped retry.
+                Ok(None) | Err(_) => self.recent_acks.clear(),
+            }
+        }
+
         let mut messages = Vec::new();
         for message in take(&mut self.arrived) {
             if self.recent_acks.contains(&message.tag) {

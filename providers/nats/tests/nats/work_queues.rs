@@ -286,7 +286,7 @@ async fn message_that_fails_elsewhere_in_a_replay_is_retried_although_it_was_onc
         deliver_policy: DeliverPolicy::ByStartSequence { start_sequence },
         ..pull::Config::default()
     };
-    let original = stream.create_consumer(config(1)).await.unwrap();
+    let original = stream.create_consumer(config(2)).await.unwrap();
     let session = connect(&nats.url()).await.unwrap();
     let queue = "jobs.mail?consumer.prefetchSize=0";
     let consumer = consume_as(&session, queue, group("JOBS.workers"))
@@ -296,14 +296,17 @@ async fn message_that_fails_elsewhere_in_a_replay_is_retried_although_it_was_onc
         send(&session, "jobs.mail", &Message::from_text(text))
             .await
             .unwrap();
-        next(&consumer).await.acknowledge().await.unwrap();
     }
+    next(&consumer).await.acknowledge().await.unwrap();
     wait_until(async || original.get_info().await.unwrap().num_ack_pending == 0).await;
 
-    // Another worker gets the first delivery of the replay, and fails.
+    // Another process gets the first deliveries of the replay. Our consumer therefore does not see
+    // that the numbering of the deliveries has restarted.
     stream.delete_consumer("workers").await.unwrap();
-    let replay = stream.create_consumer(config(2)).await.unwrap();
-    let mut batch = replay.batch().max_messages(1).messages().await.unwrap();
+    let replay = stream.create_consumer(config(1)).await.unwrap();
+    let mut batch = replay.batch().max_messages(2).messages().await.unwrap();
+    let handled = or_timeout(batch.next()).await.unwrap().unwrap();
+    handled.ack().await.unwrap();
     let failed = or_timeout(batch.next()).await.unwrap().unwrap();
     failed.ack_with(AckKind::Nak(None)).await.unwrap();
 
