@@ -1,11 +1,11 @@
 //! Tests that templates and listener containers recover from broker restarts and network failures.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use corriere::listener_container::ListenerContainer;
+use corriere::listener_container::{HoldReason, ListenerContainer};
 use corriere::prelude::*;
 use corriere::templates::JsonConverter;
 use corriere_broker::internal::BrokerInternals;
@@ -20,6 +20,7 @@ use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, Rede
 use corriere_templates::JmsTemplate;
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
+use tokio::net::TcpListener;
 use tracing::Level;
 
 use crate::peer::{eventually, or_timeout, queue};
@@ -249,6 +250,53 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
         assert_eq!(server.stats("DLQ.work").pending, 0);
         server.stop().await;
     }
+}
+
+/// The worker learns of the lost connection from its commit, and not from its consumer.
+#[tokio::test]
+async fn listener_that_loses_its_connection_in_a_commit_is_unhealthy_while_it_reconnects() {
+    let mut server = RestartableBroker::new();
+    let url = server.start().await;
+    let direct = ConnectionFactory::from_url(&url).unwrap();
+    let template = JmsTemplate::builder(direct).build().unwrap();
+    template.convert_and_send_to("work", &1).await.unwrap();
+
+    let proxy = Arc::new(FaultProxy::start(&url).await);
+    let network = Arc::clone(&proxy);
+    let first_call = Arc::new(Once::new());
+    let listener = ListenerDef::new("silenced", async move |_: u32| {
+        first_call.call_once(|| network.silence_open_connections());
+    });
+    let factory = ConnectionFactory::from_url(&proxy.url()).unwrap();
+    let settings = ContainerSettings {
+        acknowledge: "transacted".parse().unwrap(),
+        ..ContainerSettings::new(factory, queue("work"), Arc::new(JsonConverter::default()))
+    };
+    let container = ListenerContainer::start(listener, settings).unwrap();
+    let hold = || container.status().hold.map(|hold| hold.reason);
+    eventually("the commit to wait", || match hold() {
+        Some(HoldReason::BackPressure) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+
+    let silent_broker = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    proxy.set_target(&format!("tcp://{}", silent_broker.local_addr().unwrap()));
+    proxy.cut();
+    let _attempt = or_timeout(silent_broker.accept()).await.unwrap();
+    assert_eq!(hold(), Some(HoldReason::Disconnected));
+
+    proxy.set_target(&url);
+    proxy.cut();
+    eventually("the listener to recover", || {
+        match (hold(), server.stats("work").pending) {
+            (None, 0) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+    assert!(or_timeout(container.stop()).await.is_clean());
+    server.stop().await;
 }
 
 /// Publishes `number` to the `prices` topic. Connects over `vm:`, so that outages simulated by the

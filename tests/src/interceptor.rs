@@ -18,6 +18,11 @@ pub trait Interceptor: Debug + Send + Sync {
         broker.capabilities()
     }
 
+    /// Returns whether the broker appears to answer.
+    fn is_responsive(&self, broker: &dyn ProviderConnection) -> bool {
+        broker.is_responsive()
+    }
+
     /// Handles a command from the client.
     fn submit(&self, broker: &dyn ProviderConnection, command: Command) -> Receipt {
         broker.submit(command)
@@ -74,6 +79,10 @@ struct InterceptedConnection<B> {
 impl<B: Interceptor> ProviderConnection for InterceptedConnection<B> {
     fn capabilities(&self) -> Capabilities {
         self.interceptor.capabilities(&*self.broker)
+    }
+
+    fn is_responsive(&self) -> bool {
+        self.interceptor.is_responsive(&*self.broker)
     }
 
     fn submit(&self, command: Command) -> Receipt {

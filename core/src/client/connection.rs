@@ -240,6 +240,11 @@ impl Connection {
 /// The methods of [`Connection`] that only Corriere's own crates call.
 #[ext(ConnectionInternals)]
 pub impl Connection {
+    /// Returns `true` while the connection is open but its broker does not answer.
+    fn is_unresponsive(&self) -> bool {
+        self.is_open() && !self.inner.provider.is_responsive()
+    }
+
     /// Deletes a queue or topic with its messages. Once the future has been polled, dropping it
     /// does not cancel the deletion.
     ///

@@ -204,8 +204,8 @@ pub trait ProviderConnection: Debug + Send + Sync {
 
     /// Returns `false` while the connection is open but its broker does not answer.
     ///
-    /// This method does no I/O. A provider that closes unresponsive connections does not need to
-    /// override it.
+    /// The connection's listeners report the hold `disconnected` during that time. This method does
+    /// no I/O. A provider that closes unresponsive connections promptly need not override it.
     fn is_responsive(&self) -> bool {
         true
     }

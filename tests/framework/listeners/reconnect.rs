@@ -1,6 +1,7 @@
 //! Tests how listener containers behave when the broker is unavailable or restarts.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere::listener_container::{HoldReason, ListenerContainer};
 use corriere::prelude::*;
@@ -202,4 +203,36 @@ async fn listener_whose_consumer_is_never_opened_reports_that() {
             .is_some_and(|error| error.contains("has not opened"))
     };
     wait_until("the status reports the silence", is_reported).await;
+}
+
+inventory::submit! {
+    ProviderScheme { scheme: "freezing", open: |name| intercepted_provider(name, || Freezable) }
+}
+
+static IS_FROZEN: AtomicBool = AtomicBool::new(false);
+
+/// Reports an unresponsive broker while [`IS_FROZEN`] is set.
+#[derive(Debug)]
+struct Freezable;
+
+impl Interceptor for Freezable {
+    fn is_responsive(&self, _: &dyn ProviderConnection) -> bool {
+        !IS_FROZEN.load(Ordering::Relaxed)
+    }
+}
+
+#[tokio::test]
+async fn idle_listener_is_disconnected_while_its_broker_is_unresponsive() {
+    let fixture = Fixture::new().await;
+    let mut settings = fixture.settings(&on_message::DEF);
+    settings.factory =
+        ConnectionFactory::from_url(&format!("freezing://{}", fixture.broker.name())).unwrap();
+    let container = ListenerContainer::start(on_message::DEF, settings).unwrap();
+    with_timeout("the container to be ready", container.ready()).await;
+    let hold = || container.status().hold.map(|hold| hold.reason);
+
+    IS_FROZEN.store(true, Ordering::Relaxed);
+    assert_eq!(hold(), Some(HoldReason::Disconnected));
+    IS_FROZEN.store(false, Ordering::Relaxed);
+    assert_eq!(hold(), None);
 }

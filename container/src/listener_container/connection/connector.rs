@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionInternals;
 use corriere_core::provider::Capabilities;
 use corriere_core::{Connection, JmsError};
 use parking_lot::Mutex;
@@ -92,6 +93,8 @@ impl Connector {
         }
 
         *connection = None;
+        // Another listener with the same client id may still hold the lost connection.
+        *self.observed.lock() = Weak::new();
         loop {
             self.backoff.wait().await;
             let attempt = self.backoff.begin_attempt(Instant::now());
@@ -131,6 +134,14 @@ impl Connector {
     /// may be closed by now, for example because the listener waits for a limit.
     pub(crate) fn is_established(&self) -> bool {
         self.has_subscribed.load(Ordering::Relaxed) && self.failure.borrow().is_none()
+    }
+
+    /// Returns whether the main connection has yet to be opened or reopened.
+    ///
+    /// [`Self::failure`] can be `None` during that time, because a worker whose commit or ack has
+    /// failed reconnects without recording a failure.
+    pub(crate) fn is_connecting(&self) -> bool {
+        self.observed.lock().strong_count() == 0
     }
 
     /// Records a receive failure. If the connection is still open, this method sleeps for the
@@ -182,6 +193,11 @@ impl Connector {
             .chain(self.worker_connections.connections())
             .map(Arc::unwrap_or_clone)
             .collect()
+    }
+
+    /// Returns whether the broker does not answer on one of the open connections.
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.connections().iter().any(Connection::is_unresponsive)
     }
 
     /// Returns the capabilities of the current connection, if there is one.

@@ -90,6 +90,10 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
         }
         None => {}
     }
+    if shared.connector.is_unresponsive() {
+        let silence = || "the broker does not answer on the listener's connection".to_owned();
+        status.connection_error.get_or_insert_with(silence);
+    }
     if status.subscribed == 0
         && shared.workers.pool().longest_wait_for_a_consumer() >= MAX_ANSWER_TIME
     {
@@ -127,6 +131,8 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
 
     if let Some(error) = &status.connection_error {
         holds.push(Hold::new(HoldReason::Disconnected, error).into_fault());
+    } else if shared.connector.is_connecting() {
+        holds.push(Hold::new(HoldReason::Disconnected, "connecting").into_fault());
     } else if !shared.connector.is_established() {
         holds.push(Hold::new(HoldReason::Disconnected, "subscribing").into_fault());
     }
