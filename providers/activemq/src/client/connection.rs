@@ -13,9 +13,11 @@ use corriere_core::provider::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::io_task::{Link, Shared, run};
 use super::state::{Peer, State};
+use crate::codec::negotiation::NegotiatedFormat;
 use crate::link::Outbox;
 
 /// The id of the first request on a connection, which is always `ConnectionInfo`.
@@ -29,7 +31,19 @@ const ARTEMIS_DLQ: &str = "DLQ";
 pub(super) struct TcpConnection {
     shared: Arc<Shared>,
     capabilities: Capabilities,
+    /// See [`silence_limit`].
+    silence_limit: Option<Duration>,
     task: JoinHandle<()>,
+}
+
+/// Returns how long a broker may be silent before it counts as unresponsive: 25 s by default, or
+/// `None` if the broker sends no keep-alives. The connection itself times out later.
+fn silence_limit(negotiated: &NegotiatedFormat) -> Option<Duration> {
+    let interval = negotiated.maximum_inactivity? / 3;
+    // ActiveMQ starts its keep-alives after the initial delay, and skips one after other traffic.
+    let longest_gap = negotiated.initial_delay.max(interval) + interval;
+    let margin = interval / 2;
+    Some(longest_gap + margin)
 }
 
 impl TcpConnection {
@@ -48,11 +62,14 @@ impl TcpConnection {
             changed: Notify::new(),
             closing: Notify::new(),
             close_timeout,
+            last_input: Mutex::new(Instant::now()),
         });
+        let silence_limit = silence_limit(&link.negotiated);
         let task = tokio::spawn(run(Arc::clone(&shared), outbox, link, sink));
         Self {
             shared,
             capabilities,
+            silence_limit,
             task,
         }
     }
@@ -76,6 +93,11 @@ impl TcpConnection {
 impl ProviderConnection for TcpConnection {
     fn capabilities(&self) -> Capabilities {
         self.capabilities
+    }
+
+    fn is_responsive(&self) -> bool {
+        let silence = self.shared.last_input.lock().elapsed();
+        self.silence_limit.is_none_or(|limit| silence < limit)
     }
 
     fn dead_letter_queue(&self) -> Option<Destination> {

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::outgoing::Outgoing;
 use super::state::{Effects, State};
+use crate::codec::Structure;
 use crate::codec::negotiation::NegotiatedFormat;
 use crate::link::{CommandReader, CommandWriter, LinkError, Outbox, drain_outbox};
 
@@ -41,6 +42,8 @@ pub(super) struct Shared {
     pub(super) closing: Notify,
     /// How long closing the connection waits for the broker.
     pub(super) close_timeout: Duration,
+    /// When the latest bytes arrived from the broker.
+    pub(super) last_input: Mutex<Instant>,
 }
 
 impl Shared {
@@ -94,7 +97,7 @@ async fn read_loop(
 ) -> LinkError {
     loop {
         let first = {
-            let next = reader.next();
+            let next = next_command(shared, reader);
             tokio::pin!(next);
             // Keep polling the same future, so that other wakeups do not reset the inactivity
             // timeout.
@@ -116,6 +119,18 @@ async fn read_loop(
             }
         }
         flush_effects(shared, sink);
+    }
+}
+
+/// Reads the next command. Each part of a command counts as input, because a large message can take
+/// long to arrive.
+async fn next_command(shared: &Shared, reader: &mut CommandReader) -> Result<Structure, LinkError> {
+    loop {
+        if let Some(structure) = reader.next_buffered()? {
+            return Ok(structure);
+        }
+        reader.socket.read().await?;
+        *shared.last_input.lock() = Instant::now();
     }
 }
 

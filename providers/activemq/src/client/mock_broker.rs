@@ -176,6 +176,11 @@ impl MockPeer {
         self.writer.flush().await.unwrap();
     }
 
+    pub(super) async fn send_bytes(&mut self, bytes: &[u8]) {
+        self.writer.output.extend_from_slice(bytes);
+        self.writer.flush().await.unwrap();
+    }
+
     pub(super) async fn respond_error(
         &mut self,
         command: &Structure,

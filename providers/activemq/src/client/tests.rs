@@ -105,6 +105,27 @@ async fn connect_error_includes_exception_class_and_message() {
     assert_eq!(failure.to_string(), "access denied: wrong password");
 }
 
+#[tokio::test]
+async fn connection_is_unresponsive_while_a_keep_alive_is_overdue() {
+    let server = MockBroker::bind().await;
+    let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
+
+    tokio::time::pause();
+    // A healthy ActiveMQ can be silent for 20 s.
+    sleep(Duration::from_secs(21)).await;
+    assert!(client.connection.is_responsive());
+    sleep(Duration::from_secs(5)).await;
+    assert!(!client.connection.is_responsive());
+    tokio::time::resume();
+
+    // A large message can take long to arrive, so the beginning of a frame must count.
+    peer.send_bytes(&[0, 0]).await;
+    while !client.connection.is_responsive() {
+        assert_eq!(client.lost_error(), None);
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn connection_is_lost_when_keep_alives_stop() {
     let server = MockBroker::bind().await;
