@@ -136,7 +136,7 @@ impl Connector {
         self.has_subscribed.load(Ordering::Relaxed) && self.failure.borrow().is_none()
     }
 
-    /// Returns whether the main connection has yet to be opened or reopened.
+    /// Returns whether the listener has no main connection, as while a worker opens or replaces it.
     ///
     /// [`Self::failure`] can be `None` during that time, because a worker whose commit or ack has
     /// failed reconnects without recording a failure.

@@ -31,13 +31,12 @@ const ARTEMIS_DLQ: &str = "DLQ";
 pub(super) struct TcpConnection {
     shared: Arc<Shared>,
     capabilities: Capabilities,
-    /// See [`silence_limit`].
     silence_limit: Option<Duration>,
     task: JoinHandle<()>,
 }
 
 /// Returns how long a broker may be silent before it counts as unresponsive: 25 s by default, or
-/// `None` if the broker sends no keep-alives. The connection itself times out later.
+/// `None` if the inactivity timeout is disabled. The connection itself times out later.
 fn silence_limit(negotiated: &NegotiatedFormat) -> Option<Duration> {
     let interval = negotiated.maximum_inactivity? / 3;
     // ActiveMQ starts its keep-alives after the initial delay, and skips one after other traffic.
