@@ -1044,3 +1044,67 @@ async fn exchange_takes_no_send_while_a_configured_binding_is_missing() {
     wait_for_ready(&peer, "unbound.queue", 1).await;
     or_timeout(app.stop()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn listener_does_not_receive_while_its_queue_lacks_the_configured_dead_letter_exchange() {
+    let peer = Peer::rabbitmq();
+    let proxy = FaultProxy::start(&peer.url().replace("rabbitmq", "tcp")).await;
+    let url = proxy.url().replace("tcp", "rabbitmq");
+    let config = "exchanges.lacking.type = 'fanout'\n\
+        queues.'lacking.failed'.bindings = ['lacking']\n";
+    let argument = "queues.lacking.arguments.x-dead-letter-exchange = 'lacking'";
+    let orders = refusing()
+        .queue("lacking")
+        .set("use_dead_letter_exchange", "true");
+    let assert_refused = async |app: &Application| {
+        let container = app.listener_registry().get("orders").unwrap();
+        or_timeout(async {
+            loop {
+                assert_eq!(container.status().failed, 0, "the order was destroyed");
+                let health = &app.health().readiness().await.components["listeners.orders"];
+                if health.detail.iter().any(|text| text.contains("policy")) {
+                    return assert_eq!(health.status, HealthStatus::Down);
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        })
+        .await;
+    };
+
+    // The queue loses its exchange during a pause.
+    let app = start(&url, &format!("{config}{argument}"), [orders.clone()]).await;
+    let container = app.listener_registry().get("orders").unwrap();
+    container.pause().unwrap();
+    wait_for_consumers(&raw_channel(&peer).await, "lacking", 0).await;
+    delete_queue(&peer, "lacking").await;
+    declare_quorum_queue(&peer, &queue("lacking"), FieldTable::default()).await;
+    publish(&peer, "", "lacking", b"1", BasicProperties::default()).await;
+    container.resume().unwrap();
+    assert_refused(&app).await;
+    or_timeout(app.stop()).await;
+
+    // A deployment finds the queue without its exchange. Its other listener works.
+    let other = double().queue("lacking.in").set("send_to", "lacking.out");
+    let builder = application_builder(&format!(
+        "[connection_factories.mq]\nurl = '{url}'\n{config}{argument}"
+    ));
+    let app = or_timeout(builder.listeners([orders.clone(), other]).start())
+        .await
+        .unwrap();
+    assert_refused(&app).await;
+    let template = app.template().unwrap();
+    template
+        .convert_and_send_to("lacking.in", &1)
+        .await
+        .unwrap();
+    peer.drain(&queue("lacking.out"), 1).await;
+    or_timeout(app.stop()).await;
+
+    // The operator follows the error's advice.
+    let policy = r#"set_policy lacking ^lacking$ {"dead-letter-exchange":"lacking"}"#;
+    shared_rabbitmq().control(0, policy);
+    let app = start(&url, &format!("{config}queues.lacking = {{}}"), [orders]).await;
+    wait_for_ready(&peer, "lacking.failed", 1).await;
+    or_timeout(app.stop()).await;
+}

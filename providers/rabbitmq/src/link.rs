@@ -20,7 +20,7 @@ use crate::names::{internal_queue, routing_key};
 use crate::publisher::Publisher;
 use crate::queue_settings::{Kind, Origin, QueueSettings};
 use crate::receiver::{RabbitReceiver, Unacked};
-use crate::topology::Topology;
+use crate::topology::{Topology, check_dead_letter_exchange};
 
 /// The kind of a queue that belongs to one connection.
 const EXCLUSIVE_KIND: Kind = Kind::Classic {
@@ -130,6 +130,7 @@ impl RabbitLink {
         self.known_queues
             .lock()
             .insert(destination.clone(), settings);
+        check_dead_letter_exchange(endpoint, subscription, settings)?;
         if options.needs_free_returns && settings.origin == Origin::Foreign {
             return Err(invalid_destination(
                 destination,

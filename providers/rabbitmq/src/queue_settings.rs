@@ -51,7 +51,9 @@ pub(crate) struct QueueSettings {
     /// be read.
     pub(crate) is_single_active: Option<bool>,
     pub(crate) delivery_limit: Option<u32>,
-    pub(crate) has_dead_letter_exchange: bool,
+    /// Whether the queue's arguments name a dead-letter exchange, or `None` if they could not be
+    /// read.
+    pub(crate) has_dead_letter_exchange: Option<bool>,
 }
 
 impl QueueSettings {
@@ -64,7 +66,7 @@ impl QueueSettings {
             kind,
             is_single_active,
             delivery_limit: None,
-            has_dead_letter_exchange: false,
+            has_dead_letter_exchange: None,
         }
     }
 }
@@ -129,7 +131,7 @@ impl TrialDeclaration {
             ),
             // A negative limit means that there is no limit.
             delivery_limit: limit.map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
-            has_dead_letter_exchange: argument("x-dead-letter-exchange").is_some(),
+            has_dead_letter_exchange: Some(argument("x-dead-letter-exchange").is_some()),
         }
     }
 }

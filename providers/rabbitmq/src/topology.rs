@@ -8,6 +8,7 @@ use std::time::Duration;
 use corriere_core::Destination;
 use corriere_core::internal::DestinationInternals;
 use corriere_core::provider::ProviderError;
+use corriere_provider_kit::{Subscription, invalid_destination};
 use lapin::options::{
     BasicConsumeOptions, BasicGetOptions, ExchangeBindOptions, ExchangeDeclareOptions,
     QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions,
@@ -67,7 +68,8 @@ impl Topology {
     /// Declares what the configuration lists. Every connection does this, because RabbitMQ may have
     /// come back empty.
     ///
-    /// A refusal must not stop the work on other queues, so it only degrades health.
+    /// A refusal must not stop the work on other queues, so it only degrades health. See
+    /// [`check_dead_letter_exchange`] for the listener that a refusal must stop.
     pub(crate) async fn declare_configured(&mut self, connector: &Arc<Connector>) -> Outcome {
         match self.declare_all(connector).await {
             Ok(None) => Ok(()),
@@ -87,22 +89,31 @@ impl Topology {
         }
     }
 
-    /// Declares and binds `queue` again if the configuration lists it. A queue that someone has
-    /// recreated has no bindings, and RabbitMQ reports the deletion only to active consumers.
+    /// Declares and binds a listener's queue again if the configuration lists it. A queue that
+    /// someone has recreated has no bindings, and RabbitMQ reports the deletion only to active
+    /// consumers.
     pub(crate) async fn restore_configured(
         &mut self,
         connector: &Arc<Connector>,
-        queue: &Destination,
+        subscription: &Subscription,
     ) -> Outcome {
-        let queue = routing_key(queue);
-        let queues = &connector.endpoint.queues;
-        let Some(declared) = queues.iter().find(|it| it.name == queue.as_str()) else {
+        let queue = routing_key(&subscription.destination);
+        let Some(declared) = configured_queue(&connector.endpoint, &queue) else {
             return Ok(());
         };
 
         let guard = lock_declaration(&queue).await;
         let result = self.declare_queue(declared, &mut BTreeSet::new()).await;
         drop(guard);
+
+        if let Err(error) = &result
+            && matches!(reply(error), Some((PRECONDITION_FAILED, _)))
+            && subscription.options.uses_dead_letter_exchange
+        {
+            let settings = self.read_settings(&subscription.destination).await;
+            let settings = settings.map_err(|error| connector.report(&error))?;
+            check_dead_letter_exchange(&connector.endpoint, subscription, settings)?;
+        }
 
         match result {
             Ok(()) => Ok(()),
@@ -253,12 +264,7 @@ impl Topology {
             .await
             .map_err(|error| connector.report(&error))?
         {
-            let created = match connector
-                .endpoint
-                .queues
-                .iter()
-                .find(|it| it.name == queue.as_str())
-            {
+            let created = match configured_queue(&connector.endpoint, &queue) {
                 Some(declared) => self.declare_queue(declared, &mut BTreeSet::new()).await,
                 None => {
                     may_create?;
@@ -514,6 +520,33 @@ impl Topology {
         };
         Ok(self.channel.insert(channel))
     }
+}
+
+fn configured_queue<'a>(endpoint: &'a Endpoint, queue: &ShortString) -> Option<&'a Declaration> {
+    endpoint.queues.iter().find(|it| it.name == queue.as_str())
+}
+
+/// Refuses a listener that relies on a configured dead-letter exchange which its queue lacks.
+///
+/// If the configuration names no such exchange, a policy may supply it. A client cannot see that.
+pub(crate) fn check_dead_letter_exchange(
+    endpoint: &Endpoint,
+    subscription: &Subscription,
+    settings: QueueSettings,
+) -> Outcome {
+    let queue = &subscription.destination;
+    if subscription.options.uses_dead_letter_exchange
+        && settings.has_dead_letter_exchange == Some(false)
+        && let Some(declared) = configured_queue(endpoint, &routing_key(queue))
+        && declared.arguments().contains_key("x-dead-letter-exchange")
+    {
+        let reason = "it exists on RabbitMQ without the configured `x-dead-letter-exchange`, so \
+                      `use_dead_letter_exchange` would destroy failed messages; set \
+                      `dead-letter-exchange` in a RabbitMQ policy, and then remove the argument \
+                      from the connection factory's `queues`";
+        return Err(invalid_destination(queue, reason));
+    }
+    Ok(())
 }
 
 /// Returns `exchanges`, and all exchanges that feed them through the bindings of `declared`.

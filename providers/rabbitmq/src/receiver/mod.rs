@@ -344,7 +344,7 @@ impl RabbitReceiver {
         self.may_be_unbound |= !window.has_open_consumers();
         if window.has_demand() && take(&mut self.may_be_unbound) {
             Topology::new(Arc::clone(&self.connection))
-                .restore_configured(&self.connector, destination)
+                .restore_configured(&self.connector, &self.subscription)
                 .await?;
         }
         Ok(())

@@ -108,7 +108,9 @@ impl Returns {
             has_given_up: false,
             suspects_to_isolate: subscription.options.max_workers,
             isolation_phase_end: None,
-            may_warn: is_listener && policy_limit.is_none() && !queue.has_dead_letter_exchange,
+            may_warn: is_listener
+                && policy_limit.is_none()
+                && queue.has_dead_letter_exchange != Some(true),
         }
     }
 
@@ -181,7 +183,7 @@ impl Returns {
             .delivery_limit
             .is_some_and(|limit| count >= limit.max(SUSPECT_RETURNS));
         let risk = match self.queue.origin {
-            _ if is_last_delivery && !self.queue.has_dead_letter_exchange => {
+            _ if is_last_delivery && self.queue.has_dead_letter_exchange != Some(true) => {
                 "one more would exceed the queue's delivery limit"
             }
             Origin::Foreign if blamed >= self.dead_letter_threshold => {
