@@ -12,6 +12,7 @@
 //!    ([`of`]).
 //! 3. Forwarding a received message creates a new message, unless the sender asks to keep the
 //!    message's identity ([`keep`]).
+//! 4. A message that a handler sends is never a duplicate of the message that it is handling.
 
 use std::hash::Hasher;
 

@@ -85,6 +85,7 @@ impl IdempotentConsumer {
         }
 
         invocation.set_deliveries(new_deliveries);
+        invocation.session().set_input_keys(guard.keys.clone());
         let redelivery_requests = invocation.session().redelivery_requests();
         let outcome = next.run(invocation).await;
 

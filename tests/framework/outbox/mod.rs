@@ -15,6 +15,7 @@ mod outcome_log;
 mod postgres;
 mod recipes;
 mod relay;
+mod resends;
 mod schemas;
 mod sender_keys;
 mod sessions;

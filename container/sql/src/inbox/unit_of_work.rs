@@ -8,6 +8,7 @@ use corriere_container::beans::Bean;
 use corriere_container::internal::{InvocationParticipantInternals, ListenerErrorInternals};
 use corriere_container::listener::{Disposition, Invocation, ListenerError, Participant};
 use corriere_core::client::SendCapture;
+use corriere_core::identity;
 use corriere_core::internal::{
     ConnectionFactoryInternals, SessionCaptureInternals, SessionInternals,
 };
@@ -64,6 +65,9 @@ impl UnitOfWork {
     /// begun.
     pub(crate) fn new(invocation: &Invocation, outbox: Bean<Outbox>) -> Self {
         let session = invocation.session();
+        let inputs = invocation.deliveries().iter();
+        session.set_input_keys(inputs.filter_map(|input| identity::of(input)).collect());
+
         Self {
             inbox: Mutex::default(),
             transaction: None,

@@ -118,6 +118,9 @@ pub(super) struct SessionInner {
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,
     owner: OnceLock<Weak<dyn SessionOwner>>,
+    /// The deduplication keys of the latest handler call. They are outside `state`, because a send
+    /// reads them while it holds that lock.
+    input_keys: Mutex<Vec<String>>,
     state: Mutex<SessionState>,
 }
 
@@ -168,6 +171,7 @@ impl Session {
                 is_listener_running: AtomicBool::new(false),
                 listener_lock: Arc::default(),
                 owner: OnceLock::new(),
+                input_keys: Mutex::default(),
                 state: Mutex::default(),
             }),
         }
@@ -439,6 +443,12 @@ pub impl Session {
     /// redelivery of the current message.
     fn redelivery_requests(&self) -> u64 {
         self.inner.redelivery_requests.load(Ordering::Relaxed)
+    }
+
+    /// Names the [deduplication keys](crate::identity::of) that the listener will store if the
+    /// current handler call succeeds. No message that the handler sends will have one of them.
+    fn set_input_keys(&self, keys: Vec<String>) {
+        *self.inner.input_keys.lock() = keys;
     }
 }
 
