@@ -4,23 +4,20 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use async_trait::async_trait;
 use corriere_core::{DiscardReason, Timestamp};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
 
+use super::Job;
 use super::occurrence::time_of;
 use super::store::Progress;
-use super::{Job, POLL_INTERVAL};
 use crate::internal::DispositionInternals;
 use crate::lease::Lease;
 use crate::listener::{Disposition, Invocation, ListenerError, Outcome, Shutdown};
 use crate::middleware::{Middleware, Next};
 
-/// How long a worker waits for the job's lease before it returns the message to the broker.
-const MAX_LEASE_WAIT: Duration = Duration::from_secs(5);
 const NEVER: Timestamp = Timestamp(0);
 
 #[async_trait]
@@ -101,7 +98,7 @@ impl Job {
                 }
                 run.succeed(NEVER).await;
             }
-            Outcome::Failed(_) => run.fail(occurrence),
+            Outcome::Failed(_) => run.fail(occurrence).await,
         }
 
         Ok(outcome)
@@ -127,12 +124,17 @@ impl Job {
         Outcome::DONE
     }
 
-    /// Begins a run of `occurrence`. Waits for the job's lease first, unless runs may overlap.
+    /// Begins a run of `occurrence`. Takes the job's lease first, unless runs may overlap.
+    ///
+    /// Fails at once if another run has the lease. A message that waited here would count as
+    /// running, so each crash of the process would cost it an attempt.
     async fn begin(&self, occurrence: Timestamp, shutdown: Shutdown) -> Result<JobRun> {
         let lease = if self.settings.allow_overlap {
             None
+        } else if let Some(lease) = self.store.try_lease().await? {
+            Some(lease)
         } else {
-            Some(self.wait_for_lease(&shutdown).await?)
+            bail!("job `{}` is waiting for its previous run to end", self.id);
         };
 
         let (result, ended) = oneshot::channel();
@@ -159,23 +161,6 @@ impl Job {
             task,
             lease,
         })
-    }
-
-    async fn wait_for_lease(&self, shutdown: &Shutdown) -> Result<Arc<dyn Lease>> {
-        let start = Instant::now();
-        loop {
-            if let Some(lease) = self.store.try_lease().await? {
-                return Ok(lease);
-            }
-
-            ensure!(
-                start.elapsed() < MAX_LEASE_WAIT,
-                "job `{}` is waiting for its previous run to end",
-                self.id
-            );
-            sleep(POLL_INTERVAL).await;
-            shutdown.check()?;
-        }
     }
 }
 
@@ -204,7 +189,9 @@ impl JobRun {
         _ = self.task.await;
     }
 
-    fn fail(self, occurrence: Timestamp) {
+    /// Records that `occurrence` has failed, and releases the lease before a retry can need it.
+    async fn fail(self, occurrence: Timestamp) {
         _ = self.result.send((NEVER, occurrence));
+        _ = self.task.await;
     }
 }

@@ -1,8 +1,12 @@
 //! Tests how an instance ends the leases that other instances have left in a data source.
 
 use corriere::prelude::*;
+use corriere_tests::client_helpers::wait_until;
+use corriere_tests::databases::Database;
 use sqlx::Executor;
 
+use super::brokers::with_database_url;
+use super::postgres::Shop;
 use super::support::{Fixture, builder};
 
 /// Instances that keep crashing never watch a lease for its whole length. They rely on the mark.
@@ -41,4 +45,39 @@ async fn overdue_lease_is_marked_and_ends_when_its_mark_expires() {
     observer.wait_for_count(&unmarked, 1).await;
     worker.stop().await;
     observer.app.stop().await;
+}
+
+/// A crash costs an attempt only if the message's row says that a handler has it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn job_that_waits_for_its_lease_does_not_count_as_running() {
+    const SAMPLES: i64 = 50;
+    let url = Database::shared_postgres().create_unique();
+    let job = ListenerDef::new("nightly", async || {})
+        .set("cron", "0 0 29 2 *")
+        .set("redelivery.maximum_redeliveries", "0");
+    let shop = Shop::start(with_database_url(&url).add_listener(job)).await;
+    let container = shop.app.listener_registry().get("nightly").unwrap();
+
+    // A crash during the job has left its lease, and has flagged its message.
+    let crash = "INSERT INTO corriere_queues.corriere_service \
+        VALUES ('lease', 'job jobs.nightly', 1e15, '3600000 a', 1e15); \
+        SELECT corriere_queues.send('jobs.nightly', '1'); \
+        UPDATE corriere_queues.queue_messages SET flags = 5";
+    shop.pool.execute(crash).await.unwrap();
+    wait_until("the job is postponed", || container.status().failed > 0).await;
+
+    let is_running = "SELECT count(*) FROM corriere_queues.queue_messages WHERE flags & 8 = 8";
+    let mut running = 0;
+    for _ in 0..SAMPLES {
+        running += shop.number(is_running).await;
+        tokio::time::sleep(secs(1) / 15).await;
+    }
+    assert!(running < SAMPLES / 2, "running in {running} samples");
+    assert_eq!(container.status().handled, 0);
+
+    let release = "DELETE FROM corriere_queues.corriere_service WHERE name = 'job jobs.nightly'";
+    shop.pool.execute(release).await.unwrap();
+    wait_until("the job has run", || container.status().handled == 1).await;
+    shop.stop().await;
 }
