@@ -23,9 +23,26 @@ export function searchLocation({ search, conditions = [] }) {
   return `#/${path("messages", "search", search ?? "", ...segments)}`;
 }
 
-/** Returns the filter for the segments of a location that follow `search`. */
+/** Returns the condition in a segment of a location, or null if the segment is invalid. */
+function parseCondition(segment) {
+  const areStrings = (...values) => values.every((it) => typeof it === "string");
+  try {
+    const condition = JSON.parse(segment);
+    const { search, group, property, field } = condition;
+    const isValid = areStrings(search ?? group) || areStrings(property?.name, property?.text) || areStrings(field?.pointer, field?.json);
+    return isValid && Object.keys(condition).length === 1 ? condition : null;
+  } catch {
+    return null;
+  }
+}
+
+/**
+ * Returns the filter for the segments of a location that follow `search`, or null if a segment is
+ * invalid. Anyone can write a link, so the segments are untrusted.
+ */
 export function filterOf([text, ...segments]) {
-  return { search: text || null, conditions: segments.map((it) => JSON.parse(it)) };
+  const conditions = segments.map(parseCondition);
+  return conditions.includes(null) ? null : { search: text || null, conditions };
 }
 
 /**

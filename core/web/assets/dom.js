@@ -10,7 +10,10 @@ function toNodes(children) {
     .map((child) => (child instanceof Node ? child : document.createTextNode(child)));
 }
 
-/** Creates an element, as in `h("a.button", { href }, "Open")`. The attributes are optional. */
+/**
+ * Creates an element, as in `h("a.button", { href }, "Open")`. The attributes are optional.
+ * Any plain object in their place counts as attributes, so check the type of untrusted JSON first.
+ */
 export function h(selector, ...children) {
   const [tag, ...classes] = selector.split(".");
   return fill(document.createElement(tag), classes, children);
@@ -26,8 +29,10 @@ function fill(element, classes, children) {
   if (classes.length > 0) element.setAttribute("class", classes.join(" "));
   const attributes = children[0]?.constructor === Object ? children.shift() : {};
   for (const [name, value] of Object.entries(attributes)) {
-    if (HANDLERS.includes(name)) element[name] = value;
-    else if (value != null && value !== false) element.setAttribute(name, value === true ? "" : value);
+    if (value == null || value === false) continue;
+    if (HANDLERS.includes(name) && typeof value === "function") element[name] = value;
+    else if (/^on/i.test(name)) throw new TypeError(`${name} is not a valid event handler.`);
+    else element.setAttribute(name, value === true ? "" : value);
   }
   for (const child of toNodes(children)) element.append(child);
   return element;

@@ -8,6 +8,7 @@ const assert = require("node:assert/strict");
 const { execFileSync } = require("node:child_process");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { chromium } = require("playwright-core");
+const { ATTRIBUTES, assertNoInjection, refuseHandlersAsText, visitHostileLocations, withoutPolicy } = require("./hostile.js");
 
 const [base, scenario] = process.argv.slice(2);
 const screenshots = process.env.CONSOLE_SCREENSHOTS;
@@ -189,12 +190,12 @@ const attack = `"><img src=x onerror=alert(1)><script>alert(1)</script>`;
 
 async function isInert(within) {
   await see(attack, within);
-  assert.equal(await page.locator("body script, [onerror], [href^=javascript]").count(), 0);
+  await assertNoInjection(page);
 }
 
 async function displayHostileContent() {
-  const properties = { dlqDeliveryFailureCause: attack, dlqOriginalDestination: "javascript:alert(1)", dlqListener: attack };
-  const message = { body: { text: JSON.stringify({ [attack]: attack }) }, correlation_id: attack, properties };
+  const properties = { dlqDeliveryFailureCause: attack, dlqOriginalDestination: "javascript:alert(1)", dlqListener: attack, ...ATTRIBUTES };
+  const message = { body: { text: JSON.stringify({ [attack]: attack, ...ATTRIBUTES }) }, correlation_id: attack, properties };
   await api(`queues/${encodeURIComponent(`DLQ.${attack}`)}/messages`, { messages: [message] });
   for (const section of ["Overview", "Queues", "Dead letters"]) {
     await open(section);
@@ -245,7 +246,11 @@ async function inspectMembers() {
 }
 
 const SCENARIOS = {
-  broker: [seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent, inspectMqtt, changeAppearance],
+  broker: [
+    seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge,
+    withoutPolicy(displayHostileContent, inspectMqtt, visitHostileLocations, refuseHandlersAsText),
+    changeAppearance,
+  ],
   cluster: [signIn, inspectMembers],
 };
 
@@ -258,7 +263,7 @@ async function main() {
     page.on("pageerror", (error) => errors.push(error.stack));
     page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));
     await page.goto(base);
-    for (const step of SCENARIOS[scenario]) await step();
+    for (const step of SCENARIOS[scenario]) await step(page);
     assert.deepEqual(errors, []);
     await assert.rejects(page.evaluate(() => (document.body.innerHTML = "<b>")), /TrustedHTML/);
   } catch (error) {

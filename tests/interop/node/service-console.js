@@ -7,6 +7,7 @@
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
+const { ATTRIBUTES, assertNoInjection, refuseHandlersAsText, visit, visitHostileLocations, withoutPolicy } = require("./hostile.js");
 const { card, check, checkOnPhone, click, dialog, drive, follow, open, post, row, screenshots, see } = require("./service-pages.js");
 
 const [base, emptyLink] = process.argv.slice(2);
@@ -40,7 +41,7 @@ const gatewayRow = () => row("payment gateway returned");
 
 async function isInert(within) {
   await see(ATTACK, within);
-  assert.equal(await within.page().locator("body script, [onerror], [href^=javascript]").count(), 0);
+  await assertNoInjection(within.page());
 }
 
 async function visitEmptyPages(page) {
@@ -214,7 +215,8 @@ async function handleHostileLetters(page) {
   await click("Retry with changes");
   await see("Retried 1 dead letter");
   await see("29 dead letters");
-  await click("Delete", page.getByRole("table"));
+  // The first row may still show the letter that was just retried.
+  await click("Delete", page.getByRole("table").getByRole("row").last());
   await click("Delete permanently");
   await see("28 dead letters");
   await click("Retry all");
@@ -276,11 +278,36 @@ async function retryAndAbortSaga(page) {
   assert.equal(await page.getByRole("button", { name: /^(Retry|Abort)$/ }).count(), 0);
 }
 
-async function changeAppearance(page) {
-  await send(ATTACK, [{}]);
-  await page.emulateMedia({ colorScheme: "dark" });
+async function openHostileSearches(page) {
+  const invalid = [
+    { group: ATTRIBUTES },
+    { search: ATTRIBUTES },
+    { property: { name: ATTRIBUTES, text: "" } },
+    { field: { pointer: "", json: ATTRIBUTES } },
+    { group: "a", field: ATTRIBUTES },
+    null,
+  ];
+  for (const segment of [...invalid.map((it) => JSON.stringify(it)), "{"]) {
+    await visit(page, "messages", "search", "", segment);
+    await see("This link has an invalid search condition");
+  }
+  for (const condition of [{ group: ATTACK }, { property: { name: ATTACK, text: ATTACK } }]) {
+    await visit(page, "messages", "search", "", JSON.stringify(condition));
+    await see("Found 0");
+    await isInert(page.getByLabel("Conditions"));
+  }
+}
+
+async function showHostileName(page) {
+  await send(ATTACK, [ATTRIBUTES]);
   await open("Flow");
   await page.locator(".node", { hasText: "<img src=x" }).waitFor();
+  await assertNoInjection(page);
+}
+
+async function changeAppearance(page) {
+  await page.emulateMedia({ colorScheme: "dark" });
+  await open("Flow");
   await check("dark", "Latest errors");
   await page.setViewportSize({ width: 420, height: 780 });
   await check("narrow", "Latest errors");
@@ -292,5 +319,7 @@ async function changeAppearance(page) {
 
 drive([
   visitEmptyPages, signIn, seed, watchFlow, chooseDestination, readBanner, inspectWithoutMaySend,
-  retryOneCause, handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga, changeAppearance,
+  retryOneCause, withoutPolicy(handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga),
+  withoutPolicy(openHostileSearches, showHostileName, visitHostileLocations, refuseHandlersAsText),
+  changeAppearance,
 ]);

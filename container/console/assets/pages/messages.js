@@ -22,7 +22,6 @@ const MAX_COUNTED = 10_000;
 const INCOMPLETE = "the search is incomplete, because the broker shows only its first messages or the schema registry did not answer";
 
 const queueLink = (label, queue, state) => link(label, "messages", state, queue.name);
-const post = (queue, state, operation, id) => request("POST", path("messages", state, operation), { queue: queue.name, id });
 const hasMessages = (queue, state) => queue[state].amount?.count > 0;
 const explain = (reason, subjects) => [h("p", sentence(reason)), h("p.subjects", subjects.join(", "))];
 
@@ -226,5 +225,8 @@ function searchPage(filter, signal) {
 
 /** The location is `STATE/QUEUE` or `search/TEXT/CONDITION/…`. */
 export function messagePage({ names: [kind, name = "", ...rest], signal }) {
-  return STATES.includes(kind) ? queuePage(kind, name) : searchPage(filterOf([name, ...rest]), signal);
+  if (STATES.includes(kind)) return queuePage(kind, name);
+  const filter = filterOf([name, ...rest]);
+  if (filter) return searchPage(filter, signal);
+  return { content: heading("This link has an invalid search condition", link("← All queues", "messages"), searchForm()) };
 }
