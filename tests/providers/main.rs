@@ -27,6 +27,7 @@ mod consumer_crash;
 mod dead_letter_api;
 mod dead_letters;
 mod deployments;
+mod distant_outbox;
 mod durable;
 mod durable_reconnect;
 mod failover;

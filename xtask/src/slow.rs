@@ -118,6 +118,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resume",
     "spring_boot_application_with_a_camel_route_processes_each_order_once_through_takeovers",
     // Larger forms of tests that `interop` runs.
+    "backlog_of_a_thousand_rows_reaches_each_distant_broker_once",
+    "backlog_of_large_messages_passes_a_slow_link_once",
     "each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder",
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
     // Scenarios that `interop` runs on another server.

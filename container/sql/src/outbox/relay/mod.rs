@@ -7,6 +7,7 @@
 pub(crate) mod broker_record;
 mod publish;
 pub(super) mod send_target;
+mod window;
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -30,8 +31,9 @@ use crate::database::failover::RESPONSE_TIMEOUT;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// If a destination rejects this many sends in one batch, the relay stops sending to that
 /// destination for the duration of one lease. The rows for a full destination would otherwise fill
-/// every batch and starve the other destinations.
-const REJECTIONS_TO_SUSPEND: usize = 10;
+/// every batch and starve the other destinations. A destination that does not answer gets no more
+/// sends than these.
+const REJECTIONS_TO_SUSPEND: usize = window::INITIAL_SENDS;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time without work after which the relay rests, which means that it polls at the
 /// `resting_poll_interval`.
@@ -228,7 +230,7 @@ impl Relay {
         if let Some((first, error)) = result.failed.first() {
             let rows = result.failed.len();
             tracing::warn!(database = %self.database.source(), rows, first_id = first.id, error, "cannot publish outbox rows; they will be retried");
-            // Closing the connection discards any sends that are still waiting in it.
+            // The next batch must not wait behind sends that are still blocked in this connection.
             state.broker = None;
         }
 

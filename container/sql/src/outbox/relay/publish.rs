@@ -3,6 +3,9 @@
 //! Message groups are published concurrently. Within a group, a row is sent only after the broker
 //! has confirmed the previous row.
 //!
+//! Sends start only during the first tenth of the lease, and only as fast as the [`Window`] of
+//! their destination allows. The remaining rows have not failed. They join the next batch.
+//!
 //! If a relay's lease expires during a batch, a second relay can publish the same rows. This causes
 //! duplicates. But both relays send in order, so the first copies of a group's messages still
 //! arrive in order.
@@ -11,6 +14,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{
     Destination, DiscardReason, JmsError, Producer, SendOptions, Session, Timestamp,
@@ -20,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
+use super::window::Window;
 use crate::database::columns;
 use crate::outbox::delay;
 use crate::outbox::holds::Holds;
@@ -51,7 +56,7 @@ pub(crate) async fn publish(
         lease,
         start: Instant::now(),
         now,
-        producers: Mutex::default(),
+        targets: Mutex::default(),
         result: Mutex::default(),
     };
     join_all(groups.into_iter().map(|group| batch.publish_group(group))).await;
@@ -61,6 +66,16 @@ pub(crate) async fn publish(
 enum Handled {
     Published,
     DelayedUntil(Timestamp),
+    NotStarted,
+}
+
+/// The sends of a batch to one destination.
+#[derive(Default)]
+struct Target {
+    /// Each destination has its own producer, because a full destination blocks all later sends of
+    /// the same producer.
+    producer: OnceCell<Producer>,
+    window: Window,
 }
 
 struct Batch<'a> {
@@ -70,9 +85,7 @@ struct Batch<'a> {
     start: Instant,
     /// The application's time at the start.
     now: Timestamp,
-    /// One producer per destination, because a full destination blocks all later sends of the same
-    /// producer.
-    producers: Mutex<HashMap<Destination, Arc<OnceCell<Producer>>>>,
+    targets: Mutex<HashMap<Destination, Arc<Target>>>,
     result: Mutex<BatchResult>,
 }
 
@@ -83,10 +96,8 @@ impl Batch<'_> {
             match self.publish_row(row).await {
                 Ok(Handled::Published) => self.result.lock().published.push(identity),
                 Ok(Handled::DelayedUntil(due)) => self.result.lock().delayed.push((identity, due)),
+                Ok(Handled::NotStarted) => return,
                 Err(error) => return self.result.lock().failed.push((identity, error)),
-            }
-            if self.start.elapsed() > self.lease / 10 {
-                return;
             }
         }
     }
@@ -138,14 +149,16 @@ impl Batch<'_> {
             .with_timeout(self.lease / 10)
             .with_synchronous(true);
 
-        let producer = Arc::clone(
-            self.producers
-                .lock()
-                .entry(destination.clone())
-                .or_default(),
-        );
+        let target = Arc::clone(self.targets.lock().entry(destination.clone()).or_default());
+        let starting_period = self.lease / 10;
+        let _slot = target.window.slot().await;
+        if self.start.elapsed() > starting_period {
+            return Ok(Handled::NotStarted);
+        }
+
         let send = async {
-            let producer = producer
+            let producer = target
+                .producer
                 .get_or_try_init(|| self.session.create_producer(Some(destination)))
                 .await?;
             // Pass the destination with each send, although the producer already has one. The value
@@ -157,7 +170,21 @@ impl Batch<'_> {
         };
 
         let limit = self.lease / 2;
-        let error = match timeout(limit, send).await {
+        let answer = timeout(limit, send).await;
+        // If the provider sends one message at a time, further sends would only wait in it.
+        if self
+            .session
+            .connection()
+            .factory()
+            .profile()
+            .can_pipeline_outputs
+        {
+            target
+                .window
+                .on_answer(self.start.elapsed(), starting_period);
+        }
+
+        let error = match answer {
             Ok(Ok(_)) => return Ok(Handled::Published),
             Ok(Err(JmsError::Provider(ProviderError::InvalidDestination { .. })))
                 if destination.is_temporary() =>

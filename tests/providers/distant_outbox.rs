@@ -1,0 +1,134 @@
+//! Tests that the outbox publishes a backlog once, although the broker answers slowly.
+
+use std::time::{Duration, Instant};
+
+use corriere::observability::HealthStatus;
+use corriere::prelude::*;
+use corriere::sql::sqlx::{self, AnyPool};
+use corriere_core::provider::Capability;
+use corriere_core::{AcknowledgeMode, ConnectionFactory};
+use corriere_tests::application_helpers::application_builder;
+use corriere_tests::fault_proxy::FaultProxy;
+use corriere_tests::kafka::Kafka;
+use corriere_tests::nats::{Nats, free_port};
+
+use crate::peer::{Peer, next, or_timeout, queue, send_text, shared_postgres, text};
+
+/// The delay in each direction.
+const LATENCY: Duration = Duration::from_millis(10);
+
+/// Starts a proxy to the first address in `url`, and returns the URL that leads through it.
+async fn proxied(url: &str) -> (FaultProxy, String) {
+    let url = url.replace("localhost", "127.0.0.1");
+    let mut parts = url.split(['/', '@', '?']);
+    let address = parts.find(|part| part.starts_with("127.")).unwrap();
+    let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
+    let url = url.replace(address, proxy.url().trim_start_matches("tcp://"));
+    (proxy, url)
+}
+
+/// Publishes `rows` messages of `bytes` each. If the broker has groups, it repeats that with a
+/// group for each row.
+async fn check_backlog((proxy, url): (FaultProxy, String), rows: usize, bytes: usize) {
+    let directory = tempfile::tempdir().unwrap();
+    let database = format!("sqlite:{}/db", directory.path().display());
+    let builder = application_builder("")
+        .set("connection_factories.main.url", url.as_str())
+        .set("data_sources.db.url", database);
+    let app = or_timeout(builder.start()).await.unwrap();
+    let template = app.template().unwrap();
+    let pool: AnyPool = app.bean("db").unwrap();
+    let count = async |select: &'static str| -> i64 {
+        sqlx::query_scalar(select).fetch_one(&pool).await.unwrap()
+    };
+
+    let factory = ConnectionFactory::from_url(&url).unwrap();
+    let connection = factory.create_connection().await.unwrap();
+    connection.start().unwrap();
+    let session = connection.create_session(AcknowledgeMode::Auto).await;
+    let session = session.unwrap();
+
+    for has_groups in [false, true] {
+        if has_groups && !connection.capabilities().has(Capability::MessageGroups) {
+            continue;
+        }
+        let target = queue(&format!("distant_{rows}_{has_groups}"));
+        send_text(&session, &target, "first").await;
+        let mut transaction = pool.begin_write().await.unwrap();
+        for number in 0..rows {
+            let mut message = Message::from_text(number.to_string() + &" ".repeat(bytes));
+            if has_groups {
+                let group = number.to_string();
+                message.set_property("JMSXGroupID", &*group).unwrap();
+            }
+            let send = template.to(&target).send_in(&mut transaction, &message);
+            send.await.unwrap();
+        }
+        proxy.set_latency(LATENCY);
+        transaction.commit().await.unwrap();
+
+        let start = Instant::now();
+        or_timeout(async {
+            while count("SELECT COUNT(*) FROM corriere_outbox").await > 0 {
+                let failed = count("SELECT COUNT(*) FROM corriere_outbox WHERE attempts > 0");
+                assert_eq!(failed.await, 0, "rows have failed");
+                assert_eq!(app.health().readiness().await.status, HealthStatus::Up);
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        })
+        .await;
+        println!("{url}: published to {target} in {:?}", start.elapsed());
+
+        proxy.set_latency(Duration::ZERO);
+        send_text(&session, &target, "last").await;
+        let consumer = session.create_consumer(&target).await.unwrap();
+        let mut numbers = Vec::new();
+        for _ in 0..rows + 2 {
+            numbers.extend(text(&*next(&consumer).await).trim().parse::<usize>());
+        }
+        numbers.sort_unstable();
+        assert_eq!(numbers, Vec::from_iter(0..rows));
+    }
+    or_timeout(app.stop()).await;
+}
+
+/// NATS confirms one send at a time, so these rows take longer than the timeout of a send.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn backlog_reaches_a_distant_nats_once() {
+    let nats = Nats::start(1, "");
+    check_backlog(proxied(&nats.url()).await, 300, 0).await;
+}
+
+/// The proxy passes less than 1.6 MB/s.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 15 s; run `cargo xtask release-check slow`"]
+async fn backlog_of_large_messages_passes_a_slow_link_once() {
+    let peer = Peer::corriere().await;
+    check_backlog(proxied(peer.url()).await, 500, 20_000).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs every broker; run `cargo xtask release-check slow`"]
+async fn backlog_of_a_thousand_rows_reaches_each_distant_broker_once() {
+    let postgres = Peer::on_postgres(shared_postgres().create_unique());
+    let corriere = Peer::corriere().await;
+    for peer in [corriere, postgres, Peer::activemq(), Peer::rabbitmq()] {
+        check_backlog(proxied(peer.url()).await, 1_000, 0).await;
+    }
+
+    // A client connects to the address that Kafka advertises.
+    let hidden = format!("127.0.0.1:{}", free_port());
+    let (proxy, url) = proxied(&format!("kafka://{hidden}?kafka.group.id={{destination}}")).await;
+    let advertised = proxy.url().replace("tcp", "PROXIED");
+    let usual = "PLAINTEXT://{address},CONTROLLER://{controller}";
+    let config = format!(
+        "listeners={usual},PROXIED://{hidden}\nadvertised.listeners={usual},{advertised}\n\
+         listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,PROXIED:PLAINTEXT"
+    );
+    let _kafka = Kafka::start(1, &std::env::temp_dir(), &config);
+    check_backlog((proxy, url), 1_000, 0).await;
+
+    let nats = Nats::start(1, "");
+    check_backlog(proxied(&nats.url()).await, 1_000, 0).await;
+}
