@@ -397,6 +397,31 @@ async fn stop_on_artemis_does_not_search_the_backlog() {
     assert!(delay < limit);
 }
 
+/// A closing worker must read the backlog that it has collected before it gets the broker's answer.
+#[tokio::test]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn stop_on_a_slow_link_waits_until_the_connection_has_closed() {
+    let (log, _guard) = LogCapture::capture();
+    let peer = Peer::activemq();
+    let large = "x".repeat(200_000);
+    let queue = queue_with(&peer, "slow_link", &[large.as_str(); 20]).await;
+    let proxy = FaultProxy::start(&peer.url().replace("localhost", "127.0.0.1")).await;
+    // The proxy then passes 1 MB/s.
+    proxy.set_latency(Duration::from_millis(16));
+    let service = Service::start(ContainerSettings {
+        factory: ConnectionFactory::from_url(&proxy.url()).unwrap(),
+        prefetch: Some(20),
+        ..settings(&peer, &queue, "")
+    });
+
+    service.stop_after(1).await;
+    // The process would exit now.
+    proxy.cut();
+    assert_eq!(log.lines_with("has not closed in time"), 0);
+    let returned = peer.drain(&queue, 20).await;
+    assert!(returned[1..].iter().all(|it| *it == first(&large)));
+}
+
 macro_rules! on_both_brokers {
     ($($name:ident,)*) => {
         mod activemq {

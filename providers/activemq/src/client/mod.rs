@@ -143,6 +143,8 @@ impl Provider for TcpProvider {
             name: "ActiveMQ",
             capabilities: Some(state::capabilities(Dialect::of(&PrimitiveMap::default()))),
             default_max_bytes: Some(DEFAULT_MAXIMUM_FRAME_SIZE),
+            // The answer to a close arrives behind all messages that the broker has dispatched.
+            closes_slowly: true,
             ..Profile::CORRIERE
         }
     }
