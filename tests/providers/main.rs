@@ -13,6 +13,7 @@ mod scenario;
 mod acknowledgement;
 mod activemq;
 mod activemq_returns;
+mod activemq_settings;
 mod advisories;
 mod async_sends;
 mod bodies;

@@ -136,6 +136,19 @@ impl ActiveMq {
         Self::launch(command("Broker", &[""; 0]).env("BROKER_FAIL_ABOVE_BYTES", bytes.to_string()))
     }
 
+    /// Like [`ActiveMq::start`], but with `selectorAware` virtual topics. The broker remembers
+    /// their selectors in the file `cache`.
+    #[must_use]
+    pub fn start_selector_aware(cache: &Path) -> Self {
+        Self::launch(command("Broker", &[""; 0]).env("BROKER_SELECTOR_CACHE", cache))
+    }
+
+    /// Like [`ActiveMq::start`], but with `options` in the URL on which the broker listens.
+    #[must_use]
+    pub fn start_with_options(options: &str) -> Self {
+        Self::launch(command("Broker", &[""; 0]).env("BROKER_URL_QUERY", format!("?{options}")))
+    }
+
     fn launch(command: &mut Command) -> Self {
         let mut process = start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();

@@ -611,6 +611,7 @@ where
             password_source: self.url.options.password_source.clone(),
             tls: self.url.options.tls.clone(),
             close_timeout: self.url.options.close_timeout,
+            maximum_inactivity: self.url.options.maximum_inactivity,
             peer: None,
             wants_broker_list: false,
             may_resend: false,

@@ -2,7 +2,10 @@
 //!
 //! Options that only tune ActiveMQ's Java client are dropped, and a single warning lists them. An
 //! option that affects security or a guarantee is accepted only if its value matches what this
-//! client does anyway.
+//! client does anyway. The inactivity timeout is read here too, because Java accepts it with
+//! several prefixes, and for each broker of a list.
+
+use std::time::Duration;
 
 use crate::broker_url::{failover_list, is_openwire, split_options};
 use crate::error::UrlError;
@@ -10,6 +13,8 @@ use crate::url_option::UrlOptionError;
 
 /// The prefixes with which Java passes an option on to a socket, or to each broker of a list.
 const TRANSPORT_PREFIXES: [&str; 4] = ["nested.", "discovered.", "transport.", "socket."];
+
+const MAXIMUM_INACTIVITY: &str = "wireFormat.maxInactivityDuration";
 
 /// The options that have no effect in this client, grouped by prefix. The names are spelled as in
 /// ActiveMQ.
@@ -24,7 +29,7 @@ const TUNING: &[(&str, &str)] = &[
     ),
     (
         "wireFormat.",
-        "cacheEnabled cacheSize host includePlatformDetails maxFrameSize maxFrameSizeEnabled maxInactivityDuration \
+        "cacheEnabled cacheSize host includePlatformDetails maxFrameSize maxFrameSizeEnabled \
          maxInactivityDurationInitalDelay prefixPacketSize sizePrefixDisabled stackTraceEnabled tcpNoDelayEnabled \
          tightEncodingEnabled version",
     ),
@@ -115,6 +120,10 @@ pub(super) struct Translation {
     pub(super) url: String,
     /// The names of the dropped options.
     pub(super) ignored: Vec<String>,
+    /// The inactivity timeout of the whole URL. Zero disables the timeout.
+    pub(super) maximum_inactivity: Option<Duration>,
+    /// The inactivity timeout of each broker in the list of a `failover:` URL.
+    pub(super) inactivity_of_brokers: Vec<Option<Duration>>,
 }
 
 impl Translation {
@@ -132,6 +141,8 @@ impl Translation {
         let mut translation = Self {
             url: address,
             ignored: Vec::new(),
+            maximum_inactivity: None,
+            inactivity_of_brokers: Vec::new(),
         };
         for query in broker_queries {
             if !translation.filter_options(query)?.is_empty() {
@@ -142,6 +153,8 @@ impl Translation {
                     reason,
                 });
             }
+            let inactivity = translation.maximum_inactivity.take();
+            translation.inactivity_of_brokers.push(inactivity);
         }
 
         let kept = translation.filter_options(query)?.join("&");
@@ -152,7 +165,8 @@ impl Translation {
         Ok(translation)
     }
 
-    /// Returns the options of `query` that the client has to parse.
+    /// Returns the options of `query` that the client has to parse. Records the ignored options
+    /// and the inactivity timeout.
     fn filter_options<'a>(&mut self, query: &'a str) -> Result<Vec<&'a str>, UrlOptionError> {
         let options = query.split('&').filter(|option| !option.is_empty());
         if !is_openwire(&self.url) {
@@ -195,6 +209,12 @@ impl Translation {
                         expected: guarded.expected,
                     });
                 }
+            } else if bare == MAXIMUM_INACTIVITY {
+                let limit = self.parse_inactivity(value)?;
+                // `useInactivityMonitor=false` wins, wherever it stands.
+                self.maximum_inactivity.get_or_insert(limit);
+            } else if (bare, value) == ("useInactivityMonitor", "false") {
+                self.maximum_inactivity = Some(Duration::ZERO);
             } else if is_tuning(bare) || option == "jms.producerWindowSize=0" {
                 self.ignored.push(name.to_owned());
             } else {
@@ -203,6 +223,17 @@ impl Translation {
         }
 
         Ok(kept)
+    }
+
+    /// Parses a number of milliseconds. As in Java, a negative number means the same as zero.
+    fn parse_inactivity(&self, value: &str) -> Result<Duration, UrlOptionError> {
+        let millis: i64 = value.parse().map_err(|_| UrlOptionError::Value {
+            url: self.url.clone(),
+            option: MAXIMUM_INACTIVITY,
+            value: value.to_owned(),
+            expected: "a number of milliseconds, 0 for no limit",
+        })?;
+        Ok(Duration::from_millis(millis.try_into().unwrap_or(0)))
     }
 }
 

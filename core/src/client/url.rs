@@ -56,6 +56,7 @@ pub(super) struct Options {
     pub(super) optimize_interval: Option<Duration>,
     pub(super) send_timeout: Option<Duration>,
     pub(super) close_timeout: Option<Duration>,
+    pub(super) maximum_inactivity: Option<Duration>,
     pub(super) always_sync_send: bool,
     pub(super) producer_window: Option<usize>,
     pub(super) send_acks_async: Option<bool>,
@@ -411,7 +412,12 @@ impl FactoryUrl {
         let url = rewritten.as_deref().unwrap_or(url);
         check_secrets(url)?;
 
-        let Translation { url, ignored } = Translation::of(url)?;
+        let Translation {
+            url,
+            ignored,
+            maximum_inactivity,
+            inactivity_of_brokers,
+        } = Translation::of(url)?;
         let url = url.as_str();
 
         let (address, _) = split_options(url);
@@ -438,6 +444,7 @@ impl FactoryUrl {
             if scheme.eq_ignore_ascii_case(failover::SCHEME) || is_discovery(address) {
                 let (mut failover, rest) = FailoverUrl::parse(address, &client_options)?;
                 failover.provider_options = Password(provider_options.as_str().into());
+                failover.inactivity_of_brokers = inactivity_of_brokers;
                 for broker in &failover.brokers {
                     check_scheme(broker)?;
                 }
@@ -446,7 +453,10 @@ impl FactoryUrl {
                 (None, None)
             };
 
-        let mut options = Options::default();
+        let mut options = Options {
+            maximum_inactivity,
+            ..Options::default()
+        };
         read_options(
             address,
             &rest.unwrap_or(client_options),
@@ -577,7 +587,7 @@ mod tests {
                 "failover:(tcp://a:1?keepAlive=true&wireFormat.maxInactivityDuration=0,nio://b:2?keepAlive=true)\
                  ?backup=true&backOffMultiplier=3&jms.clientID=c&nested.socket.tcpNoDelay=true",
                 "failover:(tcp://a:1,nio://b:2)",
-                "backup keepAlive nested.socket.tcpNoDelay wireFormat.maxInactivityDuration",
+                "backup keepAlive nested.socket.tcpNoDelay",
             ),
         ] {
             let url = FactoryUrl::parse(url).unwrap();
@@ -629,6 +639,10 @@ mod tests {
                 "write `ssl://",
             ),
             ("tcp://a:1?wireFormat.maxInactivity=0", "unknown option"),
+            (
+                "tcp://a:1?wireFormat.maxInactivityDuration=1s",
+                "milliseconds",
+            ),
             (
                 "tcp://a:1?jms.createDestinations=false",
                 "broker.auto_create",

@@ -45,8 +45,9 @@ impl Link {
     pub(super) async fn open(
         url: &FailoverUrl,
         broker: &str,
-        options: ConnectOptions,
+        mut options: ConnectOptions,
     ) -> Result<(Self, Inbox), ProviderError> {
+        options.maximum_inactivity = url.inactivity_of(broker).or(options.maximum_inactivity);
         let (sender, inputs) = unbounded_channel();
         let connection = url
             .provider(broker)?

@@ -22,6 +22,8 @@ pub(crate) struct FailoverUrl {
     pub(super) address: String,
     /// The URLs of the brokers, each with a lower-case scheme.
     pub(crate) brokers: Vec<String>,
+    /// The inactivity timeout in the URL of each of the `brokers`, in the same order.
+    pub(crate) inactivity_of_brokers: Vec<Option<Duration>>,
     /// The options that each broker's provider parses. They may contain secrets.
     pub(crate) provider_options: Password,
     initial_delay: Duration,
@@ -166,6 +168,12 @@ impl FailoverUrl {
         }
     }
 
+    /// Returns the inactivity timeout in the URL of `broker` itself, if it has one.
+    pub(super) fn inactivity_of(&self, broker: &str) -> Option<Duration> {
+        let position = self.brokers.iter().position(|known| known == broker)?;
+        *self.inactivity_of_brokers.get(position)?
+    }
+
     /// Parses a URL that has been split into `address` and `query`.
     ///
     /// Also returns the part of the query that configures the connection, such as `jms.userName`.
@@ -196,6 +204,7 @@ impl FailoverUrl {
         let mut url = Self {
             address: address.to_owned(),
             brokers,
+            inactivity_of_brokers: Vec::new(),
             provider_options: Password(Arc::default()),
             initial_delay: Duration::from_millis(10),
             maximum_delay: Duration::from_secs(30),

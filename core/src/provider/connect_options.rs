@@ -33,6 +33,9 @@ pub struct ConnectOptions {
     /// How long to wait for a remote broker's response when closing the connection. `None` selects
     /// the provider's default.
     pub close_timeout: Option<Duration>,
+    /// How long an OpenWire connection may be silent before it counts as dead. Zero means that
+    /// there is no limit, and `None` selects the provider's default.
+    pub maximum_inactivity: Option<Duration>,
     /// The remote client, if an acceptor is opening this connection for a network client. `None`
     /// for an in-process client.
     pub peer: Option<RemotePeer>,
@@ -68,6 +71,7 @@ impl ConnectOptions {
             password_source: None,
             tls: TlsFiles::default(),
             close_timeout: None,
+            maximum_inactivity: None,
             peer: None,
             wants_broker_list: false,
             may_resend: false,

@@ -12,6 +12,7 @@ use corriere_core::provider::{
 use corriere_core::{Destination, RedeliveryPolicy};
 
 use super::error::RequestContext;
+use super::prefetch_window::wire_prefetch;
 use super::pull::Pull;
 use super::state::{PendingAction, Producer, State, not_found};
 use super::subscription::{Flow, Redelivery, Subscription};
@@ -22,8 +23,9 @@ use crate::codec::structures::{
 };
 use crate::extensions::ConsumerExtensions;
 
-/// The prefetch size that queue browsers use when connected to an ActiveMQ broker.
-const BROWSER_PREFETCH: i32 = 500;
+/// The prefetch size that queue browsers use when connected to an ActiveMQ broker. A policy
+/// would replace Java's default of 500 (see [`wire_prefetch`]).
+const BROWSER_PREFETCH: i32 = 501;
 
 impl State {
     /// Translates a provider command to OpenWire and queues it for sending. `wants_response`
@@ -240,7 +242,10 @@ impl State {
             Credit::Window {
                 prefetch,
                 extension,
-            } => (i32::try_from(prefetch).unwrap_or(i32::MAX), extension),
+            } => {
+                let kind = subscribe.destination.kind();
+                (wire_prefetch(self.peer.dialect, kind, prefetch), extension)
+            }
             Credit::Explicit => (0, None),
         };
         let overrides = subscribe.redelivery.unwrap_or_default();
@@ -402,6 +407,7 @@ impl State {
             redelivery,
         );
         new.has_window = has_window;
+        new.selector.clone_from(&info.selector);
         let kind = info
             .subscription_name
             .clone()

@@ -90,6 +90,9 @@ pub(super) async fn open_link(
         stack_traces: true,
         ..WireFormatOptions::default()
     };
+    if let Some(limit) = options.maximum_inactivity {
+        wire_options.maximum_inactivity = (!limit.is_zero()).then_some(limit);
+    }
     extensions::announce(&mut wire_options.extra_properties);
     let open = async {
         let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;

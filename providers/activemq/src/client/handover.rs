@@ -80,6 +80,8 @@ impl State {
             leaving,
             ConsumerInfo {
                 prefetch_size: 0,
+                // The broker can remember each consumer's selector as a filter of a virtual topic.
+                selector: leaving.selector.clone(),
                 ..ConsumerInfo::default()
             },
         );

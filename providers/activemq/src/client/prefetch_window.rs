@@ -1,14 +1,15 @@
 //! Handles runtime prefetch changes and `ConsumerControl` commands from the broker.
 
-use corriere_core::Destination;
 use corriere_core::id::SubscriptionId;
 use corriere_core::provider::{Confirmation, Event, ProviderError, Receipt};
+use corriere_core::{Destination, DestinationKind};
 
 use super::commands::done;
 use super::error::RequestContext;
 use super::state::{PendingAction, State};
 use super::subscription::{Flow, Subscription};
 use crate::codec::structures::{ConsumerControl, ConsumerInfo};
+use crate::dialect::Dialect;
 use crate::extensions::ConsumerExtensions;
 
 impl State {
@@ -22,7 +23,7 @@ impl State {
     ) -> Result<Receipt, ProviderError> {
         let dialect = self.peer.dialect;
         let subscription = self.subscription(id)?;
-        let size = i32::try_from(prefetch).unwrap_or(i32::MAX);
+        let size = wire_prefetch(dialect, subscription.destination.kind, prefetch);
         let consumer_id = subscription.consumer.clone();
         let change = PendingAction::Confirm(Confirmation::Done);
         if !subscription.has_window {
@@ -122,6 +123,24 @@ impl State {
             subscription: id,
             error,
         });
+    }
+}
+
+/// Returns the prefetch size to request from the broker.
+///
+/// If a size equals a default of the Java client, ActiveMQ replaces it with the size in the
+/// destination's policy (`PolicyEntry.configurePrefetch`). The consumer would then wait for
+/// messages that never come, so it asks for one more.
+pub(super) fn wire_prefetch(dialect: Dialect, kind: DestinationKind, prefetch: u32) -> i32 {
+    let java_defaults: &[u32] = match kind {
+        DestinationKind::Queue | DestinationKind::TemporaryQueue => &[1_000],
+        _ => &[100, 1_000, 32_767],
+    };
+    let size = i32::try_from(prefetch).unwrap_or(i32::MAX);
+    if dialect.is_classic() && java_defaults.contains(&prefetch) {
+        size + 1
+    } else {
+        size
     }
 }
 

@@ -47,6 +47,7 @@ pub(super) struct Subscription {
     pub(super) id: SubscriptionId,
     pub(super) consumer: ConsumerId,
     pub(super) destination: Destination,
+    pub(super) selector: Option<Arc<str>>,
     pub(super) session: SessionId,
     pub(super) flow: Flow,
     /// Whether the subscription has a prefetch window. `false` for browsers and zero-prefetch
@@ -171,6 +172,7 @@ impl Subscription {
             id,
             consumer,
             destination,
+            selector: None,
             session,
             flow,
             has_window: false,
