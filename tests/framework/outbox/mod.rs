@@ -23,6 +23,7 @@ mod sql_sends;
 mod statements;
 mod subscriptions;
 mod support;
+mod takeovers;
 mod test_kit;
 
 use corriere::observability::HealthStatus;

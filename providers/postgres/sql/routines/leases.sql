@@ -306,6 +306,7 @@ END $$;
 --   fail.
 -- - CQ004: `p_must_delete` is set, but the transaction cannot delete its messages at its isolation
 --   level.
+-- - 55P03: the transaction of an earlier attempt is still open.
 CREATE OR REPLACE FUNCTION corriere.queue_enlist(
     p_client bigint, p_id bigint, p_consumer bigint, p_redelivered bigint[], p_must_delete boolean
 ) RETURNS boolean LANGUAGE plpgsql AS $$
@@ -336,7 +337,7 @@ BEGIN
         NULL;
     END;
     IF NOT corriere.queue_evict('message ' || p_id) THEN
-        PERFORM corriere.queue_lock('message ' || p_id, true);
+        PERFORM corriere.queue_await_eviction('message ' || p_id);
     END IF;
     IF v_may_read AND cardinality(p_redelivered) > 0 THEN
         BEGIN
@@ -360,9 +361,15 @@ $$;
 -- Terminates a session, with the privileges of the login role. Another instance's sessions belong
 -- to that role, even if each session switches to another role.
 CREATE OR REPLACE FUNCTION corriere.queue_terminate(p_pid integer) RETURNS boolean
-LANGUAGE sql SET role = 'none' AS $$
-    SELECT pg_catalog.pg_terminate_backend(p_pid)
-$$;
+LANGUAGE plpgsql SET role = 'none' AS $$
+BEGIN
+    RETURN pg_catalog.pg_terminate_backend(p_pid);
+EXCEPTION WHEN insufficient_privilege THEN
+    -- A `NOINHERIT` login must switch to a role to use it. The switch fails unless the login is a
+    -- member, and it ends with this function.
+    SET LOCAL ROLE pg_signal_backend;
+    RETURN pg_catalog.pg_terminate_backend(p_pid);
+END $$;
 
 -- Tries to take one of the locks that `queue_enlist` uses, and returns true on success. Otherwise
 -- it terminates the sessions that hold the lock. The server would keep the transaction of a
@@ -391,4 +398,17 @@ BEGIN
         RAISE WARNING 'cannot end the abandoned transaction of %; grant pg_signal_backend to %', p_name, session_user;
     END;
     RETURN false;
+END $$;
+
+-- Takes a lock whose holders `queue_evict` has tried to terminate. A holder that has survived can
+-- stay for hours. The wait is therefore short, so that other listeners can use the connection.
+CREATE OR REPLACE FUNCTION corriere.queue_await_eviction(p_name text) RETURNS void
+LANGUAGE plpgsql SET lock_timeout = '200ms' AS $$
+BEGIN
+    PERFORM corriere.queue_lock(p_name, true);
+EXCEPTION WHEN lock_not_available THEN
+    RAISE lock_not_available USING MESSAGE = format(
+        'an abandoned transaction still has %s; if this lasts, grant pg_signal_backend to %I',
+        p_name, session_user
+    );
 END $$;
