@@ -239,3 +239,33 @@ async fn pooled_connection_outlasts_the_runtime_that_asked_for_it() {
     drop(connection);
     fixture.app.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn end_of_a_standby_that_once_had_the_name_of_the_primary_cancels_no_handler() {
+    let primary = Database::postgres();
+    let (proxy, url) = proxied(&primary, "db_standby").await;
+    let point_at = |to: &Database| proxy.set_target(&format!("tcp://127.0.0.1:{}", to.port()));
+    let gate = Gate::new();
+    let fixture = Fixture::start_with(&url, |builder| builder.add_listener(gate.listener())).await;
+    let mut standby = primary.start_replica();
+    // The renewer has a round each second. A slow machine can only hide the fault.
+    let some_rounds = || tokio::time::sleep(secs(3));
+
+    point_at(&standby);
+    proxy.cut();
+    some_rounds().await;
+    point_at(&primary);
+    wait_for_readiness(&fixture.app, HealthStatus::Up).await;
+
+    let send = fixture.template.convert_and_send_to("orders", &1);
+    send.await.unwrap();
+    wait_until("the handler runs", || gate.calls() == 1).await;
+    standby.stop();
+    some_rounds().await;
+
+    gate.open();
+    fixture.wait_until_consumed("orders").await;
+    assert_eq!((fixture.effects().await, gate.calls()), (vec![1], 1));
+    or_timeout(fixture.app.stop()).await;
+}

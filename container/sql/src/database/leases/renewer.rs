@@ -136,8 +136,11 @@ impl Renewer {
             match self.try_connect().await {
                 Ok(session) => return session,
                 // A server that has no free connection, or refuses an expired password, still
-                // serves its open connections. The leases can then be renewed through the pool.
-                Err(error @ sqlx::Error::Database(_)) if self.round_on_pool().await => {
+                // serves its open connections. So does a primary whose name leads to a standby. The
+                // leases can then be renewed through the pool.
+                Err(error @ (sqlx::Error::Database(_) | sqlx::Error::Configuration(_)))
+                    if self.round_on_pool().await =>
+                {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(%error, "cannot open a connection for renewing the leases; using the others meanwhile");
                     }
@@ -159,16 +162,27 @@ impl Renewer {
         matches!(timeout(CONNECT_TIMEOUT, round).await, Ok(Ok(())))
     }
 
+    /// Opens a connection, and completes a round on it.
+    ///
+    /// Refuses a PostgreSQL standby. Rounds without leases would succeed there, so the renewer
+    /// would keep watching the wrong server. A primary that is read-only is still the right server.
     async fn try_connect(&self) -> sqlx::Result<RenewerSession> {
         let identify = match self.database.dialect() {
-            Dialect::Postgres => "SELECT EXTRACT(EPOCH FROM pg_postmaster_start_time())::text",
+            Dialect::Postgres => {
+                "SELECT EXTRACT(EPOCH FROM pg_postmaster_start_time())::text \
+                 WHERE NOT pg_is_in_recovery()"
+            }
             Dialect::MySql => "SELECT CONCAT(@@hostname, ':', @@port)",
             Dialect::Sqlite => "SELECT 'file'",
         };
 
         let connect = async {
             let mut connection = self.database.connect().await?;
-            let server = text(&connection.fetch_one(identify).await?, 0)?;
+            let Some(row) = connection.fetch_optional(identify).await? else {
+                _ = connection.close().await;
+                return Err(sqlx::Error::Configuration("the server is a standby".into()));
+            };
+            let server = text(&row, 0)?;
             Ok::<_, sqlx::Error>(RenewerSession { connection, server })
         };
         let mut session = timeout(CONNECT_TIMEOUT, connect)
