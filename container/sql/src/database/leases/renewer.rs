@@ -136,8 +136,8 @@ impl Renewer {
             match self.try_connect().await {
                 Ok(session) => return session,
                 // A server that has no free connection, or refuses an expired password, still
-                // serves its open connections. So does a primary whose name leads to a standby. The
-                // leases can then be renewed through the pool.
+                // serves its open connections. The pool can also still reach the primary while new
+                // connections reach a standby. The leases can then be renewed through the pool.
                 Err(error @ (sqlx::Error::Database(_) | sqlx::Error::Configuration(_)))
                     if self.round_on_pool().await =>
                 {

@@ -31,8 +31,8 @@ use crate::database::failover::RESPONSE_TIMEOUT;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// If a destination rejects this many sends in one batch, the relay stops sending to that
 /// destination for the duration of one lease. The rows for a full destination would otherwise fill
-/// every batch and starve the other destinations. A destination that does not answer gets no more
-/// sends than these.
+/// every batch and starve the other destinations. A destination that does not answer gets only the
+/// initial sends, so their failure must be enough.
 const REJECTIONS_TO_SUSPEND: usize = window::INITIAL_SENDS;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time without work after which the relay rests, which means that it polls at the

@@ -3,7 +3,7 @@
 //! Message groups are published concurrently. Within a group, a row is sent only after the broker
 //! has confirmed the previous row.
 //!
-//! Sends start only during the first tenth of the lease, and only as fast as the [`Window`] of
+//! Sends start only during the first tenth of the lease, and only as fast as the [`SendWindow`] of
 //! their destination allows. The remaining rows have not failed. They join the next batch.
 //!
 //! If a relay's lease expires during a batch, a second relay can publish the same rows. This causes
@@ -22,9 +22,10 @@ use corriere_core::{
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
+use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
 
-use super::window::Window;
+use super::window::SendWindow;
 use crate::database::columns;
 use crate::outbox::delay;
 use crate::outbox::holds::Holds;
@@ -56,14 +57,17 @@ pub(crate) async fn publish(
         lease,
         start: Instant::now(),
         now,
-        targets: Mutex::default(),
+        destinations: Mutex::default(),
         result: Mutex::default(),
     };
-    join_all(groups.into_iter().map(|group| batch.publish_group(group))).await;
+    let publishing = join_all(groups.into_iter().map(|group| batch.publish_group(group)));
+    // A batch would use up Tokio's cooperative budget many times. Each time, every remaining group
+    // would be polled without making progress.
+    unconstrained(publishing).await;
     batch.result.into_inner()
 }
 
-enum Handled {
+enum RowOutcome {
     Published,
     DelayedUntil(Timestamp),
     NotStarted,
@@ -71,11 +75,11 @@ enum Handled {
 
 /// The sends of a batch to one destination.
 #[derive(Default)]
-struct Target {
+struct DestinationSends {
     /// Each destination has its own producer, because a full destination blocks all later sends of
     /// the same producer.
     producer: OnceCell<Producer>,
-    window: Window,
+    window: SendWindow,
 }
 
 struct Batch<'a> {
@@ -85,7 +89,7 @@ struct Batch<'a> {
     start: Instant,
     /// The application's time at the start.
     now: Timestamp,
-    targets: Mutex<HashMap<Destination, Arc<Target>>>,
+    destinations: Mutex<HashMap<Destination, Arc<DestinationSends>>>,
     result: Mutex<BatchResult>,
 }
 
@@ -94,15 +98,17 @@ impl Batch<'_> {
         for row in rows {
             let identity = row.identity;
             match self.publish_row(row).await {
-                Ok(Handled::Published) => self.result.lock().published.push(identity),
-                Ok(Handled::DelayedUntil(due)) => self.result.lock().delayed.push((identity, due)),
-                Ok(Handled::NotStarted) => return,
+                Ok(RowOutcome::Published) => self.result.lock().published.push(identity),
+                Ok(RowOutcome::DelayedUntil(due)) => {
+                    self.result.lock().delayed.push((identity, due))
+                }
+                Ok(RowOutcome::NotStarted) => return,
                 Err(error) => return self.result.lock().failed.push((identity, error)),
             }
         }
     }
 
-    async fn publish_row(&self, row: OutboxRow) -> Result<Handled, String> {
+    async fn publish_row(&self, row: OutboxRow) -> Result<RowOutcome, String> {
         let mut message = row
             .message
             .decode()
@@ -119,7 +125,7 @@ impl Batch<'_> {
             .has(Capability::Scheduling)
             && let Some(due) = delay::due_time(&message, self.now)
         {
-            return Ok(Handled::DelayedUntil(due));
+            return Ok(RowOutcome::DelayedUntil(due));
         }
 
         let headers = message.headers();
@@ -149,15 +155,20 @@ impl Batch<'_> {
             .with_timeout(self.lease / 10)
             .with_synchronous(true);
 
-        let target = Arc::clone(self.targets.lock().entry(destination.clone()).or_default());
+        let sends = Arc::clone(
+            self.destinations
+                .lock()
+                .entry(destination.clone())
+                .or_default(),
+        );
         let starting_period = self.lease / 10;
-        let _slot = target.window.slot().await;
+        let _slot = sends.window.slot().await;
         if self.start.elapsed() > starting_period {
-            return Ok(Handled::NotStarted);
+            return Ok(RowOutcome::NotStarted);
         }
 
         let send = async {
-            let producer = target
+            let producer = sends
                 .producer
                 .get_or_try_init(|| self.session.create_producer(Some(destination)))
                 .await?;
@@ -179,19 +190,19 @@ impl Batch<'_> {
             .profile()
             .can_pipeline_outputs
         {
-            target
+            sends
                 .window
                 .on_answer(self.start.elapsed(), starting_period);
         }
 
         let error = match answer {
-            Ok(Ok(_)) => return Ok(Handled::Published),
+            Ok(Ok(_)) => return Ok(RowOutcome::Published),
             Ok(Err(JmsError::Provider(ProviderError::InvalidDestination { .. })))
                 if destination.is_temporary() =>
             {
                 DiscardReason::TemporaryDeleted.count(1);
                 tracing::warn!(%destination, "outbox row dropped: its temporary destination was deleted");
-                return Ok(Handled::Published);
+                return Ok(RowOutcome::Published);
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => {

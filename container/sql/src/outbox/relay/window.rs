@@ -14,7 +14,7 @@ pub(super) const INITIAL_SENDS: usize = 10;
 /// More sends than a batch has rows.
 const MAX_SENDS: usize = 10_000;
 
-pub(super) struct Window {
+pub(super) struct SendWindow {
     slots: Semaphore,
     progress: Mutex<Progress>,
 }
@@ -25,7 +25,7 @@ struct Progress {
     size: usize,
 }
 
-impl Default for Window {
+impl Default for SendWindow {
     fn default() -> Self {
         Self {
             slots: Semaphore::new(INITIAL_SENDS),
@@ -37,7 +37,7 @@ impl Default for Window {
     }
 }
 
-impl Window {
+impl SendWindow {
     /// Waits until another send may start. The send must keep the result until it is answered.
     pub(super) async fn slot(&self) -> SemaphorePermit<'_> {
         let slot = self.slots.acquire().await;
