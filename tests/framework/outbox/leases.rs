@@ -75,6 +75,9 @@ async fn job_that_waits_for_its_lease_does_not_count_as_running() {
     }
     assert!(running < SAMPLES / 2, "running in {running} samples");
     assert_eq!(container.status().handled, 0);
+    // If the wait cleared this flag, a job that itself crashes would never lose an attempt.
+    let was_in_crash = "SELECT count(*) FROM corriere_queues.queue_messages WHERE flags & 4 = 4";
+    assert_eq!(shop.number(was_in_crash).await, 1);
 
     let release = "DELETE FROM corriere_queues.corriere_service WHERE name = 'job jobs.nightly'";
     shop.pool.execute(release).await.unwrap();

@@ -472,7 +472,9 @@ impl<T> Window<T> {
                     }
 
                     let may_wait_at_broker = if self.stores_attempts {
-                        entry.incoming.was_in_crash = false;
+                        // A postponement does not show that the message is harmless. After each
+                        // crash, a job is postponed until the lease of its previous run has ended.
+                        entry.incoming.was_in_crash &= cause.kind == CauseKind::Postponed;
                         self.backlog.unrecorded.push((due, entry.arrival));
                         !is_throttle
                     } else {

@@ -58,7 +58,7 @@ pub struct Incoming<T> {
     /// does not count as an attempt. Default: `false`.
     pub has_failed_conversion: bool,
     /// Whether a process has died while it had the message, and the message has not failed in any
-    /// other way since.
+    /// other way since. A postponement is not a failure.
     ///
     /// If such a message has used up at least one attempt, no other message runs during its last
     /// attempt. This prevents another message from crashing the process during that attempt.
