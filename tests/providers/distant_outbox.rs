@@ -100,6 +100,48 @@ async fn backlog_reaches_a_distant_nats_once() {
     check_backlog(proxied(&nats.url()).await, 300, 0).await;
 }
 
+/// Each backlog fills more than a batch, and none of its sends fails.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn backlogs_of_slow_destinations_do_not_delay_another_destination() {
+    let nats = Nats::start(1, "");
+    let (proxy, url) = proxied(&nats.url()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let database = format!("sqlite:{}/db", directory.path().display());
+    let builder = application_builder("")
+        .set("connection_factories.main.url", url)
+        .set("data_sources.db.url", database);
+    let app = or_timeout(builder.start()).await.unwrap();
+    let template = app.template().unwrap();
+    let pool: AnyPool = app.bean("db").unwrap();
+    let count = async |select: &'static str| -> i64 {
+        sqlx::query_scalar(select).fetch_one(&pool).await.unwrap()
+    };
+
+    let mut transaction = pool.begin_write().await.unwrap();
+    for (name, rows) in [("slow_a", 1_500), ("slow_b", 1_500), ("other", 1)] {
+        let (target, message) = (queue(name), Message::from_text("row"));
+        for _ in 0..rows {
+            let send = template.to(&target).send_in(&mut transaction, &message);
+            send.await.unwrap();
+        }
+    }
+    proxy.set_latency(LATENCY);
+    transaction.commit().await.unwrap();
+
+    or_timeout(async {
+        while count("SELECT COUNT(*) FROM corriere_outbox WHERE destination LIKE '%other'").await
+            > 0
+        {
+            let rows = count("SELECT COUNT(*) FROM corriere_outbox").await;
+            assert!(rows > 2_500, "the row waits for the backlogs");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+    or_timeout(app.stop()).await;
+}
+
 /// The proxy passes less than 1.6 MB/s.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 15 s; run `cargo xtask release-check slow`"]

@@ -13,7 +13,7 @@
 //! `due_at` uses the application's clock, so the time to compare it with is bound as a parameter.
 //! The other times of the outbox, the relay lease and the inbox use the database's clock.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -140,6 +140,8 @@ pub(super) struct BatchResult {
     pub(super) failed: Vec<(RowIdentity, String)>,
     /// The number of sends that the broker did not accept, per destination.
     pub(super) rejections: HashMap<String, usize>,
+    /// The destinations that have rows for which the batch had no time left.
+    pub(super) unfinished: HashSet<String>,
 }
 
 /// Runs the relay's statements on the outbox and inbox tables.

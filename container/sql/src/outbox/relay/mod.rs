@@ -34,6 +34,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// every batch and starve the other destinations. A destination that does not answer gets only the
 /// initial sends, so their failure must be enough.
 const REJECTIONS_TO_SUSPEND: usize = window::INITIAL_SENDS;
+/// Each unfinished destination adds a condition to the query for a batch, so their number is
+/// limited.
+const MAX_UNFINISHED_DESTINATIONS: usize = 100;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time without work after which the relay rests, which means that it polls at the
 /// `resting_poll_interval`.
@@ -78,6 +81,9 @@ struct PublisherState {
     must_learn_capabilities: bool,
     /// The suspended destinations, with the time at which each was suspended.
     suspended: Vec<(String, Instant)>,
+    /// The destinations that were too slow to finish their batch. They are skipped until the others
+    /// have had a turn, because their rows would fill every batch.
+    unfinished: Vec<String>,
 }
 
 impl Relay {
@@ -204,7 +210,9 @@ impl Relay {
         let skipped: Vec<_> = state
             .suspended
             .iter()
-            .map(|(destination, _)| destination.clone())
+            .map(|(destination, _)| destination)
+            .chain(&state.unfinished)
+            .cloned()
             .collect();
         let broker = self.broker.as_ref().map(BrokerRecord::expected);
         let claim = || {
@@ -218,7 +226,7 @@ impl Relay {
             return Ok(false);
         };
 
-        let has_rows = !rows.is_empty();
+        let has_rows = !rows.is_empty() || !state.unfinished.is_empty();
         let result = publish(
             &session,
             rows,
@@ -245,6 +253,13 @@ impl Relay {
         state
             .suspended
             .extend(rejecting.map(|(destination, _)| (destination, Instant::now())));
+
+        let unfinished = state.unfinished.len() + result.unfinished.len();
+        if result.unfinished.is_empty() || unfinished > MAX_UNFINISHED_DESTINATIONS {
+            state.unfinished.clear();
+        } else {
+            state.unfinished.extend(result.unfinished);
+        }
         Ok(has_rows)
     }
 

@@ -4,7 +4,7 @@
 //! has confirmed the previous row.
 //!
 //! Sends start only during the first tenth of the lease, and only as fast as the [`SendWindow`] of
-//! their destination allows. The remaining rows have not failed. They join the next batch.
+//! their destination allows. The remaining rows have not failed. They join a later batch.
 //!
 //! If a relay's lease expires during a batch, a second relay can publish the same rows. This causes
 //! duplicates. But both relays send in order, so the first copies of a group's messages still
@@ -164,6 +164,8 @@ impl Batch<'_> {
         let starting_period = self.lease / 10;
         let _slot = sends.window.slot().await;
         if self.start.elapsed() > starting_period {
+            let name = columns::bounded(destination.to_string());
+            self.result.lock().unfinished.insert(name);
             return Ok(RowOutcome::NotStarted);
         }
 
