@@ -100,7 +100,7 @@ impl Batch<'_> {
             match self.publish_row(row).await {
                 Ok(RowOutcome::Published) => self.result.lock().published.push(identity),
                 Ok(RowOutcome::DelayedUntil(due)) => {
-                    self.result.lock().delayed.push((identity, due))
+                    self.result.lock().delayed.push((identity, due));
                 }
                 Ok(RowOutcome::NotStarted) => return,
                 Err(error) => return self.result.lock().failed.push((identity, error)),
