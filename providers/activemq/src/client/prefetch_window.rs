@@ -4,7 +4,6 @@ use corriere_core::id::SubscriptionId;
 use corriere_core::provider::{Confirmation, Event, ProviderError, Receipt};
 use corriere_core::{Destination, DestinationKind};
 
-use super::commands::done;
 use super::error::RequestContext;
 use super::state::{PendingAction, State};
 use super::subscription::{Flow, Subscription};
@@ -27,7 +26,7 @@ impl State {
         let consumer_id = subscription.consumer.clone();
         let change = PendingAction::Confirm(Confirmation::Done);
         if !subscription.has_window {
-            return Ok(done());
+            return Ok(Receipt::ready(Ok(Confirmation::Done)));
         }
 
         if dialect.has_consumer_extensions() {
