@@ -120,7 +120,8 @@ async fn backlogs_of_slow_destinations_do_not_delay_another_destination() {
 
     let mut transaction = pool.begin_write().await.unwrap();
     for (name, rows) in [("slow_a", 1_500), ("slow_b", 1_500), ("other", 1)] {
-        let (target, message) = (queue(name), Message::from_text("row"));
+        let target = queue(name);
+        let message = Message::from_text("row");
         for _ in 0..rows {
             let send = template.to(&target).send_in(&mut transaction, &message);
             send.await.unwrap();
