@@ -105,6 +105,35 @@ groups:
           summary: "Over 10,000 messages wait in {{ $labels.destination }}."
           runbook_url: docs/guide/service-runbook.md#backlogislarge
 
+      # The ranges follow the `patient` policy. During its first 20 minutes, its attempts are under
+      # 13 minutes apart. Later they are up to 66 minutes apart. The three alternatives are:
+      # 1. Failures are frequent, and there were at least three.
+      # 2. The alert fires already, and the failures go on.
+      # 3. Retries are rare, but they go on, and nothing has succeeded for two of their delays.
+      - alert: ListenerOnlyFails
+        expr: |
+          sum by (job, listener) (increase(
+            corriere_processed_messages_total{outcome!~"success|postponed|discarded"}[70m])) > 0
+          and on (job, listener) (
+            sum by (job, listener) (increase(
+              corriere_processed_messages_total{outcome!~"success|postponed|discarded"}[70m])) >= 3
+            and on (job, listener) increase(
+              corriere_processed_messages_total{outcome!~"success|postponed|discarded"}[13m]) > 0
+            or ALERTS{alertname="ListenerOnlyFails", alertstate="firing"}
+            or increase(corriere_processed_messages_total{outcome="redelivered"}[70m] offset 70m) > 0
+            unless on (job, listener) increase(
+              corriere_processed_messages_total{outcome="success"}[140m]) > 0
+          )
+          unless on (job, listener) increase(
+            corriere_processed_messages_total{outcome="success"}[5m]) > 0
+          unless on (job, listener) max_over_time(
+            corriere_listener_held_instances{reason="paused"}[5m]) > 0
+        for: 20m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.listener }} keeps failing, and has had no success for 20 minutes."
+          runbook_url: docs/guide/service-runbook.md#listeneronlyfails
+
       - alert: MessagesKeepFailing
         expr: |
           max by (job, destination, subscription) (corriere_queue_oldest_seconds{state="retrying"}) > 3600

@@ -80,3 +80,57 @@ tests:
         eval_time: 70m
         exp_samples:
           - { labels: '{alertname="ListenerIsPaused"}', value: 1 }
+  - name: a listener that only fails fires without a gap, until it succeeds
+    interval: 1m
+    input_series:
+      # The attempts of 50 messages with the `patient` policy. The mail server returns after 5 h.
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="mail", outcome="redelivered"}'
+        values: 0 50 150 200 250x2 300x4 350x10 400x20 450x42 500x59 550x59 600x59 650x33
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="mail", outcome="success"}'
+        values: 7x299 57x60
+      # One such message, whose every delay has the most jitter.
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="hooks", outcome="redelivered"}'
+        values: 0 1 3 4 5x2 6x5 7x11 8x22 9x46 10x65 11x65 12x65 13x65 14x1
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="hooks", outcome="success"}'
+        values: 0x360
+    promql_expr_test:
+      - expr: sum by (alertname, listener) (count_over_time(ALERTS{alertstate="firing"}[6h]))
+        eval_time: 6h
+        exp_samples:
+          # Both fire 20 minutes after their third failure.
+          - { labels: '{alertname="ListenerOnlyFails", listener="mail"}', value: 279 }
+          - { labels: '{alertname="ListenerOnlyFails", listener="hooks"}', value: 339 }
+  - name: a listener that only fails fires again after one success, although its attempts are rare
+    interval: 1m
+    input_series:
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="mail", outcome="redelivered"}'
+        values: 450x9 500x59 550x59 600x59 650x59 700x59
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="mail", outcome="success"}'
+        values: 7x99 8x209
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 160m, exp_samples: [] }
+      - expr: sum by (alertname) (count_over_time(ALERTS{alertstate="firing"}[29m30s]))
+        eval_time: 5h
+        exp_samples:
+          - { labels: '{alertname="ListenerOnlyFails"}', value: 30 }
+  - name: failures among successes, brief failures, postponements and a pause are silent
+    interval: 1m
+    input_series:
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="mixed", outcome="redelivered"}'
+        values: 0+1x55
+      - series: 'corriere_processed_messages_total{job="worker", instance="b", listener="mixed", outcome="success"}'
+        values: 0x14 1x14 2x14 3x10
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="brief", outcome="redelivered"}'
+        values: 0 4 5 6x52
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="brief", outcome="dead_lettered"}'
+        values: 0x3 1x51
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="twice", outcome="dead_lettered"}'
+        values: 0 1x9 2x44
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="later", outcome="postponed"}'
+        values: 0+50x55
+      - series: 'corriere_processed_messages_total{job="worker", instance="a", listener="paused", outcome="redelivered"}'
+        values: 0+50x15 750x39
+      - series: 'corriere_listener_held_instances{job="worker", listener="paused", reason="paused"}'
+        values: _x16 1x39
+    promql_expr_test:
+      - { expr: 'count_over_time(ALERTS{alertstate="firing"}[55m])', eval_time: 55m, exp_samples: [] }

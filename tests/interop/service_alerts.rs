@@ -39,6 +39,8 @@ async fn mail(job: String) -> Result<(), ListenerError> {
     match job.as_str() {
         "long" => std::future::pending().await,
         "throttled" => Err(ListenerError::rate_limited(Duration::from_secs(1), "429")),
+        "later" => Err(ListenerError::postpone(Duration::from_hours(1), "not yet")),
+        "bad" => Err(ListenerError::redeliver("the mail server is down")),
         _ => Ok(()),
     }
 }
@@ -397,7 +399,7 @@ async fn listener_that_stays_degraded_fires() {
     let config = format!("connection_factories.main.url = '{}'", nats.url());
     let worker = Instance::start("worker", &config).await;
     let sender = shop(&config).send_only().start().await.unwrap();
-    sender
+    let id = sender
         .template()
         .unwrap()
         .to("mail")
@@ -413,6 +415,35 @@ async fn listener_that_stays_degraded_fires() {
         &[worker.scrape_when(is_degraded).await],
         &["ComponentIsDegraded"],
     );
+
+    let (_, health) = corriere_tests::http_client::get(&worker.address, "/health/ready");
+    assert!(
+        health.contains(&format!("429 (message `{id}`)")),
+        "{health}"
+    );
+}
+
+/// `ListenerOnlyFails` relies on this difference.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS"]
+async fn postponement_is_counted_apart_from_a_failure() {
+    let nats = Nats::start(1, "");
+    let config = format!("connection_factories.main.url = '{}'", nats.url());
+    let worker = Instance::start("worker", &config).await;
+    let sender = shop(&config).send_only().start().await.unwrap();
+    let template = sender.template().unwrap();
+
+    template.convert_and_send_to("mail", "later").await.unwrap();
+    let scrape = worker
+        .scrape_when(|it| it.is_positive("processed_messages"))
+        .await;
+    assert!(scrape.has(r#"outcome="postponed""#, 1), "{scrape:?}");
+
+    template.convert_and_send_to("mail", "bad").await.unwrap();
+    let scrape = worker
+        .scrape_when(|it| it.is_positive(r#"outcome="redelivered""#))
+        .await;
+    assert!(scrape.has(r#"outcome="postponed""#, 1), "{scrape:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

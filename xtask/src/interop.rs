@@ -100,6 +100,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libssl-dev", "pkg-config --exists openssl"),
     ("make", "command -v make"),
     ("pkg-config", "command -v pkg-config"),
+    // The tests of the alerts.
+    ("prometheus", "command -v prometheus && command -v promtool"),
     // Building and testing the Debian package.
     ("adduser", "test -x /usr/sbin/adduser"),
     ("dpkg-dev", "command -v dpkg-shlibdeps"),
@@ -119,7 +121,6 @@ const PACKAGES: &[(&str, &str)] = &[
 /// The further packages that [`SLOW_TESTS`] need.
 const SLOW_PACKAGES: &[(&str, &str)] = &[
     ("libaxis-java", "test -e /usr/share/java/axis.jar"),
-    ("prometheus", "command -v prometheus && command -v promtool"),
     ("slapd", "test -x /usr/sbin/slapd"),
     ("ldap-utils", "command -v ldapmodify"),
     ("libnet-stomp-perl", "perl -MNet::Stomp -MJSON::PP -e 1"),

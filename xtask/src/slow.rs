@@ -145,7 +145,6 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "scrubber_finds_damage_that_the_page_cache_hides",
     "java_client_logs_in_with_a_certificate_a_token_and_a_directory_password",
     "prometheus_scrapes_the_depth_of_a_stalled_queue",
-    "sample_alerts_fire_on_failures_and_are_otherwise_silent",
     "change_in_the_directory_disconnects_only_the_affected_users",
     "directory_logins_are_cached_and_guesses_are_throttled_in_any_spelling",
     "every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data",

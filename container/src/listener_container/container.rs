@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::Destination;
 use corriere_core::internal::{ConnectionFactoryInternals, ConnectionInternals};
 use corriere_core::provider::{Capability, RetryChange, RetryRequest, WaitingRetry};
+use corriere_core::{Destination, Headers};
 use corriere_templates::MessageConverter;
 use easy_ext::ext;
 use tokio::runtime::Handle;
@@ -361,20 +361,24 @@ impl ListenerContainer {
         }
 
         if let Some(RetryChange::Delete | RetryChange::DeadLetter(_)) = request.change {
-            let gone = HashSet::<_>::from_iter(
-                retries
-                    .iter()
-                    .filter_map(|it| it.message.headers().jms_message_id()),
-            );
-            shared
-                .awaited_retries
-                .forget(|retry| gone.contains(&retry.message_id));
-            for retry in &retries {
-                shared.statistics.recorder.forget_retry(&retry.message);
-            }
+            self.forget_retries(retries.iter().map(|it| it.message.headers()));
         }
 
         retries
+    }
+
+    /// Stops reporting the retries of messages that an operator has removed. This ends their holds,
+    /// except a `rate_limited` hold, for which another service has asked.
+    pub(crate) fn forget_retries<'a>(&self, removed: impl IntoIterator<Item = &'a Headers>) {
+        let shared = self.shared();
+        let mut gone = HashSet::new();
+        for headers in removed {
+            shared.statistics.recorder.forget_retry(headers);
+            gone.extend(headers.jms_message_id());
+        }
+        shared
+            .awaited_retries
+            .forget(|retry| gone.contains(&retry.message_id));
     }
 
     /// Cancels the handler of a message, and dead-letters the message.

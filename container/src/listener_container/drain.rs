@@ -217,7 +217,7 @@ async fn release_abandoned(
     shared
         .statistics
         .metrics
-        .record(outcome, invocation.started_at.elapsed());
+        .record(outcome, false, invocation.started_at.elapsed());
     notify(
         shared,
         &DeliveryReport {

@@ -35,7 +35,7 @@ pub(crate) struct RateLimited {
 struct LatestHold {
     /// The end of the hold, in steady time.
     until: Timestamp,
-    /// The error of the handler.
+    /// The error of the handler, and the id of the refused message.
     reason: String,
     holds_without_success: u32,
 }

@@ -86,11 +86,15 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
 #[cfg(feature = "metrics")]
 #[inline]
 fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
+    let next = job.failed_attempt.as_ref().and_then(|attempt| attempt.next);
+    let is_postponed =
+        next.is_some_and(|next| matches!(next.cause, CauseKind::Postponed | CauseKind::Overtaken));
     for _ in job.deliveries() {
-        shared
-            .statistics
-            .metrics
-            .record(outcome, SecondsSince(job.started_at.into_std()));
+        shared.statistics.metrics.record(
+            outcome,
+            is_postponed,
+            SecondsSince(job.started_at.into_std()),
+        );
     }
 }
 

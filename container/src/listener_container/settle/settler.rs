@@ -482,7 +482,13 @@ impl<'a> Settler<'a> {
 
         match failure.disposition {
             Disposition::RateLimited { delay } => {
-                let hold = self.chain.rate_limited.begin(delay, &failure.text);
+                // The id lets an operator tell one refused message from an exhausted quota.
+                let reason = match delivery.headers().jms_message_id() {
+                    Some(id) if is_batch => format!("{} (batch with message `{id}`)", failure.text),
+                    Some(id) => format!("{} (message `{id}`)", failure.text),
+                    None => failure.text.clone(),
+                };
+                let hold = self.chain.rate_limited.begin(delay, &reason);
                 if failure.custody == Custody::Broker
                     && self.must_keep_place(call.invocation.deliveries())
                 {
@@ -562,7 +568,11 @@ impl<'a> Settler<'a> {
                     next.is_delay_known.then_some(next.delay),
                 );
             }
-            _ => self.shared.statistics.recorder.forget_retry(&delivery),
+            _ => self
+                .shared
+                .statistics
+                .recorder
+                .forget_retry(delivery.headers()),
         }
         self.with_oldest(|job| job.failed_attempt = Some(Box::new(attempt)));
     }

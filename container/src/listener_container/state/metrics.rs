@@ -11,6 +11,7 @@ use crate::listener_container::DeliveryOutcome;
 pub(crate) struct ListenerMetrics {
     success: Counter,
     redelivered: Counter,
+    postponed: Counter,
     dead_lettered: Counter,
     discarded: Counter,
     failed_after_settling: Counter,
@@ -31,6 +32,7 @@ impl ListenerMetrics {
         Self {
             success: processed("success"),
             redelivered: processed("redelivered"),
+            postponed: processed("postponed"),
             dead_lettered: processed("dead_lettered"),
             discarded: processed("discarded"),
             failed_after_settling: processed("failed_after_settling"),
@@ -43,9 +45,18 @@ impl ListenerMetrics {
         }
     }
 
-    pub(crate) fn record(&self, outcome: DeliveryOutcome, seconds: impl IntoF64) {
+    /// Counts one attempt. `is_postponed` says that its message returns without having failed.
+    pub(crate) fn record(
+        &self,
+        outcome: DeliveryOutcome,
+        is_postponed: bool,
+        seconds: impl IntoF64,
+    ) {
         let counter = match outcome {
             DeliveryOutcome::Settled | DeliveryOutcome::LeftToListener => &self.success,
+            DeliveryOutcome::Redelivered | DeliveryOutcome::Stored if is_postponed => {
+                &self.postponed
+            }
             DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => &self.redelivered,
             DeliveryOutcome::DeadLettered => &self.dead_lettered,
             DeliveryOutcome::Discarded => &self.discarded,

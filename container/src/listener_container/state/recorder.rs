@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use corriere_core::{Clock, Delivery, Message, MessageId, Timestamp};
+use corriere_core::{Clock, Delivery, Headers, MessageId, Timestamp};
 use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 
@@ -142,7 +142,7 @@ impl Recorder {
         }
         for delivery in deliveries {
             if delivery.headers().redelivered() {
-                self.forget_retry(delivery);
+                self.forget_retry(delivery.headers());
             }
         }
     }
@@ -170,8 +170,8 @@ impl Recorder {
     }
 
     #[cold]
-    pub(crate) fn forget_retry(&self, message: &Message) {
-        if let Some(id) = &message.headers().message_id {
+    pub(crate) fn forget_retry(&self, headers: &Headers) {
+        if let Some(id) = &headers.message_id {
             self.failures.lock().retries.remove(id);
         }
     }
