@@ -9,12 +9,14 @@ use corriere_broker_store::{
 use corriere_core::internal::QueueErrorInternals;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::{
-    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
+    ConnectOptions, DeliverySink, EmbeddedQueue, Provider, ProviderConnection, ProviderError,
+    ProviderScheme, SHARED_CLIENT_ID, SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, DestinationKind, Message, RedeliveryPolicy, Xid};
 use easy_ext::ext;
 use tokio::runtime::Handle;
 
+use crate::admin::embedded_queue::EmbeddedQueueAdmin;
 use crate::admin::{QueueAdmin, QueueCursor, QueueError, job_senders, retained};
 use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
@@ -511,6 +513,12 @@ where
             .await
             .map(drop)
     }
+
+    /// Says why the store is full, and names its largest backlogs. Returns `None` while the store
+    /// accepts messages.
+    fn describe_full_store(&self) -> Option<String> {
+        self.0.query(crate::machine::Machine::describe_full_store)
+    }
 }
 
 #[async_trait]
@@ -534,6 +542,27 @@ impl Provider for Broker {
         }
         let pending = |queue: Destination| self.counts(&queue).unwrap_or_default().pending;
         (!destination.is_wildcard()).then(|| destination.members().map(pending).sum())
+    }
+
+    fn embedded_queue(
+        &self,
+        destination: &Destination,
+        subscription: &SubscriptionKind,
+        client_id: Option<&str>,
+    ) -> Option<Arc<dyn EmbeddedQueue>> {
+        let queue = match subscription {
+            SubscriptionKind::Durable(name) => self.subscription(client_id?, name).ok()?,
+            SubscriptionKind::SharedDurable(name) => {
+                self.subscription(SHARED_CLIENT_ID, name).ok()?
+            }
+            _ if destination.is_topic() || !destination.is_physical() => return None,
+            _ => QueueAdmin::new(
+                Arc::clone(&self.0),
+                destination.clone().into(),
+                destination.clone(),
+            ),
+        };
+        Some(Arc::new(EmbeddedQueueAdmin(queue)))
     }
 
     fn has_receiver(&self, destination: &Destination) -> Option<bool> {

@@ -46,7 +46,7 @@ pub(crate) struct Coverage {
     windows: [u64; 4],
     /// Coverage counters for admin operations. See
     /// [`corriere_tests::model::Model::admin_coverage`].
-    admin: [u64; 7],
+    admin: [u64; 8],
     /// Coverage counters for destination policies. See
     /// [`corriere_tests::model::Model::policy_coverage`].
     policies: [u64; 2],

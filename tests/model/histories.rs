@@ -13,7 +13,7 @@ use corriere_broker::BrokerConfig;
 use corriere_broker::internal::DestinationStatsInternals;
 use corriere_broker::machine::{AdminAction, ConnectionKey};
 use corriere_core::Destination;
-use corriere_core::provider::{AckKind, Command, Credit};
+use corriere_core::provider::{AckKind, Command, Credit, QueuePart};
 use corriere_tests::model::{CheckResult, Entry, Subscription, Violation};
 use corriere_tests::random::env_u64;
 use proptest::bool::weighted;
@@ -290,6 +290,9 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
             let (from, to) = (destination(harness, target), destination(harness, to));
             let action = match admin_action {
                 AdminKind::Purge => AdminAction::Purge,
+                AdminKind::PurgeWaiting => AdminAction::PurgePart(QueuePart::Waiting),
+                AdminKind::PurgeRetries => AdminAction::PurgePart(QueuePart::Retries),
+                AdminKind::EndDelay => AdminAction::EndDelay,
                 AdminKind::Retry => AdminAction::Retry,
                 AdminKind::Move => AdminAction::Move(to),
                 AdminKind::Copy => AdminAction::Copy(to),

@@ -232,6 +232,9 @@ pub(crate) enum Operation {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum AdminKind {
     Purge,
+    PurgeWaiting,
+    PurgeRetries,
+    EndDelay,
     Retry,
     Move,
     Copy,

@@ -186,6 +186,9 @@ fn admin_target() -> impl Strategy<Value = Target> {
 fn action() -> impl Strategy<Value = AdminKind> {
     prop_oneof![
         1 => Just(AdminKind::Purge),
+        1 => Just(AdminKind::PurgeWaiting),
+        1 => Just(AdminKind::PurgeRetries),
+        4 => Just(AdminKind::EndDelay),
         3 => Just(AdminKind::Retry),
         3 => Just(AdminKind::Move),
         2 => Just(AdminKind::Copy),

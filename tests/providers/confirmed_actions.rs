@@ -252,7 +252,13 @@ impl Run {
     }
 
     fn draw_conditions(&mut self, most: u64) -> Vec<Condition> {
-        let kinds = if self.has_failures() { 14 } else { 12 };
+        // The embedded broker stores no error with a retry.
+        let lacks_causes = self.place == Place::Broker && self.state == State::Retrying;
+        let kinds = if self.has_failures() && !lacks_causes {
+            14
+        } else {
+            12
+        };
         let random = &mut self.random;
         let draws = 0..random.between(0, most);
         Vec::from_iter(draws.map(|_| {
@@ -367,7 +373,7 @@ impl Run {
             conditions.split_at(self.random.between(0, conditions.len() as u64) as usize);
         let selection = narrow(narrow(self.all(), before).only(counted), after);
 
-        let can_run_now = self.place != Place::Broker;
+        let can_run_now = self.place != Place::Broker || self.state == State::Retrying;
         let action = match (self.state, self.random.one_in(4)) {
             (State::Dead, true) => selection.retry(),
             (State::Scheduled | State::Retrying, true) if can_run_now => selection.run_now(),
@@ -467,7 +473,11 @@ async fn actions_do_what_was_confirmed(config: &str, state: State, place: Place)
 }
 
 async fn on_the_included_broker(state: State) {
-    let config = format!("broker.name = 'selections-{state}'");
+    let directory = tempfile::tempdir().unwrap();
+    let config = format!(
+        "[broker]\nname = 'selections-{state}'\ndata_directory = '{}'",
+        directory.path().display()
+    );
     Box::pin(actions_do_what_was_confirmed(&config, state, Place::Broker)).await;
 }
 
@@ -495,6 +505,11 @@ async fn waiting_messages_on_the_included_broker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_messages_on_the_included_broker() {
     on_the_included_broker(State::Scheduled).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retrying_messages_on_the_included_broker() {
+    on_the_included_broker(State::Retrying).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

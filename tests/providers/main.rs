@@ -36,6 +36,7 @@ mod full_store;
 mod histories;
 mod lost_messages;
 mod network_failure;
+mod on_call;
 mod peer;
 mod pipeline;
 mod postgres;

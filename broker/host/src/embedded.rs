@@ -156,8 +156,11 @@ impl EmbeddedBroker {
                 });
                 let (messages, queues) =
                     backlogs.fold((0, 0), |(sum, queues), count| (sum + count, queues + 1));
+                let plural = |count| if count == 1 { "" } else { "s" };
                 tracing::info!(
-                    "broker `{name}` started with {description}; recovered {messages} messages in {queues} queues"
+                    "broker `{name}` started with {description}; recovered {messages} message{} in {queues} queue{}",
+                    plural(messages),
+                    plural(queues)
                 );
             }
         }

@@ -1,6 +1,7 @@
 //! The health and the metrics of a running broker and its bridges.
 
 use corriere_broker::Broker;
+use corriere_broker::internal::BrokerInternals;
 use corriere_container::internal::ComponentHealthInternals;
 use corriere_container::observability::{
     ComponentHealth, HealthIndicator, HealthProbe, HealthStatus,
@@ -37,15 +38,19 @@ impl HealthIndicator for BrokerHealth {
         if !is_running || matches!(probe, HealthProbe::Named(_)) {
             return components;
         }
+        let degraded = |problem| ComponentHealth::new(HealthStatus::Degraded, problem);
         let health = match self.broker.failed().now_or_never() {
             Some(error) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
-            None => ComponentHealth::UP,
+            // The instance stays ready, because an operator needs its console to delete messages.
+            None => self
+                .broker
+                .describe_full_store()
+                .map_or(ComponentHealth::UP, degraded),
         };
         components.push(("broker".to_owned(), health));
         // A broker still serves its own clients while another broker is unreachable.
         #[cfg(feature = "bridge")]
         for (name, bridge) in self.all_bridges() {
-            let degraded = |problem| ComponentHealth::new(HealthStatus::Degraded, problem);
             components.push((name, bridge.problem().map_or(ComponentHealth::UP, degraded)));
         }
         components

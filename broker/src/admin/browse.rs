@@ -5,20 +5,21 @@ use std::sync::Arc;
 
 use corriere_broker_store::{Recipient, StoreError, StoredId};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{ProviderError, QueuePart};
 use corriere_core::schedule::SUSPENDED;
 use corriere_core::{Message, Value};
 use easy_ext::ext;
 use tokio::sync::oneshot;
 
 use crate::machine::{
-    AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job,
+    AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, MessageKey,
+    RetryState, job,
 };
 use crate::runtime::BrokerRuntime;
 use crate::status::MessageState;
 
 /// Maximum number of messages fetched per acquisition of the broker lock.
-const PAGE_SIZE: usize = 256;
+pub(super) const PAGE_SIZE: usize = 256;
 /// Maximum number of messages loaded in one store read. A read also has a size limit in bytes, but
 /// always loads at least one message.
 const MAX_LOAD_MESSAGES: usize = 16;
@@ -38,6 +39,10 @@ pub struct QueueCursor {
     job_keys: BTreeSet<u32>,
     /// The newest message that such a search may find. A later message can have the same job id.
     last_job: StoredId,
+    /// The messages that remain to be looked up, for a cursor over chosen messages.
+    keys: VecDeque<MessageKey>,
+    /// The part of the queue to which the cursor is limited. No other body is read.
+    part: Option<QueuePart>,
     entries: VecDeque<BrowsedMessage>,
     loaded: VecDeque<Result<PendingMessage, StoreError>>,
 }
@@ -52,6 +57,7 @@ pub struct PendingMessage {
     /// The number of failed delivery attempts in this queue.
     pub failed_deliveries: u32,
     pub(crate) location: Location,
+    pub(crate) retry: RetryState,
 }
 
 impl PendingMessage {
@@ -71,6 +77,7 @@ impl PendingMessage {
                 state: MessageState::Delayed,
                 failed_deliveries: 0,
                 location: entry.location,
+                retry: entry.retry,
             };
         }
 
@@ -79,6 +86,7 @@ impl PendingMessage {
             state: entry.state,
             failed_deliveries: entry.failed_deliveries,
             location: entry.location,
+            retry: entry.retry,
         }
     }
 }
@@ -100,6 +108,8 @@ impl QueueCursor {
             cursor,
             job_keys: BTreeSet::new(),
             last_job: StoredId::default(),
+            keys: VecDeque::new(),
+            part: None,
             entries: VecDeque::new(),
             loaded: VecDeque::new(),
         }
@@ -116,6 +126,25 @@ impl QueueCursor {
             job_keys: ids.iter().map(|id| job::key(id)).collect(),
             last_job: runtime.query(Machine::last_stored_id),
             ..Self::at(runtime, source, None)
+        }
+    }
+
+    /// Creates a cursor over those of `keys` that are still in the queue.
+    pub(super) fn over_keys(
+        runtime: Arc<BrokerRuntime>,
+        source: Recipient,
+        keys: Vec<MessageKey>,
+    ) -> Self {
+        Self {
+            keys: keys.into(),
+            ..Self::at(runtime, source, None)
+        }
+    }
+
+    pub(super) fn only(self, part: QueuePart) -> Self {
+        Self {
+            part: Some(part),
+            ..self
         }
     }
 
@@ -190,20 +219,31 @@ impl QueueCursor {
     /// Fetches the next page of entries into `self.entries`. Returns `None` at the end of the
     /// queue.
     async fn fetch_page(&mut self) -> Option<()> {
-        let cursor = self.cursor?;
-        let fetched = self
-            .runtime
-            .query(|machine| machine.browse(&self.source, cursor, PAGE_SIZE));
-        let (entries, next) = fetched?;
-        self.entries = entries.into();
-        self.cursor = Some(next);
-        if self.entries.is_empty() {
-            let request = AdminRequest::LoadPage(self.source.clone(), next);
+        tokio::task::coop::consume_budget().await;
+        let (mut entries, unloaded) = if self.keys.is_empty() {
+            let cursor = self.cursor?;
+            let (entries, next) = self
+                .runtime
+                .query(|machine| machine.browse(&self.source, cursor, PAGE_SIZE))?;
+            self.cursor = Some(next);
+            (entries, Some(next))
+        } else {
+            self.runtime
+                .query(|machine| machine.browse_keys(&self.source, &mut self.keys, PAGE_SIZE))?
+        };
+
+        if let Some(page) = unloaded
+            && entries.is_empty()
+        {
+            let request = AdminRequest::LoadPage(self.source.clone(), page);
             if self.runtime.run_admin_request(request).await.is_err() {
                 self.cursor = None;
+                self.keys.clear();
                 self.loaded.push_back(Err(StoreError::Closed));
             }
         }
+        entries.retain(|entry| self.part.is_none_or(|part| entry.retry.part == part));
+        self.entries = entries.into();
         Some(())
     }
 

@@ -1,6 +1,7 @@
 //! Administration and monitoring of a running broker.
 
 pub(crate) mod browse;
+pub(crate) mod embedded_queue;
 pub(crate) mod job_senders;
 pub(crate) mod queue_admin;
 pub(crate) mod retained;

@@ -55,8 +55,8 @@ const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// messages may still be applied.
 #[derive(Clone, Debug)]
 pub struct QueueAdmin {
-    runtime: Arc<BrokerRuntime>,
-    source: Recipient,
+    pub(super) runtime: Arc<BrokerRuntime>,
+    pub(super) source: Recipient,
     destination: Destination,
     limit: u64,
     ids: Option<HashSet<String>>,
@@ -279,7 +279,7 @@ impl QueueAdmin {
         action: AdminAction,
         filter: impl Fn(&Message) -> bool,
     ) -> Result<OperationCounts, QueueError> {
-        self.apply_from(self.candidates(), action, filter).await
+        Ok(self.apply_from(self.candidates(), action, filter).await?)
     }
 
     /// Returns a cursor that includes all messages to which an operation can apply.
@@ -303,7 +303,7 @@ impl QueueAdmin {
         mut cursor: QueueCursor,
         action: AdminAction,
         filter: impl Fn(&Message) -> bool,
-    ) -> Result<OperationCounts, QueueError> {
+    ) -> Result<OperationCounts, ProviderError> {
         let mut outcome = OperationCounts::default();
         let mut exhausted = self.limit == 0;
 

@@ -149,4 +149,19 @@ impl Location {
     pub fn stored(self) -> StoredId {
         self.stored
     }
+
+    pub(crate) fn key(self) -> MessageKey {
+        MessageKey {
+            position: self.at.position.into(),
+            stored: self.stored,
+        }
+    }
+}
+
+/// Identifies a message within its queue. A replacement can inherit the position, but not the id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MessageKey {
+    /// The bits of a [`Position`]. They can come from an operator, and so can be invalid.
+    pub(crate) position: u64,
+    pub(crate) stored: StoredId,
 }

@@ -7,7 +7,9 @@ use corriere_broker_store::{
     StoreOperation, StoredId, SubscriptionName,
 };
 use corriere_core::id::ConnectionId;
-use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError, RemotePeer};
+use corriere_core::provider::{
+    Command, Confirmation, Dispatch, Event, ProviderError, QueuePart, RemotePeer,
+};
 use corriere_core::{Destination, DiscardReason, Message, Timestamp};
 
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
@@ -316,6 +318,10 @@ pub struct MessageOperation {
 pub enum AdminAction {
     /// Delete the message.
     Purge,
+    /// Delete the message if it is still in this part of its queue.
+    PurgePart(QueuePart),
+    /// End the delay of a retry. The message keeps its place and its attempts.
+    EndDelay,
     /// Move a dead-lettered message back to its original destination.
     Retry,
     /// Move the message to the given destination.

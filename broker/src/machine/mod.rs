@@ -29,6 +29,7 @@ mod late_states;
 mod mailboxes;
 mod paging;
 mod queue;
+mod retry_queries;
 mod scheduler;
 mod sequence_map;
 mod state;
@@ -43,13 +44,14 @@ mod usage;
 mod warnings;
 
 pub use budget::StepLimits;
+pub(crate) use ids::MessageKey;
 pub use ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 pub use io::{
     AdminAction, AdminRequest, Batch, Discard, Effects, FlowWarning, Input, MessageOperation,
     QuarantinedMessage, SlotUpdate, SpillRequest,
 };
 pub(crate) use mailboxes::common_topic as mailbox_topic;
-pub(crate) use queue::AgeProbe;
+pub(crate) use queue::{AgeProbe, RetryState};
 pub use queue::{BrowseCursor, BrowsedMessage};
 pub(crate) use scheduler::{JobCandidate, job, time_zone};
 pub(crate) use sequence_map::SequenceMap;

@@ -22,6 +22,7 @@ mod timer;
 mod work;
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Once, Weak, mpsc};
 use std::thread;
 
@@ -63,6 +64,8 @@ const MAX_RESULTS_PER_STEP: usize = 1_024;
 #[derive(Debug)]
 pub(crate) struct BrokerRuntime {
     name: String,
+    /// A random number that tells this run from other brokers, and from those before a restart.
+    pub(crate) run_id: u32,
     clock: Clock,
     store: Arc<dyn MessageStore>,
     opened: OpenedStore,
@@ -118,6 +121,7 @@ impl BrokerRuntime {
         let (io_wakeup, io_wakeups) = mpsc::sync_channel(1);
         let runtime = Arc::new_cyclic(|weak_self| Self {
             name: name.to_owned(),
+            run_id: RandomState::new().hash_one(name) as u32,
             clock,
             store,
             opened,

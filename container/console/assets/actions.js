@@ -37,12 +37,14 @@ function headline(it) {
 
 function counts(it) {
   const hasEndedEarly = !it.is_running && !it.error && !it.is_stopped && !it.is_complete && it.skipped === 0;
+  const mayBeFetched = it.skipped > 0 && it.operation === "delete" && ["waiting", "retrying"].includes(it.state);
   return [
     `${number(it.succeeded)} ${WORDS[it.operation][2]}`,
     it.failed > 0 && `${number(it.failed)} failed again`,
     it.skipped > 0 && `${number(it.skipped)} gone, changed or not available`,
     it.is_running && it.total != null && `${number(Math.max(it.total - finished(it), 0))} to go`,
     hasEndedEarly && "some could not be reached",
+    mayBeFetched && "if a worker has fetched them, pause the listener and delete again",
   ].filter(Boolean).join(" · ");
 }
 

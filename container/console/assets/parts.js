@@ -127,7 +127,7 @@ export const blank = (title, ...text) => h("section.card.blank", h("h2", title),
 
 /** Creates the search box. A search keeps the exact conditions of `filter`. */
 export function searchForm(filter = {}) {
-  const input = h("input.search", { type: "search", required: true, value: filter.search, placeholder: "ID, group or text in the payload", "aria-label": "Search messages" });
+  const input = h("input.search", { type: "search", required: true, value: filter.search, placeholder: "ID, correlation ID, group or text", "aria-label": "Search messages" });
   function onsubmit(event) {
     event.preventDefault();
     const target = searchLocation(withTyped(filter, input.value));

@@ -70,7 +70,7 @@ async function confirmMany(place, operation, filter) {
     style,
     submit(values) {
       const limit = Math.min(Number(values.limit) || Infinity, reachesUncounted ? Infinity : count);
-      if (isByIds) return begin(place, operation, { ids: ids.slice(0, limit) });
+      if (isByIds) return begin(place, operation, { ids: ids.slice(0, limit), counted_by: filter });
       return begin(place, operation, { ...filter, all: !hasConditions(filter) && filter.cause == null, limit: limit < Infinity ? limit : null });
     },
   });

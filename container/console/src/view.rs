@@ -1,6 +1,7 @@
 //! Decodes and redacts messages for operators. Every payload that the console shows passes through
 //! this module.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +16,10 @@ use crate::redactor::{MASK, Redactor, bytes_of};
 
 const PREVIEW_BYTES: usize = 200;
 /// If several messages start with the same prefix, their previews omit the middle of that prefix.
-/// This many bytes are kept at each end of the prefix.
+/// This many bytes are kept at each end of the prefix, unless a field ends nearby.
 const SHARED_BYTES: usize = 20;
+/// The most that is kept at each end of a shared prefix in order to show whole fields.
+const MAX_SHARED_BYTES: usize = 60;
 /// The total time that one request may spend waiting for a schema registry.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
 /// The length of the Schema Registry's framing: a marker and the schema's id.
@@ -145,12 +148,12 @@ pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
         let shared = neighbours
             .map(|other| body.iter().zip(*other).take_while(|(a, b)| a == b).count())
             .max();
-        match shared {
-            Some(shared) if shared > 2 * SHARED_BYTES => {
+        match omitted_part(&body[..shared.unwrap_or(0)]) {
+            Range { start, end } if start < end => {
                 format!(
                     "{}…{}",
-                    text(body, SHARED_BYTES),
-                    text(&body[shared - SHARED_BYTES..], PREVIEW_BYTES)
+                    text(body, start),
+                    text(&body[end..], PREVIEW_BYTES)
                 )
             }
             _ => text(body, PREVIEW_BYTES),
@@ -158,6 +161,19 @@ pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
     };
 
     bodies.iter().map(|body| body.map(preview)).collect()
+}
+
+/// Returns the part of a shared prefix that a preview leaves out, which can be empty. It cuts after
+/// commas if it can, because a cut inside `shop-420` could show another customer's name.
+fn omitted_part(prefix: &[u8]) -> Range<usize> {
+    let length = prefix.len();
+    if length <= 2 * SHARED_BYTES {
+        return 0..0;
+    }
+    let follows_comma = |index: &usize| prefix[..*index].ends_with(b",");
+    let start = (SHARED_BYTES..=length.min(MAX_SHARED_BYTES)).find(follows_comma);
+    let end = (length.saturating_sub(MAX_SHARED_BYTES)..=length).rfind(follows_comma);
+    start.unwrap_or(SHARED_BYTES)..end.unwrap_or(length - SHARED_BYTES)
 }
 
 /// Returns the first `length` bytes as text. A multi-byte character that was cut in half at either

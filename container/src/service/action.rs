@@ -318,8 +318,9 @@ impl RunningAction {
                 "only a retry that waits in a process can be dead-lettered; run it now, or delete it"
             }
             _ => {
-                "a worker is about to run it, so pause the listener first; Corriere's broker and ActiveMQ also withhold a \
-                 message that waits for a retry or behind its group, which only the broker's own tools can delete"
+                "a worker is about to run it, so pause the listener first; if it is listed as retrying, delete it there; \
+                 on a Corriere server or ActiveMQ, delete any other retry, or a message behind its group, in the broker's \
+                 own console"
             }
         };
 

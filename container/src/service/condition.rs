@@ -19,7 +19,7 @@ const MAX_POINTER_STEPS: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Condition {
-    /// The text is the message id, the group, or any part of the payload.
+    /// The text is the message id, the correlation id, the group, or any part of the payload.
     Search(String),
     /// The message has exactly this group.
     Group(String),
@@ -110,6 +110,7 @@ fn is_found_by(message: &Message, text: &str) -> bool {
     };
     is_in_payload
         || message.group_id() == Some(text)
+        || message.headers().correlation_id.as_deref() == Some(text)
         || message.headers().jms_message_id().as_deref() == Some(text)
 }
 

@@ -13,9 +13,10 @@ use serde::{Deserialize, Serialize};
 /// with a delay stays `Scheduled`, and a retry stays `Retrying`. An action on the `Waiting`
 /// messages therefore affects neither of them.
 ///
-/// Corriere's broker and ActiveMQ list both kinds of message as `Waiting` once they are in the
-/// queue. Even on these brokers, `Selection::count` does not include them in the `Waiting`
-/// messages. An action on the counted messages therefore does not affect them.
+/// A Corriere server and ActiveMQ list both kinds of message as `Waiting` once they are in the
+/// queue. The embedded broker does that with a scheduled message. Even on these brokers,
+/// `Selection::count` does not include them in the `Waiting` messages. An action on the counted
+/// messages therefore does not affect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

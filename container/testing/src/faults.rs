@@ -4,9 +4,10 @@
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
+use corriere_broker::Broker;
 use corriere_core::provider::{
-    Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider,
-    ProviderConnection, ProviderError, Receipt,
+    Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, EmbeddedQueue, Event, Provider,
+    ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ use super::transport::Endpoint;
 
 #[derive(Debug)]
 pub(super) struct FaultProvider {
+    broker: Broker,
     endpoint: Arc<Endpoint>,
     clock: Clock,
     run: Arc<TestRun>,
@@ -27,8 +29,14 @@ pub(super) struct FaultProvider {
 }
 
 impl FaultProvider {
-    pub(super) fn new(endpoint: Endpoint, clock: Clock, run: Arc<TestRun>) -> Arc<Self> {
+    pub(super) fn new(
+        broker: Broker,
+        endpoint: Endpoint,
+        clock: Clock,
+        run: Arc<TestRun>,
+    ) -> Arc<Self> {
         Arc::new(Self {
+            broker,
             endpoint: Arc::new(endpoint),
             clock,
             run,
@@ -80,6 +88,16 @@ impl Provider for FaultProvider {
         self.endpoint
             .provider()
             .map_or(Ok(()), |broker| broker.check_send(message))
+    }
+
+    fn embedded_queue(
+        &self,
+        destination: &Destination,
+        subscription: &SubscriptionKind,
+        client_id: Option<&str>,
+    ) -> Option<Arc<dyn EmbeddedQueue>> {
+        self.broker
+            .embedded_queue(destination, subscription, client_id)
     }
 
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {

@@ -11,8 +11,9 @@ use corriere_core::internal::{
 };
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
-    Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch, Event,
-    Profile, Provider, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
+    Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch,
+    EmbeddedQueue, Event, Profile, Provider, ProviderConnection, ProviderError, Receipt,
+    SubscriptionKind,
 };
 use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPolicy, Selector};
 
@@ -165,6 +166,16 @@ impl Provider for RuledProvider {
 
     fn backlog(&self, destination: &Destination, subscription: Option<&str>) -> Option<u64> {
         Provider::backlog(&self.broker, destination, subscription)
+    }
+
+    fn embedded_queue(
+        &self,
+        destination: &Destination,
+        subscription: &SubscriptionKind,
+        client_id: Option<&str>,
+    ) -> Option<Arc<dyn EmbeddedQueue>> {
+        self.broker
+            .embedded_queue(destination, subscription, client_id)
     }
 
     fn has_receiver(&self, destination: &Destination) -> Option<bool> {

@@ -145,7 +145,12 @@ impl Setup {
             .unwrap_or_else(|error| panic!("cannot start the test broker{context}: {error}"));
 
         let endpoint = self.transport.open(&broker).await;
-        let faults = FaultProvider::new(endpoint, self.clock.clone(), Arc::clone(&self.run));
+        let faults = FaultProvider::new(
+            broker.clone(),
+            endpoint,
+            self.clock.clone(),
+            Arc::clone(&self.run),
+        );
         let stand_ins = Arc::new(StandIns::new(
             broker.clone(),
             Arc::clone(&faults) as _,

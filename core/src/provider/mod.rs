@@ -17,6 +17,7 @@ mod completion;
 mod connect_options;
 mod creation;
 pub(crate) mod cursor;
+mod embedded_queue;
 pub(crate) mod error;
 mod event;
 mod lag;
@@ -48,6 +49,7 @@ pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
 pub use creation::Creation;
 pub use cursor::{Cursor, StartPosition};
+pub use embedded_queue::{EmbeddedCounts, EmbeddedMessage, EmbeddedQueue, QueueChange, QueuePart};
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{ConsumerProblem, Dispatch, Event};
 pub use lag::LagGauge;
@@ -175,6 +177,17 @@ pub trait Provider: Debug + Send + Sync {
     /// Returns the number of messages in a queue or a named subscription, if the provider knows it
     /// without I/O.
     fn backlog(&self, _destination: &Destination, _subscription: Option<&str>) -> Option<u64> {
+        None
+    }
+
+    /// Returns an operator's access to a physical queue or a durable subscription, if the broker
+    /// runs in this process.
+    fn embedded_queue(
+        &self,
+        _destination: &Destination,
+        _subscription: &SubscriptionKind,
+        _client_id: Option<&str>,
+    ) -> Option<Arc<dyn EmbeddedQueue>> {
         None
     }
 

@@ -70,7 +70,7 @@ impl fmt::Display for RowId {
 /// process.
 #[derive(Clone, Copy, Debug)]
 pub struct Prefilter<'a> {
-    /// A message id, a group, or a part of the payload.
+    /// A message id, a correlation id, a group, or a part of the payload.
     pub text: &'a str,
     /// Whether any payload with JSON's `\u00` escapes also matches, because the payload could
     /// contain the search text in escaped form.

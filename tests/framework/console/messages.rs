@@ -40,8 +40,12 @@ async fn waiting_message_is_found_and_deleted() {
     assert_eq!(previews(&found["messages"]), ["4711"]);
     assert_eq!(found["examined"], 3);
 
-    let one =
-        json!({ "queue": "queue://payments", "ids": [found["messages"][0]["id"]] }).to_string();
+    let one = json!({
+        "queue": "queue://payments",
+        "ids": [found["messages"][0]["id"]],
+        "counted_by": { "conditions": [{ "field": { "pointer": "", "json": "4711" } }] },
+    })
+    .to_string();
     assert_eq!(client.call("POST messages/waiting/run-now", &one).0, 409);
     assert_eq!(client.call("POST messages/lost/delete", &one).0, 404);
     client.ok("POST messages/waiting/delete", &one);
@@ -52,6 +56,7 @@ async fn waiting_message_is_found_and_deleted() {
         log.lines_containing(&[
             "WARN",
             "delete the waiting messages",
+            "says that it counted the messages whose field `` is `4711`",
             "message ids:",
             message_id
         ])
@@ -92,7 +97,27 @@ async fn payloads_that_begin_alike_can_be_told_apart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn preview_leaves_out_whole_fields() {
+    let (app, client) =
+        start(payments().set("listener_containers.default.auto_start", false)).await;
+    let payloads = [1, 2].map(
+        |order| json!({ "customer": "shop-420", "envelope": "x".repeat(500), "order": order }),
+    );
+    let template = app.template().unwrap();
+    template
+        .to("payments")
+        .convert_and_send_batch(&payloads)
+        .await
+        .unwrap();
+    assert_eq!(
+        previews(&client.get(WAITING)["messages"])[0],
+        r#"{"customer":"shop-420",…"order":1}"#
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn json_is_sent_only_to_a_destination_of_a_listener() {
+    let log = LogCapture::global(Level::INFO);
     let audit = ListenerDef::new("audit", async |_: Value| {}).topic("ledger");
     let (app, client) = start(payments().add_listener(audit)).await;
     let offered = json!([
@@ -142,6 +167,8 @@ async fn json_is_sent_only_to_a_destination_of_a_listener() {
         Some("eu")
     );
     assert_eq!(json!(letter.headers().jms_message_id()), id);
+    let entry = "`queue://payments`, in the group `ada`, with the properties `region`";
+    assert!(log.lines_with(entry) > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

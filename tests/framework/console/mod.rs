@@ -3,6 +3,7 @@
 mod access;
 mod conditions;
 mod dead_letters;
+mod full_store;
 mod instances;
 mod messages;
 mod pages;

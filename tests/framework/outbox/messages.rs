@@ -66,12 +66,14 @@ async fn search_page_and_delete(app: &Application) {
     let (template, service) = (app.template().unwrap(), app.service());
     let id = template
         .to("hooks")
+        .correlation_id("cart-1")
         .convert_and_send("order 1")
         .await
         .unwrap();
     template
         .to("hooks")
         .group("zoë")
+        .correlation_id("Müller's \"cart\"")
         .convert_and_send("order 4711")
         .await
         .unwrap();
@@ -79,12 +81,14 @@ async fn search_page_and_delete(app: &Application) {
     template
         .to("hooks")
         .property("reseller", "4711")
+        .correlation_id("cart-10")
         .convert_and_send("order 3")
         .await
         .unwrap();
     template
         .to("hooks")
         .delay(secs(3_600))
+        .correlation_id("cart-1")
         .convert_and_send("remind 4711")
         .await
         .unwrap();
@@ -110,6 +114,13 @@ async fn search_page_and_delete(app: &Application) {
         find(&service, State::Waiting, "zoë").await.id,
         first.messages[1].id
     );
+    for (correlation_id, sent) in ["cart-1", "Müller's \"cart\""].iter().zip(&first.messages) {
+        assert_eq!(
+            find(&service, State::Waiting, correlation_id).await.id,
+            sent.id
+        );
+    }
+    find(&service, State::Scheduled, "cart-1").await;
     for state in [State::Waiting, State::Scheduled] {
         let found = find(&service, state, "4711").await;
         assert_eq!(found.due_at.is_some(), state == State::Scheduled);
@@ -144,8 +155,9 @@ async fn broker_offers_what_it_can_browse_and_refuses_the_rest() {
         summary(&app.service(), HOOKS)
             .await
             .unwrap()
-            .count(State::Retrying),
-        None
+            .count(State::Retrying)
+            .map(|count| count.messages),
+        Some(0)
     );
     let error = select(&app.service(), State::Scheduled)
         .run_now()

@@ -223,10 +223,12 @@ async function handleHostileLetters(page) {
   await click("Retry letters");
   await isInert(page.locator("#action-panels"));
   await waitFor("overview", (it) => it.actions.every((action) => !action.is_running));
+  const deletion = page.waitForRequest("**/delete");
   await click("Delete all");
   await isInert(dialog());
   await click("Delete permanently");
   await see("Deleted 28 dead letters");
+  assert.ok((await deletion).postDataJSON().counted_by, "the audit trail gets the conditions");
   await open("Dead letters");
   await see("No dead letters");
 }

@@ -199,6 +199,36 @@ async fn tutorial_works_on_the_embedded_broker() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium; run `cargo xtask interop`"]
+async fn operator_deletes_the_bad_email_in_the_console() {
+    let directory = tempfile::tempdir().unwrap();
+    let shop = directory.path();
+    fs::write(shop.join("config.toml"), config("No server", None)).unwrap();
+    // The first e-mail can never be written.
+    fs::create_dir_all(shop.join("mail/1.txt")).unwrap();
+    let run = Run::start(shop, "");
+    for order in 1..=4 {
+        run.order(order, "ada@example.com").await;
+    }
+    // From now on the attempts are rare, so the browser is unlikely to meet a running one.
+    run.wait_for_log("listener failed", 4).await;
+    assert!(!shop.join("mail/2.txt").exists());
+
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/tutorial.js");
+    let status = Command::new("node").args([script, &run.address]).status();
+    assert!(status.unwrap().success());
+    for order in 2..=4 {
+        run.wait_for_email(order).await;
+    }
+
+    // If `kill -9` undid the deletion, the first e-mail would hold up this one.
+    drop(run);
+    let run = Run::start(shop, "");
+    run.order(5, "ada@example.com").await;
+    run.wait_for_email(5).await;
+}
+
+#[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn tutorial_works_on_postgres() {
     follow_the_tutorial("PostgreSQL", Some(&shared_postgres().create("tutorial"))).await;

@@ -106,7 +106,26 @@ impl Model {
             }
         })?;
         self.check_durable_subs(&subscriptions)?;
-        self.check_stats(|destination| machine.stats(destination))
+        self.check_stats(|destination| machine.stats(destination))?;
+        self.check_retry_counts(machine)
+    }
+
+    /// Checks the machine's index of retries for each queue.
+    fn check_retry_counts(&self, machine: &Machine) -> CheckResult {
+        for (queue, _) in self.stats.iter().filter(|(it, _)| !it.is_topic()) {
+            let (mut retries, mut due) = (0, 0);
+            for entry in &self.entries {
+                if entry.is_retry() && entry.queue_key.destination() == queue {
+                    retries += 1;
+                    due += u64::from(!entry.is_queued() || !entry.is_delayed(self.now));
+                }
+            }
+            let found = machine.counts_by_part(&queue.clone().into(), self.now);
+            if (found.retries, found.due_retries) != (retries, due) {
+                violation!("{queue} has {found:?}; expected {retries} retries, {due} of them due");
+            }
+        }
+        Ok(())
     }
 
     /// Adopts the order in which the broker dead-lettered the non-persistent messages that expired

@@ -104,6 +104,8 @@ pub struct Entry {
     /// The end of the latest delay for back pressure. Such a delay is not stored, and ends with its
     /// consumer.
     pub backoff_until: Option<Timestamp>,
+    /// Whether the message has ever been delayed or postponed in this queue.
+    pub was_delayed: bool,
     /// Whether the latest release was a postponement. A restart forgets that.
     pub is_postponed: bool,
     /// Whether that postponement has let other messages pass, which may then also pass the message
@@ -171,6 +173,13 @@ impl Entry {
     #[must_use]
     pub fn is_parked(&self) -> bool {
         self.not_before == Some(DeliveryState::PARKED)
+    }
+
+    /// Returns whether an operator sees the message as a retry.
+    #[must_use]
+    pub fn is_retry(&self) -> bool {
+        let has_failed = self.failed_deliveries > 0 || self.conversion_failed || self.was_delayed;
+        has_failed && self.holder.is_none() && !self.is_parked() && !self.is_quarantined
     }
 
     /// Returns the earliest redelivery time that applies once the consumer has closed or the broker

@@ -53,6 +53,7 @@ impl Model {
             possibly_delivered: false,
             not_before: None,
             backoff_until: None,
+            was_delayed: false,
             is_postponed: false,
             takes_turns: false,
             reserved_for: None,
@@ -194,6 +195,7 @@ impl Model {
 
         let entry = &mut self.entries[index];
         entry.not_before = requeue.not_before;
+        entry.was_delayed |= entry.is_postponed || entry.is_delayed(self.now);
         entry.reserved_for = requeue.reserved_for;
         if self.expire_if_due(index) {
             return;

@@ -9,7 +9,7 @@ use corriere_broker::machine::{
 };
 use corriere_broker_store::{EnqueueReason, Recipient, StoreOperation, StoredId};
 use corriere_core::internal::MessageInternals;
-use corriere_core::provider::Confirmation;
+use corriere_core::provider::{Confirmation, QueuePart};
 use corriere_core::{Destination, DestinationKind, Message, Value};
 
 use super::dedup::is_stored;
@@ -43,7 +43,7 @@ pub(super) struct PendingCopy {
 }
 
 impl Model {
-    /// Returns seven coverage counters for messages handled by admin requests:
+    /// Returns eight coverage counters for messages handled by admin requests:
     /// - purged
     /// - retried
     /// - moved
@@ -51,8 +51,9 @@ impl Model {
     /// - skipped
     /// - unroutable
     /// - rejected for lack of space
+    /// - made due
     #[must_use]
-    pub fn admin_coverage(&self) -> [u64; 7] {
+    pub fn admin_coverage(&self) -> [u64; 8] {
         self.admin_coverage
     }
 
@@ -127,7 +128,15 @@ impl Model {
         message: &Message,
     ) {
         let (counter, to) = match action {
-            AdminAction::Purge => {
+            AdminAction::EndDelay => {
+                let entry = &mut self.entries[index];
+                if entry.is_delayed(self.now) {
+                    entry.not_before = Some(self.now);
+                    self.admin_coverage[7] += 1;
+                }
+                return self.update_admin_result(request_id, |counts| counts.done += 1);
+            }
+            AdminAction::Purge | AdminAction::PurgePart(_) => {
                 let entry = self.entries.remove(index);
                 self.stats_mut(entry.queue_key.destination()).purged += 1;
                 self.admin_coverage[0] += 1;
@@ -444,6 +453,9 @@ fn is_applicable(action: &AdminAction, entry: &Entry) -> bool {
     match action {
         AdminAction::Copy(_) => true,
         AdminAction::Purge => entry.holder.is_none(),
+        AdminAction::PurgePart(QueuePart::Waiting) => entry.holder.is_none() && !entry.is_retry(),
+        AdminAction::PurgePart(QueuePart::Retries) => entry.is_retry(),
+        AdminAction::EndDelay => entry.is_queued() && entry.is_retry(),
         AdminAction::Retry | AdminAction::Move(_) => entry.is_queued(),
     }
 }

@@ -134,7 +134,7 @@ pub struct Model {
     /// Pending admin requests and their results so far.
     admin_requests: Vec<(RequestId, OperationCounts)>,
     pending_copies: Vec<PendingCopy>,
-    admin_coverage: [u64; 7],
+    admin_coverage: [u64; 8],
     /// Subscribe, prefetch and drain requests whose response is deferred. The broker responds once
     /// it has dispatched all currently available messages to the subscription.
     awaiting_dispatch: Vec<(SubscriptionKey, RequestId)>,
@@ -212,7 +212,7 @@ impl Model {
             requests: PendingRequests::default(),
             admin_requests: Vec::new(),
             pending_copies: Vec::new(),
-            admin_coverage: [0; 7],
+            admin_coverage: [0; 8],
             awaiting_dispatch: Vec::new(),
             current_ack: None,
             stats: Vec::new(),

@@ -121,6 +121,7 @@ impl Model {
             possibly_delivered: recovered.state.possibly_delivered,
             not_before: self.store.delayed_until(recovered.stored),
             backoff_until: None,
+            was_delayed: recovered.state.not_before.is_some(),
             is_postponed: false,
             takes_turns: false,
             reserved_for: None,

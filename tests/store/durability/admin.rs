@@ -1,12 +1,15 @@
 //! Tests that admin operations never lose or duplicate messages, even if the broker restarts,
 //! crashes or runs low on memory.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{OperationCounts, WaitReason, all};
 use corriere_core::AcknowledgeMode::Client;
-use corriere_core::provider::Cause;
+use corriere_core::provider::{
+    Cause, EmbeddedQueue, Provider, QueueChange, QueuePart, SubscriptionKind,
+};
 use corriere_core::{Message, Priority, Release, SendOptions};
 
 use crate::durability::support::{
@@ -294,4 +297,71 @@ async fn oldest_message_age_is_right_with_priorities_paging_and_a_restart() {
     assert_eq!(or_timeout(handle.purge(all)).await, Ok(all_done(100)));
     assert_eq!(age(&broker), None);
     broker.stop();
+}
+
+fn embedded_queue(broker: &RunningBroker) -> Arc<dyn EmbeddedQueue> {
+    let found = broker
+        .broker
+        .embedded_queue(&queue("q"), &SubscriptionKind::Unnamed, None);
+    found.unwrap()
+}
+
+#[tokio::test]
+async fn confirmed_change_of_a_retry_survives_a_crash_and_spares_the_others() {
+    for change in [
+        QueueChange::EndDelay,
+        QueueChange::Delete(QueuePart::Retries),
+    ] {
+        let mut step = 1;
+        while !change_a_retry_and_crash(change, step).await {
+            step += 1;
+            assert!(
+                step < 200,
+                "{change:?} did not complete within 200 file operations"
+            );
+        }
+    }
+}
+
+/// Returns whether the change was confirmed before the crash at the file operation `step`.
+async fn change_a_retry_and_crash(change: QueueChange, step: u64) -> bool {
+    let mut env = TestEnv::simulated();
+    let broker = env.start();
+    broker.send(&queue("q"), 1..=2).await;
+    for _ in 0..2 {
+        let consumer = broker.consumer(Client, &queue("q")).await;
+        let (delay, cause) = (Some(Duration::from_hours(1)), Cause::failure("E1"));
+        let delivery = next(&consumer).await;
+        delivery
+            .release(Release::Redeliver { delay, cause })
+            .await
+            .unwrap();
+        consumer.close().await.unwrap();
+    }
+
+    let (_, id) = embedded_queue(&broker).retry_ids(0, 1).remove(0);
+    let ids = [id];
+    let files = env.sim_fs().clone();
+    files.crash_at(files.operations() + step, step);
+    let changed = or_timeout(embedded_queue(&broker).apply(change, &ids, &all)).await;
+    let broker = env.restart(broker, Shutdown::Kill);
+
+    let counts = embedded_queue(&broker).counts();
+    let found = (counts.retries, counts.due_retries);
+    let expected = if change == QueueChange::EndDelay {
+        (2, 1)
+    } else {
+        (1, 0)
+    };
+    assert!(
+        found == expected || (changed.is_err() && found == (2, 0)),
+        "{change:?} at {step}: {counts:?}"
+    );
+    let repeated = embedded_queue(&broker).apply(change, &ids, &all).await;
+    assert_eq!(repeated.unwrap(), 0, "an id has outlived its broker");
+    if counts.due_retries == 1 {
+        assert_eq!(drained(&broker, "q").await, [("m1".to_owned(), 2)]);
+    }
+    broker.stop();
+    changed.is_ok()
 }

@@ -19,7 +19,7 @@ use corriere_broker_store::{
 use corriere_core::dead_letter::{CLIENT_ID, SUBSCRIPTION, remove_failure};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::RETAIN;
-use corriere_core::provider::{Cause, ProviderError, SHARED_CLIENT_ID};
+use corriere_core::provider::{Cause, ProviderError, QueuePart, SHARED_CLIENT_ID};
 use corriere_core::{Destination, DiscardReason, Message, Value};
 
 use super::routing::{check_physical, check_sendable};
@@ -368,7 +368,11 @@ impl Machine {
         message: &Message,
     ) {
         let destination = match action {
-            AdminAction::Purge => {
+            AdminAction::EndDelay => {
+                self.end_delay(at);
+                return self.transfers.count(request, |counts| counts.done += 1);
+            }
+            AdminAction::Purge | AdminAction::PurgePart(_) => {
                 self.scheduler().on_purged(at);
                 self.discard(at, DiscardReason::Purged);
                 return self.transfers.count(request, |counts| counts.done += 1);
@@ -457,6 +461,17 @@ impl Machine {
             self.charge(ticket, &mut routed);
         }
         self.store_admin_transfer(request, routed, source, reason, Audience::All);
+    }
+
+    /// Does now what the message's redelivery timer would have done later.
+    fn end_delay(&mut self, at: EntryKey) {
+        if let Some(backlog) = self.destinations.backlog_mut(at.queue)
+            && let Some(previous) = backlog.make_due(at.position, self.context.now())
+        {
+            self.timers.remove(previous, Timer::Redelivery(at));
+            self.store_delivery_state(at);
+            self.on_redelivery_due(at);
+        }
     }
 
     /// Moves a dead letter back into one subscription. The topic's other subscribers have had their
@@ -629,6 +644,10 @@ fn is_allowed(action: &AdminAction, entry: &Entry) -> bool {
     match action {
         AdminAction::Copy(_) => true,
         AdminAction::Purge => entry.state() != EntryState::InFlight,
+        AdminAction::PurgePart(part) => {
+            entry.state() != EntryState::InFlight && entry.part() == *part
+        }
+        AdminAction::EndDelay => entry.is_waiting() && entry.part() == QueuePart::Retries,
         AdminAction::Retry | AdminAction::Move(_) => entry.is_waiting(),
     }
 }

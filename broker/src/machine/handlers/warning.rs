@@ -1,5 +1,7 @@
 //! Warns operators about limits, and names the consumer that is furthest behind.
 
+use std::cmp::Reverse;
+
 use corriere_core::Destination;
 
 use crate::machine::admission::Limit;
@@ -10,6 +12,9 @@ use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
 use crate::reserved_names::public_name;
+
+/// The number of backlogs that the description of a full store names, besides dead letters.
+const NAMED_BACKLOGS: usize = 3;
 
 impl Machine {
     /// Formats `limit` for use in errors and warnings. The text names the configuration setting
@@ -47,6 +52,7 @@ impl Machine {
         {
             let cause = match limit {
                 Limit::BrokerMemory => self.cache.largest_users(1).next().map(|(target, _)| target),
+                Limit::StoreFull | Limit::StoreShare(_) => self.largest_backlog(),
                 _ => self.destinations.find(destination),
             };
             self.advise_full(destination, &self.describe_limit(limit));
@@ -69,11 +75,66 @@ impl Machine {
                  `broker.store.store_limit`"
             );
             self.advise_full(destination, "the store is full");
-            self.warn(
-                public_name(destination),
-                self.destinations.find(destination),
-                text,
-            );
+            self.warn(public_name(destination), self.largest_backlog(), text);
+        }
+    }
+
+    fn largest_backlog(&self) -> Option<Target> {
+        let largest = self
+            .stored_backlogs()
+            .max_by_key(|it| it.estimated_stored_bytes())?;
+        Some(Target::Queue(largest.key()))
+    }
+
+    /// Says why the store is full and which queues fill it. Returns `None` if it has space.
+    pub(crate) fn describe_full_store(&self) -> Option<String> {
+        let mut text = if let Some(reason) = self.admission.store_full_reason() {
+            // An unreachable store has this state too.
+            format!(
+                "the store refuses sends: {reason}; if it is full, free disk space or raise \
+                 `broker.store.store_limit`"
+            )
+        } else if self.store_account.share().is_some() {
+            // Senders use up their shares first, so the store may never reach the limit itself.
+            "the store is nearly full, and sends may fail; delete messages or raise \
+             `broker.store.store_limit`"
+                .to_owned()
+        } else {
+            return None;
+        };
+
+        let mut queues = Vec::from_iter(self.stored_backlogs());
+        queues.sort_by_key(|queue| Reverse(queue.estimated_stored_bytes()));
+        // The sizes of recovered messages are unknown, so the ranking can be wrong. Dead letters
+        // are a likely cause, because nothing consumes them.
+        let rest = queues.split_off(NAMED_BACKLOGS.min(queues.len()));
+        queues.extend(rest.into_iter().find(|queue| queue.policy().is_dlq));
+        let backlogs = Vec::from_iter(queues.iter().map(|queue| self.describe_backlog(queue)));
+
+        if !backlogs.is_empty() {
+            text += "; largest backlogs: ";
+            text += &backlogs.join(", ");
+        }
+        Some(text)
+    }
+
+    fn stored_backlogs(&self) -> impl Iterator<Item = &Queue> {
+        let queues = self.destinations.all_queues();
+        queues.filter(|queue| queue.is_persistent() && queue.backlog().len() > 0)
+    }
+
+    fn describe_backlog(&self, queue: &Queue) -> String {
+        let destination = public_name(queue.destination());
+        let count = queue.backlog().len();
+        match queue.durable_name().map(|it| self.durables.public_name(it)) {
+            Some(it) => format!(
+                "subscription `{}` of {destination} ({count} pending)",
+                it.name
+            ),
+            None if destination == *queue.destination() => {
+                format!("{destination} ({count} pending)")
+            }
+            None => format!("{destination} ({count} scheduled)"),
         }
     }
 

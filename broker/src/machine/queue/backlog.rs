@@ -14,7 +14,7 @@ use corriere_broker_store::{
 };
 use corriere_core::collections::LookupMap;
 use corriere_core::message::Priority;
-use corriere_core::provider::Cause;
+use corriere_core::provider::{Cause, EmbeddedCounts, QueuePart};
 use corriere_core::{Message, Timestamp};
 
 use super::entry::{Entry, EntryState, Outgoing};
@@ -44,6 +44,10 @@ struct Turns {
     first_new: Option<Turn>,
 }
 
+/// The positions of the messages in [`QueuePart::Retries`]. Their entries are never unloaded.
+#[derive(Debug, Default)]
+struct Retries(BTreeSet<Position>);
+
 /// A cursor for browsing a queue. It returns only the messages that were in the queue when the
 /// cursor was created and have not been removed since.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +58,13 @@ pub struct BrowseCursor {
 }
 
 impl BrowseCursor {
+    /// Moves the cursor to the first message at or after `position`. Returns `None` if that is not
+    /// a valid position.
+    pub(crate) fn starting_at(self, position: u64) -> Option<Self> {
+        let after = position.checked_sub(1).map(Position::from);
+        (Position::from(position).band() < Position::BANDS).then_some(Self { after, ..self })
+    }
+
     /// Returns a pagination token for resuming the browse after `location`. [`Self::from_token`]
     /// decodes the token into a cursor.
     pub(crate) fn token_after(self, location: Location) -> String {
@@ -105,6 +116,8 @@ pub(crate) struct Backlog {
     scheduled: BTreeSet<(Timestamp, Position)>,
     /// `None` until a postponed message comes due, which keeps an empty queue small.
     turns: Option<Box<Turns>>,
+    /// `None` until a message fails or is postponed, which keeps an empty queue small.
+    retries: Option<Box<Retries>>,
     /// The scheduled jobs that are due, ordered by delivery time.
     due_jobs: BTreeSet<(Timestamp, Position)>,
     /// The key index of a last-value queue, or of a queue that has received a replace key. Such a
@@ -241,6 +254,54 @@ impl Backlog {
         } else {
             evictable.remove(&position);
         }
+    }
+
+    /// Brings the index of retries up to date for a message that has failed or was postponed.
+    #[cold]
+    fn update_retries(&mut self, position: Position) {
+        // Only a queue of scheduled messages lacks groups. It counts their firings as failures.
+        if self.has_groups
+            && self
+                .get(position)
+                .is_some_and(|it| it.part() == QueuePart::Retries)
+        {
+            self.retries.get_or_insert_default().0.insert(position);
+        } else if let Some(retries) = &mut self.retries {
+            retries.0.remove(&position);
+        }
+    }
+
+    /// Returns the retries at or after `from`, in delivery order.
+    pub(crate) fn retries(&self, from: Position) -> impl Iterator<Item = (Position, &Entry)> {
+        let positions = self.retries.iter().flat_map(move |it| it.0.range(from..));
+        positions.filter_map(|position| Some((*position, self.get(*position).expected()?)))
+    }
+
+    pub(crate) fn counts_by_part(&self, now: Timestamp) -> EmbeddedCounts {
+        let retries = self.retries.as_ref().map_or(0, |it| it.0.len() as u64);
+        let parked = self
+            .scheduled
+            .range((DeliveryState::PARKED, Position::MIN)..)
+            .count() as u64;
+        EmbeddedCounts {
+            waiting: self.len() - retries,
+            retries,
+            due_retries: (retries + parked).saturating_sub(self.delayed(now)),
+        }
+    }
+
+    /// Makes a delayed or reserved message due at `now`, without changing its state. Returns the
+    /// previous time, or `None` if the message was due already.
+    pub(crate) fn make_due(&mut self, position: Position, now: Timestamp) -> Option<Timestamp> {
+        let entry = self
+            .entries
+            .get_mut(position)
+            .filter(|it| !it.is_due(now))?;
+        let previous = replace(&mut entry.not_before, now);
+        if self.scheduled.remove(&(previous, position)) {
+            self.scheduled.insert((now, position));
+        }
+        Some(previous)
     }
 
     pub(super) fn in_flight(&self) -> u64 {
@@ -528,6 +589,9 @@ impl Backlog {
     pub(super) fn remove(&mut self, position: Position) -> Option<Entry> {
         let mut entry = self.entries.remove(position)?;
         self.unindex(position, entry.state, entry.not_before);
+        if entry.has_failed() {
+            self.update_retries(position);
+        }
         if let Some(index) = &mut self.last_values {
             index.remove(position);
         }
@@ -562,6 +626,7 @@ impl Backlog {
         self.reserved.clear();
         self.scheduled.clear();
         self.turns = None;
+        self.retries = None;
         self.due_jobs.clear();
         self.dead_letter_causes.clear();
         if let Some(evictable) = &mut self.evictable {
@@ -580,8 +645,12 @@ impl Backlog {
         if let Some(index) = &mut self.last_values {
             index.insert(position, entry.body());
         }
+        let has_failed = entry.has_failed();
         self.entries.insert(position, entry);
         self.ready.insert(position, ());
+        if has_failed {
+            self.update_retries(position);
+        }
         self.update_evictable(position);
     }
 
@@ -640,6 +709,9 @@ impl Backlog {
         entry.is_body_released = false;
         let previous = replace_state(entry, EntryState::InFlight, &mut self.groups);
         let (group, not_before) = (entry.group, entry.not_before);
+        if entry.has_failed() {
+            self.update_retries(position);
+        }
         self.reindex(position, previous, EntryState::InFlight, not_before);
         if let Some(group) = group {
             if outgoing.was_ready {
@@ -664,6 +736,9 @@ impl Backlog {
             && !(entry.takes_turns() && entry.is_waiting())
         {
             self.groups.end_postponement(group, position);
+        }
+        if entry.has_failed() {
+            self.update_retries(position);
         }
         self.reindex(position, previous, state, not_before);
     }

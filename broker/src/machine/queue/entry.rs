@@ -6,10 +6,11 @@ use std::time::Duration;
 use corriere_broker_store::{Attempt, DeliveryState, Hold, RecoveredMessage};
 use corriere_core::attempts::{Attempts, FailureOutcome};
 use corriere_core::internal::SelectorInternals;
-use corriere_core::provider::{Cause, CauseKind};
+use corriere_core::provider::{Cause, CauseKind, QueuePart};
 use corriere_core::time::Moment;
 use corriere_core::{Message, RedeliveryPolicy, Selector, Timestamp};
 
+use super::browsed::RetryState;
 use super::groups::{GroupHold, GroupKey};
 use crate::machine::cache::{MessageCache, MessageRef, SpillState};
 use crate::machine::ids::{EntryKey, Target};
@@ -74,6 +75,8 @@ impl<'a> Failure<'a> {
 /// Why a message waits for its redelivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DelayKind {
+    /// The message has never been delayed or postponed.
+    None,
     Retry,
     /// Other messages pass this one, and take turns with it once it is due.
     Postponement,
@@ -139,7 +142,7 @@ impl Entry {
             group: None,
             store_sequence: 0,
             not_before: Timestamp(0),
-            delay_kind: DelayKind::Retry,
+            delay_kind: DelayKind::None,
             is_loading: false,
             is_recovered: false,
             is_body_released: false,
@@ -157,6 +160,7 @@ impl Entry {
     ) -> Self {
         Self {
             not_before: not_before.unwrap_or(Timestamp(0)),
+            delay_kind: not_before.map_or(DelayKind::None, |_| DelayKind::Retry),
             is_recovered: true,
             group: message.group,
             store_sequence: message.sequence,
@@ -215,6 +219,30 @@ impl Entry {
         )
     }
 
+    /// Returns whether a delivery has failed or was postponed. This never becomes `false` again.
+    #[inline]
+    pub(super) fn has_failed(&self) -> bool {
+        self.failed_deliveries > 0 || self.conversion_failed || self.delay_kind != DelayKind::None
+    }
+
+    /// Returns whether an operator sees the message as waiting or as a retry.
+    pub(crate) fn part(&self) -> QueuePart {
+        match self.public_state() {
+            MessageState::Ready | MessageState::Delayed if self.has_failed() => QueuePart::Retries,
+            _ => QueuePart::Waiting,
+        }
+    }
+
+    pub(super) fn retry_state(&self) -> RetryState {
+        let part = self.part();
+        let has_due_time = part == QueuePart::Retries && self.not_before != Timestamp(0);
+        RetryState {
+            part,
+            has_failed: self.has_failed(),
+            due_at: has_due_time.then_some(self.not_before),
+        }
+    }
+
     /// Returns whether the message has expired, but is still waiting because its expiry timer is
     /// being held back.
     pub(crate) fn awaits_expiry(&self, now: Timestamp) -> bool {
@@ -256,7 +284,7 @@ impl Entry {
     /// back from the store gives the same state, whether or not pending writes have completed.
     pub(super) fn can_unload(&self) -> bool {
         let has_delivery_state =
-            self.delivery_count() > 1 || self.conversion_failed || self.not_before != Timestamp(0);
+            self.delivery_count() > 1 || self.has_failed() || self.not_before != Timestamp(0);
         self.store_sequence > 0
             && self.state == EntryState::Ready
             && self.is_paged_out()
@@ -377,6 +405,7 @@ impl Entry {
             self.flag_redelivered();
         }
 
+        let was_delayed = self.delay_kind != DelayKind::None;
         self.delay_kind = failure.delay_kind(self.is_grouped());
         self.not_before = match outcome.delay() {
             // A stored delay would postpone the dead letter after a crash.
@@ -384,6 +413,10 @@ impl Entry {
             Some(_) if self.is_backoff() && !is_reserved => now,
             Some(delay) => now.saturating_add(delay),
         };
+        // A message that is only handed back, for example at a pause, does not become a retry.
+        if !was_delayed && self.is_due(now) && failure.cause.kind != CauseKind::Postponed {
+            self.delay_kind = DelayKind::None;
+        }
         outcome == FailureOutcome::Exhausted
     }
 
@@ -415,8 +448,11 @@ impl Entry {
 
     /// Returns the failure count and the redelivery time in the form in which they are persisted.
     pub(crate) fn delivery_state(&self, now: Moment) -> DeliveryState {
-        let not_before = if self.is_due(now.steady) || self.is_backoff() || self.is_parked() {
+        let not_before = if self.is_backoff() || self.is_parked() {
             None
+        } else if self.is_due(now.steady) {
+            // After a restart, only this time shows that a message without failures is a retry.
+            (self.failed_deliveries == 0 && self.delay_kind != DelayKind::None).then(|| now.wall())
         } else {
             Some(now.to_wall(self.not_before))
         };

@@ -30,6 +30,7 @@ pub(crate) use backlog::Backlog;
 pub use backlog::BrowseCursor;
 use backlog::Turn;
 pub use browsed::BrowsedMessage;
+pub(crate) use browsed::RetryState;
 pub(crate) use dispatcher::Dispatcher;
 pub(crate) use entry::{Entry, EntryState, Failure, Outgoing};
 pub(crate) use job_ids::JobIds;
@@ -228,6 +229,7 @@ impl Queue {
             size: entry.message().size(),
             state: entry.public_state(),
             failed_deliveries: entry.failed_deliveries(),
+            retry: entry.retry_state(),
             job: self
                 .policy
                 .job_target
@@ -387,6 +389,14 @@ impl Queue {
             _ => return false,
         };
         bytes >= max_bytes && self.backlog.len() >= MIN_SHEDDING_BACKLOG
+    }
+
+    /// Estimates the space that the queue takes in the store. The sizes of recovered messages are
+    /// unknown, so they count as small ones.
+    pub(crate) fn estimated_stored_bytes(&self) -> u64 {
+        const SMALL_MESSAGE_BYTES: u64 = 256;
+        let [_, persistent] = self.backlog_bytes;
+        persistent + self.stats.recovered.min(self.backlog.len()) * SMALL_MESSAGE_BYTES
     }
 
     fn backlog_bytes_for(&mut self, message: &MessageRef) -> &mut u64 {

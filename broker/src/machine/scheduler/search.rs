@@ -4,7 +4,7 @@ use corriere_broker_store::{Recipient, RecoveredMessage, ScanRange};
 use corriere_core::Destination;
 
 use crate::machine::ids::{EntryKey, Location};
-use crate::machine::queue::{BrowsedMessage, Queue};
+use crate::machine::queue::{BrowsedMessage, Queue, RetryState};
 use crate::status::MessageState;
 
 /// A job whose id has the hash that a search asked for. The caller must compare the id itself.
@@ -34,6 +34,7 @@ impl UnloadedJob {
             size: job.size,
             state: MessageState::Delayed,
             failed_deliveries: job.state.failed_deliveries,
+            retry: RetryState::NEVER_FAILED,
             job: Some((
                 self.target.clone(),
                 job.state.not_before.or(job.expiration).unwrap_or_default(),

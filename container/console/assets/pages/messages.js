@@ -86,6 +86,11 @@ function stateTab(queue, state, current) {
   return h("a.tile", attributes, h("span", capitalize(state)), h("strong", amount(queue[state].amount)), h("small", note));
 }
 
+function linkToErrors(queue) {
+  const links = queue.listeners.map((id) => [" ", listenerLink(id)]);
+  return h("p.padded.muted", "The broker does not store the errors. See the latest errors of", links, ".");
+}
+
 function queuePage(state, name) {
   const [tabs, tools, running] = [h("div.tiles.states"), h("div.actions"), runningTable()];
   const [consumerList, send] = [h("div"), h("span")];
@@ -94,7 +99,9 @@ function queuePage(state, name) {
     const place = queuePlace(queue, state);
     if (!place.can_list) return { content: unlisted(queue, state) };
     const { messages, next } = await readPage(place, { cursor });
-    return { content: messages.length > 0 ? messageTable(place, messages) : empty(`No ${state} messages.`), next };
+    if (messages.length === 0) return { content: empty(`No ${state} messages.`), next };
+    const lacksErrors = state === "retrying" && messages.every((it) => !it.last_error);
+    return { content: h("div", messageTable(place, messages), lacksErrors && linkToErrors(queue)), next };
   });
 
   return {

@@ -47,6 +47,8 @@ pub(super) struct Filter {
     pub(super) conditions: Vec<Condition>,
     pub(super) cause: Option<String>,
     pub(super) ids: Option<Vec<String>>,
+    /// The conditions by which the client has counted `ids`. Only the audit trail uses them.
+    pub(super) counted_by: Option<Box<Self>>,
     pub(super) limit: Option<u64>,
     /// The cursor at which a listing continues. An action rejects it.
     pub(super) cursor: Option<String>,
@@ -65,6 +67,17 @@ impl Filter {
             .map(Condition::Search)
             .chain(self.conditions.clone())
             .collect()
+    }
+
+    /// Writes the conditions and the cause as clauses that can follow the words "the messages".
+    fn write_conditions(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, condition) in self.content_conditions().iter().enumerate() {
+            write!(f, "{} {condition}", if index > 0 { " and" } else { "" })?;
+        }
+        if let Some(cause) = &self.cause {
+            write!(f, " with the cause `{cause:.500}`")?;
+        }
+        Ok(())
     }
 }
 
@@ -151,7 +164,8 @@ impl<'a> Selected<'a> {
             }
         };
 
-        if filter.conditions.len() > MAX_CONDITIONS {
+        let is_too_long = |it: &Filter| it.conditions.len() > MAX_CONDITIONS;
+        if is_too_long(&filter) || filter.counted_by.as_deref().is_some_and(is_too_long) {
             return Err(ApiError::bad_request(format!(
                 "a selection can have up to {MAX_CONDITIONS} conditions"
             )));
@@ -284,7 +298,7 @@ impl fmt::Display for Selected<'_> {
         let Filter {
             listener,
             queue,
-            cause,
+            counted_by,
             ids,
             ..
         } = &self.filter;
@@ -301,18 +315,18 @@ impl fmt::Display for Selected<'_> {
                 .or(queue.as_ref())
                 .map_or("", String::as_str)
         )?;
-        for (index, condition) in self.filter.content_conditions().iter().enumerate() {
-            write!(f, "{} {condition}", if index > 0 { " and" } else { "" })?;
-        }
+        self.filter.write_conditions(f)?;
 
-        if let Some(cause) = cause {
-            write!(f, " with the cause `{cause:.500}`")?;
-        }
         if let Some(ids) = ids {
             let first = ids[..ids.len().min(5)].join(", ");
             write!(f, ", {} by id: {first:.500}", ids.len())?;
             if ids.len() > 5 {
                 f.write_char('…')?;
+            }
+            if let Some(counted) = counted_by.as_ref().filter(|it| it.has_condition()) {
+                f.write_str(" (the client says that it counted the messages")?;
+                counted.write_conditions(f)?;
+                f.write_char(')')?;
             }
         }
         Ok(())

@@ -74,15 +74,19 @@ pub(super) async fn send(
         )));
     };
 
-    let names = Vec::from_iter(request.properties.keys());
+    let names = Vec::from_iter(request.properties.keys().map(String::as_str));
     for name in &names {
         check_property_name(name)?;
     }
 
-    caller.audit(format!(
-        "send a message to `{destination}`, with group {:?} and the properties {names:?}",
-        request.group
-    ));
+    let mut clauses = vec![format!("send a message to `{destination}`")];
+    if let Some(group) = &request.group {
+        clauses.push(format!("in the group `{group}`"));
+    }
+    if !names.is_empty() {
+        clauses.push(format!("with the properties `{}`", names.join("`, `")));
+    }
+    caller.audit(clauses.join(", "));
 
     let template = template_for(&service, container.settings()).map_err(ApiError::unavailable)?;
     let mut send = template.to(&destination);

@@ -87,16 +87,20 @@ impl Browsed {
 }
 
 /// Returns whether a listener with this selector gets `message`.
-fn is_selected_by(selector: Option<&Selector>, message: &Message) -> bool {
+pub(super) fn is_selected_by(selector: Option<&Selector>, message: &Message) -> bool {
     selector.is_none_or(|selector| selector.matches(message))
 }
 
 /// Returns whether a message in a broker's queue is a retry, or was sent with a delay.
 fn has_been_delayed(message: &Message) -> bool {
-    message.headers().redelivered()
-        || [JOB_ID, ORIGINAL_JOB_ID]
-            .iter()
-            .any(|name| message.properties().get(name).is_some())
+    message.headers().redelivered() || was_scheduled(message)
+}
+
+/// Returns whether a message in a broker's queue was sent with a delay.
+pub(super) fn was_scheduled(message: &Message) -> bool {
+    [JOB_ID, ORIGINAL_JOB_ID]
+        .iter()
+        .any(|name| message.properties().get(name).is_some())
 }
 
 #[async_trait]

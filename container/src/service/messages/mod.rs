@@ -8,11 +8,13 @@
 //! | --- | --- |
 //! | The sources of a [`Catalog`] | All messages on PostgreSQL |
 //! | `browsed` | What any client of a broker can see: the messages that it can browse, and the scheduled ones |
+//! | `embedded` | The waiting and the retrying messages of a broker in this process |
 //! | `stored` | The retries that wait in a data source |
 //! | `in_memory` | The retries that wait in an instance |
 
 pub(super) mod blockers;
 mod browsed;
+mod embedded;
 mod in_memory;
 mod queues;
 mod stored;

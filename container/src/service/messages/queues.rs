@@ -13,9 +13,9 @@ use corriere_templates::outboxes;
 use parking_lot::Mutex;
 
 use super::browsed::{Browsed, Scheduled};
-use super::in_memory;
 use super::stored::{self, StoredRetries};
 use super::summary::{Catalog, CatalogProvider, QueueSummary};
+use super::{embedded, in_memory};
 use crate::internal::{ListenerContainerInternals, QueueSummaryInternals};
 use crate::listener_container::{ContainerSettings, ListenerContainer};
 use crate::service::instances::Member;
@@ -24,7 +24,7 @@ use crate::service::query_locks::QueryLocks;
 use crate::service::source::{Backend, Source};
 
 const BROWSED: &str = "this broker shows running messages, short retries and due reminders as waiting, and ActiveMQ shows \
-    only the first 400";
+    only the first 400; if a retry is not listed as retrying, delete it in the broker's own console";
 const NOT_BROWSED: &str = "this broker does not let a client browse the waiting messages here; use the broker's own tools";
 const SHARED_BY_SUBSCRIBERS: &str = "this broker does not let a client browse a subscription, and a scheduled message still \
     belongs to all subscribers of its topic; use the broker's own tools";
@@ -103,7 +103,8 @@ impl QueueFinder {
                 continue;
             }
             let mut queue = describe(container).await?;
-            if container.can_keep_retries() {
+            let is_embedded = embedded::add_to(&mut queue, container, &containers);
+            if !is_embedded && container.can_keep_retries() {
                 in_memory::add_to(&mut queue, container, &instances, &self.member);
             }
             queues.push(queue);

@@ -186,8 +186,9 @@ BEGIN
     WHERE id = ANY (p_ids) ORDER BY id;
 END $$;
 
--- Finds the messages that have `p_search` as their id or group, or in their payload. With
--- `p_may_be_escaped`, it also finds the payloads in which JSON's escapes could hide the text.
+-- Finds the messages that have `p_search` as their id, correlation id or group, or in their
+-- payload. With `p_may_be_escaped`, it also finds the payloads in which JSON's escapes could hide
+-- the text.
 --
 -- The search stops when it has found `p_limit` messages or `p_max_bytes` bytes. It also stops when
 -- it has examined 50,000 messages or 256 MiB. If messages remain, `next` is the last id that was
@@ -199,7 +200,9 @@ CREATE OR REPLACE FUNCTION corriere.queue_search(
 DECLARE
     v_count integer := CASE WHEN p_search IS NULL THEN p_limit ELSE 50000 END;
     v_ids bigint[] := corriere.queue_in_state(p_queue, p_state, p_after, v_count + 1);
-    v_header text := to_json(p_search);
+    -- The headers are JSON in ASCII, so any other text shows there as an escape sequence.
+    v_header text := CASE WHEN to_json(p_search)::text ~ E'[^ -~]|\\\\' THEN E'\\'
+        ELSE to_json(p_search)::text END;
     v_bytes bytea := convert_to(p_search, 'UTF8');
     v_escape bytea := convert_to(E'\\u00', 'UTF8');
     -- Also compare the hash of the group, because the headers store a group in escaped form unless
@@ -222,6 +225,7 @@ BEGIN
         -- Parsing is slow, so the headers are parsed only if one of them can match.
         v_headers := CASE WHEN strpos(v_message.headers, v_header) > 0 THEN corriere.json_or_null(convert_to(v_message.headers, 'UTF8')) END;
         IF p_search IS NULL OR p_search IN (v_headers ->> 'jms-message-id', v_headers ->> 'JMSXGroupID')
+            OR p_search = v_headers ->> 'jms-correlation-id'
             OR v_message.group_key = v_group_key OR position(v_bytes IN v_message.body) > 0
             OR (p_may_be_escaped AND position(v_escape IN v_message.body) > 0)
         THEN

@@ -1,0 +1,94 @@
+//! An operator's access to a queue or durable subscription of a broker in this process.
+//!
+//! A message is a *retry* if it has failed or was postponed, and is neither in flight nor parked.
+//! Its delay may be over. Every other message counts as *waiting*.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use super::error::ProviderError;
+use crate::message::Message;
+use crate::time::Timestamp;
+
+/// The messages of a queue or durable subscription, whatever the selectors of its consumers.
+#[async_trait]
+pub trait EmbeddedQueue: Debug + Send + Sync {
+    /// Counts the messages without reading any.
+    fn counts(&self) -> EmbeddedCounts;
+
+    /// Returns the positions and ids of up to `limit` retries after the position `after`, without
+    /// reading them.
+    fn retry_ids(&self, after: u64, limit: usize) -> Vec<(u64, String)>;
+
+    /// Calls `visit` with each message of `part` after the position `after`, in delivery order,
+    /// until it returns `false`. With `ids`, it reads only those messages.
+    ///
+    /// Returns the number of messages that the store could not read.
+    async fn scan(
+        &self,
+        part: QueuePart,
+        ids: Option<&[String]>,
+        after: u64,
+        visit: &mut (dyn FnMut(EmbeddedMessage) -> bool + Send),
+    ) -> u64;
+
+    /// Changes the messages among `ids` that pass `filter`. Returns their number once the change is
+    /// stored. Skips a message that is gone, in flight, or in the other part of the queue.
+    ///
+    /// # Errors
+    /// Fails if the broker stops. Some of the messages may have changed.
+    async fn apply(
+        &self,
+        change: QueueChange,
+        ids: &[String],
+        filter: &(dyn for<'m> Fn(&'m Message) -> bool + Sync),
+    ) -> Result<u64, ProviderError>;
+}
+
+/// One of the two parts into which the messages of an [`EmbeddedQueue`] fall.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QueuePart {
+    /// All messages except the retries. This includes those in flight.
+    Waiting,
+    /// The messages that have failed or were postponed, and are neither in flight nor parked.
+    Retries,
+}
+
+/// What an operator does to messages of an [`EmbeddedQueue`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QueueChange {
+    /// Deletes messages of this part.
+    Delete(QueuePart),
+    /// Makes retries due. They keep their places and their attempts.
+    EndDelay,
+}
+
+/// The numbers of messages in an [`EmbeddedQueue`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EmbeddedCounts {
+    /// The messages of [`QueuePart::Waiting`].
+    pub waiting: u64,
+    /// The messages of [`QueuePart::Retries`].
+    pub retries: u64,
+    /// The retries whose delay is over.
+    pub due_retries: u64,
+}
+
+/// A message of an [`EmbeddedQueue`].
+#[derive(Clone, Debug)]
+pub struct EmbeddedMessage {
+    /// The place in delivery order. It is above 0.
+    pub position: u64,
+    /// Selects this message, and never its replacement. It is valid until the broker restarts.
+    pub id: String,
+    /// The number of failed attempts.
+    pub failures: u32,
+    /// Whether the message has failed or was postponed, even if it is in flight again.
+    pub has_failed: bool,
+    /// The wall-clock time at which the delay of a retry ends, if it is known.
+    pub due_at: Option<Timestamp>,
+    /// The message.
+    pub message: Arc<Message>,
+}
