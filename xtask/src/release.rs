@@ -6,9 +6,10 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 
 use crate::checks::{run_each, select};
+use crate::slow::{REPETITIONS, SLOW_TESTS};
 use crate::soak::SEED_VAR;
-use crate::workspace::{Workspace, run_tests};
-use crate::{book, dist, interop, package, platforms, slow};
+use crate::workspace::{Workspace, check_filters, run_tests};
+use crate::{book, dist, interop, package, platforms};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -69,7 +70,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             interop::install_slow_peers(workspace)?;
             test_separate_workspace(workspace, "drivers")
         }
-        Part::Slow => slow::run(workspace),
+        Part::Slow => run_slow_tests(workspace),
         Part::Versions => {
             interop::install_peers(workspace)?;
             interop::run_on_other_postgres_versions(workspace)?;
@@ -82,6 +83,17 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             dist::test(workspace)
         }
     })
+}
+
+fn run_slow_tests(workspace: &Workspace) -> Result<()> {
+    interop::install_slow_peers(workspace)?;
+    interop::install_apicurio(workspace)?;
+    check_filters(workspace.cargo_test().arg("--tests"), SLOW_TESTS)?;
+
+    let tests = workspace
+        .cargo_test()
+        .args(["--tests", "--", "--ignored", "--skip", REPETITIONS]);
+    run_tests(interop::skip_missing_orders(workspace, tests).args(SLOW_TESTS))
 }
 
 fn test_separate_workspace(workspace: &Workspace, name: &str) -> Result<()> {

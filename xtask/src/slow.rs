@@ -4,11 +4,6 @@
 //! Most are of the broker's features, which rarely change. CI keeps each provider, one check of
 //! each main protocol, and a short form of each kind of fault.
 
-use anyhow::Result;
-
-use crate::interop;
-use crate::workspace::{Workspace, check_filters, run_tests};
-
 /// Selects those of [`SLOW_TESTS`] that only repeat another test. They are left to
 /// `cargo xtask soak`.
 pub(crate) const REPETITIONS: &str = "with_faults_100_times";
@@ -150,20 +145,10 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "every_query_of_the_dashboard_and_every_metric_of_the_alerts_has_data",
 ];
 
-pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    interop::install_slow_peers(workspace)?;
-    interop::install_apicurio(workspace)?;
-    check_filters(workspace.cargo_test().arg("--tests"), SLOW_TESTS)?;
-
-    let tests = workspace
-        .cargo_test()
-        .args(["--tests", "--", "--ignored", "--skip", REPETITIONS]);
-    run_tests(interop::skip_missing_orders(workspace, tests).args(SLOW_TESTS))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::workspace::Workspace;
 
     /// A name that matches nothing would move a renamed test back into CI, and out of the release
     /// check.

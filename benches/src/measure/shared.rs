@@ -44,9 +44,3 @@ fn announce_and_wait(url: &str) -> Result<()> {
     io::copy(&mut io::stdin(), &mut io::sink())?;
     Ok(())
 }
-
-/// Returns a queue name that no earlier measurement has used. A hand-written loop ends abruptly,
-/// and can leave its last messages unacknowledged on a shared broker.
-pub(super) fn unused_name(prefix: &str) -> &'static str {
-    format!("{prefix}-{}", std::process::id()).leak()
-}

@@ -24,9 +24,9 @@ use self::fixture::Kafka;
 use super::backlog::Backlog;
 use crate::driver::{self, Encoder, Meter, Order, Producer, Shape, Stamp};
 use crate::measure::framework;
+use crate::measure::load::unused_name;
 use crate::measure::options::Load;
 use crate::measure::rabbitmq::fixture::free_port;
-use crate::measure::shared::unused_name;
 
 const GROUP: &str = "kafka.group.id=bench";
 
