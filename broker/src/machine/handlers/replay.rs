@@ -1,10 +1,22 @@
 //! Replays retained messages to retroactive consumers and to the new filters of mailboxes, in
 //! batches.
 //!
-//! A durable mailbox stores a fact of the replay together with the filter. Each batch then stores
-//! its persistent copies together with the new position, so a crash neither loses nor repeats one.
-//! Every filter has its own write in flight, so that a short replay precedes the persistent
-//! messages that are sent after the filter was bound.
+//! A *mailbox* is a subscription with several topic filters, such as an MQTT session. A [`Replay`]
+//! is one filter's position among the retained messages. A durable mailbox stores that position in
+//! a keyed record, which is the replay's *fact*.
+//!
+//! # Invariants
+//!
+//! 1. An unfinished replay is either in `Machine::replays` or in one [`ReplayWrite`]. Code that
+//!    pops a replay must insert it again, insert its rest, or begin a write.
+//! 2. Something wakes each unfinished replay: a task, the retry timer, the end of a load or a
+//!    write, or the return of an offline mailbox's client.
+//! 3. A batch stores its persistent copies atomically with the new position. A crash therefore
+//!    neither loses nor repeats a copy, and a failed write starts again at the old position.
+//! 4. Every filter has its own write in flight. A short replay therefore precedes the persistent
+//!    messages that are sent after the filter was bound.
+//! 5. Every stored copy enters its queue, even if it is outdated. The queue and the store must
+//!    number their messages alike.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -144,10 +156,14 @@ impl Machine {
                 self.replays.insert(key, replay);
                 return self.retry_replays(queue);
             }
+
+            // Reading a batch does not advance `replay`, so a refused batch can be dropped.
             let mut batch = self
                 .retained
                 .continue_replay(&replay, self.context.limits().replay_topics);
             self.context.budget().charge(batch.cost);
+
+            // The subscriber awaits this batch if it has nothing else to receive.
             let is_awaited = backlog + self.destinations.incoming(Target::Queue(queue)) == 0;
             let demand = Demand {
                 destination: replay.filter.clone(),
@@ -166,6 +182,7 @@ impl Machine {
                 self.admit_internal(&demand)
             };
             let Ok(ticket) = admitted else {
+                // Try a single topic before waiting, because a whole batch may never fit.
                 let is_smallest = replay.max_topics == 1;
                 self.replays.insert(
                     key,
@@ -179,12 +196,17 @@ impl Machine {
                 }
                 continue;
             };
+
+            // Both branches take over the replay. A durable replay writes even an empty last batch,
+            // because that write deletes its fact.
             let (paged_out, is_blocked) = (std::mem::take(&mut batch.paged_out), batch.is_blocked);
             if replay.fact.is_some() && (!batch.messages.is_empty() || batch.rest.is_none()) {
                 self.write_replay(key, replay, batch, &ticket);
             } else {
                 self.enqueue_replay(key, &replay, batch);
             }
+
+            // Each return arranges a wake-up, which continues all replays of the queue.
             if !paged_out.is_empty() {
                 return match self.retained.begin_loads(paged_out, queue) {
                     Some(ids) => self.context.effects().load.extend(ids),
@@ -290,6 +312,7 @@ impl Machine {
             return;
         };
         self.replays.begin_write(key, &start);
+
         let (mut copies, mut appends) = (Vec::new(), Vec::new());
         for (name, message) in batch.messages {
             if message.headers().is_expired(self.context.wall()) {
@@ -324,6 +347,7 @@ impl Machine {
         }
     }
 
+    /// Enqueues the copies of a finished write, or releases them if the write has failed.
     pub(super) fn on_replay_stored(&mut self, write: ReplayWrite, is_stored: bool) {
         let ReplayWrite {
             key,

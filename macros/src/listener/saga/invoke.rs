@@ -1,5 +1,24 @@
 //! Generates the handlers of a saga's listeners, which find the instance, call a method and store
 //! the result.
+//!
+//! # Invariants
+//!
+//! The generated fragments share variables. [`local`] returns the same hygienic identifier for the
+//! same name, so a fragment can use what an enclosing or earlier fragment has bound:
+//!
+//! | Variable | Bound by | Contents |
+//! | --- | --- | --- |
+//! | `invocation` | `handler` | The delivery and its context |
+//! | `payload` | `dispatch`, if the route needs it | The payload, or the content of its variant |
+//! | `key` | `key`, or `handler` for a timeout | The key of the saga instance |
+//! | `call`, `saga`, `state` | `step` | The locked instance, its `Saga`, and its optional state |
+//!
+//! - Only what selects the route or the key is extracted before the instance is locked.
+//! - The payload is decoded once. `has_payload` says that `dispatch` has done so. The payload is
+//!   then the method's first extracted argument.
+//! - `descriptor` and the `match` in `step` list the same methods.
+//! - The code for a method evaluates to `(Option<state>, Outcome)`. Only `SagaCall::finish` stores
+//!   that state, so the early return of `or_fail` stores none.
 
 use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
@@ -33,6 +52,8 @@ impl Calls<'_> {
         } else {
             self.dispatch(routes)
         };
+
+        // A timeout names its method and its key, so it needs no route.
         let body = quote! {
             if let ::core::option::Option::Some((#timeout, #key)) = #private::SagaCall::timeout(#invocation) {
                 #(if #timeout == #names { return { #steps }; })*
@@ -40,6 +61,7 @@ impl Calls<'_> {
             }
             #otherwise
         };
+
         let methods = routes
             .iter()
             .flat_map(|route| &route.methods)
@@ -51,6 +73,7 @@ impl Calls<'_> {
     /// Generates the code that decodes the payload if it selects the route or has the key, and
     /// follows the route.
     fn dispatch(&self, routes: &[Route<'_>]) -> TokenStream {
+        // Several routes are the variants of one payload type, so the first can decode for all.
         let ([invocation, payload], first) = (["invocation", "payload"].map(local), &routes[0]);
         let mut decode = Vec::new();
         if first.needs_payload() {
@@ -60,6 +83,7 @@ impl Calls<'_> {
                 std::slice::from_ref(&payload),
             );
         }
+
         let bodies = routes.iter().map(|route| {
             let key = self.key(route);
             let step = self.step(&route.methods, route.needs_payload());
@@ -141,6 +165,8 @@ impl Calls<'_> {
         let private = quote!(::corriere::__private);
         let function = &method.function;
         let [invocation, call, saga, state] = ["invocation", "call", "saga", "state"].map(local);
+
+        // The statement `arguments[i]` binds the variable `values[i]`.
         let mut values = invoke::argument_names(function);
         let mut arguments = invoke::extract_arguments(function, &invocation, &values);
         let mut checks: Vec<_> = function
@@ -169,6 +195,7 @@ impl Calls<'_> {
             }
         }
 
+        // The slots have the order of the signature. Each `Extracted` slot takes the next value.
         let mut extracted = values.iter();
         let passed = method.slots.iter().map(|slot| match slot {
             Slot::State => quote!(&mut #state),
@@ -189,6 +216,8 @@ impl Calls<'_> {
             ["invocation", "state", "reply", "outcome"].map(local);
         let convert =
             |value| invoke::into_outcome(function, value, &quote!(&**#invocation.converter()));
+
+        // A constructor returns the first state. Other methods change the state in place.
         if let Some(Constructor {
             returned,
             has_reply,
