@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use corriere_templates::{JsonConverter, MessageConverter};
 use corriere_tests::random::{Random, env_u64};
+use corriere_tests::short_or_full;
 use mailparse::MailHeaderMap;
 use serde::Deserialize;
 use tempfile::TempDir;
@@ -126,13 +127,15 @@ fn temporary_data_directory_is_removed_on_exit() {
 #[cfg(unix)]
 #[test]
 fn pipeline_resumes_after_sigterm() {
-    let mut program = start(tempfile::tempdir().unwrap(), &["--repeat", "5"]);
+    let rounds = short_or_full(3, 5);
+    let repeat = rounds.to_string();
+    let mut program = start(tempfile::tempdir().unwrap(), &["--repeat", &repeat]);
     program.wait_until(|program| program.count_files("outbox") > 100);
     program.signal("TERM");
     let output = program.wait();
     assert_eq!(output.code, Some(1), "{output:?}");
-    let output = run(output.directory, &["--repeat", "5", "--json"]);
-    assert_all_done(&output, 5);
+    let output = run(output.directory, &["--repeat", &repeat, "--json"]);
+    assert_all_done(&output, rounds);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use corriere_tests::short_or_full;
+
 use crate::expected::{invalid_counts_by_category, invalid_orders, northwind_dir, valid_orders};
 use crate::program::{Output, Program};
 
@@ -55,14 +57,21 @@ fn dead_letter_categories_match_those_documented_for_the_sample_data() {
 
 #[test]
 fn each_repetition_of_the_input_creates_distinct_orders() {
-    let output = run(&["--json", "--outbox", "outbox", "--repeat", "3"]);
+    let rounds: u64 = short_or_full(2, 3);
+    let output = run(&[
+        "--json",
+        "--outbox",
+        "outbox",
+        "--repeat",
+        &rounds.to_string(),
+    ]);
     assert_eq!(output.code, Some(0), "{output:?}");
     let json = output.json();
     assert_eq!(
         (json.orders, json.emails, json.dead_letters),
-        (960, 900, 60)
+        (320 * rounds, 300 * rounds, 20 * rounds)
     );
-    assert_eq!(output.files("outbox").len(), 900);
+    assert_eq!(output.files("outbox").len() as u64, 300 * rounds);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use corriere_core::Destination;
 use corriere_core::provider::{AckKind, Command, Credit, QueuePart};
 use corriere_tests::model::{CheckResult, Entry, Subscription, Violation};
 use corriere_tests::random::env_u64;
+use corriere_tests::short_or_full;
 use proptest::bool::weighted;
 use proptest::prelude::any;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
@@ -29,7 +30,8 @@ use crate::operations::{AckAction, AdminKind, Operation, Pick, Target, Window};
 use crate::strategies;
 
 const DEFAULT_SEED: u64 = 1;
-const DEFAULT_CASES: u64 = 100;
+const FULL_CASES: u64 = 100;
+const SHORT_CASES: u64 = 25;
 const COVERING_CASES: u64 = 600;
 /// How many more histories may run until the rarest events have occurred.
 const EXTRA_CASES: u64 = 3_000;
@@ -42,7 +44,7 @@ fn broker_matches_reference_model_for_random_operation_sequences() {
     }
     // These are too few histories for the rarest events, so their coverage is not checked.
     let coverage = RefCell::new(Coverage::default());
-    for case in 0..DEFAULT_CASES {
+    for case in 0..short_or_full(SHORT_CASES, FULL_CASES) {
         run_case(seed, case, &coverage);
     }
 }

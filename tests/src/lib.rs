@@ -35,3 +35,13 @@ pub use rabbitmq::free_port;
 // The guide uses the optional features.
 #[cfg(all(doctest, feature = "extended"))]
 mod docs;
+
+/// Chooses the size of a costly test. A plain `cargo test` uses `short`.
+/// `cargo xtask test-extended` sets `CORRIERE_FULL_COUNTS`, and so uses `full`.
+pub fn short_or_full<T>(short: T, full: T) -> T {
+    if std::env::var_os("CORRIERE_FULL_COUNTS").is_some() {
+        full
+    } else {
+        short
+    }
+}

@@ -1,6 +1,6 @@
-//! Guards that end a child process, so that a failed test does not leave it running.
+//! Child processes, and guards that end them so that a failed test does not leave them running.
 
-use std::process::Child;
+use std::process::{Child, Command};
 
 /// A child process that is killed with SIGKILL on drop.
 #[derive(Debug)]
@@ -24,4 +24,24 @@ impl Drop for CloseStdinOnDrop {
         drop(self.0.stdin.take());
         _ = self.0.wait();
     }
+}
+
+/// Repeats the calling test in a child process, and runs `test` only there.
+///
+/// Use it for a test that changes the state of its process, such as the panic hook.
+pub fn in_child_process(test: impl FnOnce()) {
+    const IS_CHILD: &str = "TEST_IS_CHILD";
+    if std::env::var_os(IS_CHILD).is_some() {
+        return test();
+    }
+
+    // The test harness gives each thread the name of its test.
+    let output = Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", std::thread::current().name().unwrap()])
+        .env(IS_CHILD, "1")
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stdout.contains(" 1 passed;"), "{stdout}{stderr}");
 }

@@ -18,6 +18,8 @@ pub(crate) struct ExtendedOptions {
 /// A stage of `cargo xtask test-extended`. Variants are listed in execution order.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 enum Stage {
+    /// Repeat `cargo test` with the full count of each costly test.
+    FullCounts,
     /// Run the unit and integration tests of the extended tier.
     Tests,
     /// Run the documentation tests.
@@ -97,6 +99,11 @@ pub(crate) fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<(
 
 fn run_stage(workspace: &Workspace, stage: Stage) -> Result<()> {
     match stage {
+        Stage::FullCounts => run_tests(
+            Tier::Basic
+                .cargo_test(workspace)
+                .env("CORRIERE_FULL_COUNTS", "1"),
+        )?,
         Stage::Tests => run_tests(Tier::Extended.cargo_test(workspace))?,
         Stage::Doctests => run_tests(workspace.cargo_test().arg("--doc"))?,
     }

@@ -18,6 +18,7 @@ use corriere_core::provider::{
     Receipt,
 };
 use corriere_core::{Clock, DeliveryMode};
+use corriere_tests::short_or_full;
 
 use crate::support::*;
 
@@ -214,8 +215,9 @@ impl DeliverySink for Relay {
 
 #[tokio::test]
 async fn each_submit_call_runs_a_bounded_number_of_delivery_callbacks() {
+    let count = short_or_full(2_000, 10_000);
     let broker = start("relay");
-    let (connection, sink) = Relay::connect(&broker, 10_000).await;
+    let (connection, sink) = Relay::connect(&broker, count).await;
     DELIVERIES.set(0);
     assert_eq!(
         with_timeout(connection.submit(send(message(1)))).await,
@@ -226,8 +228,8 @@ async fn each_submit_call_runs_a_bounded_number_of_delivery_callbacks() {
         "{}",
         DELIVERIES.get()
     );
-    sink.arrived.wait_for(10_000).await;
-    assert_eq!(sink.arrived.sequences(), (1..=10_000).collect::<Vec<_>>());
+    sink.arrived.wait_for(count as usize).await;
+    assert_eq!(sink.arrived.sequences(), (1..=count).collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,6 +13,7 @@ use corriere_core::{
     AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, JmsError, Message,
     Priority, Schedule, SendOptions, Session,
 };
+use corriere_tests::short_or_full;
 
 use crate::support::{
     connect_sender, counting_journal, message, orders, send, start, with_timeout,
@@ -98,16 +99,16 @@ impl PagingBroker {
 
 #[tokio::test]
 async fn cancelling_a_scheduled_message_reads_only_that_message() {
-    const MESSAGES: u64 = 3_000;
     const CANCELLED_PER_RUN: u64 = 60;
+    let messages = short_or_full(1_500, 3_000);
     let (files, clock) = (SimFileSystem::new(), Clock::manual(Clock::system().now()));
     let mut running = PagingBroker::start("cancel", &files, &clock).await;
-    let ids = running.schedule_shuffled(MESSAGES).await;
+    let ids = running.schedule_shuffled(messages).await;
     for run in 0..2 {
         // The first request after a restart waits for the index, which needs no message.
         assert!(!running.cancel(None, "ID:unknown:1").await);
         assert!(running.take_reads()[0] <= 1);
-        let step = (MESSAGES / CANCELLED_PER_RUN) as usize;
+        let step = (messages / CANCELLED_PER_RUN) as usize;
         for (number, id) in ids.iter().skip(run).step_by(step).enumerate() {
             if number % 3 == 0 {
                 let jobs = running
@@ -131,9 +132,9 @@ async fn cancelling_a_scheduled_message_reads_only_that_message() {
         running = PagingBroker::start("cancel", &files, &clock).await;
     }
 
-    let remaining = MESSAGES - 2 * CANCELLED_PER_RUN;
+    let remaining = messages - 2 * CANCELLED_PER_RUN;
     assert_eq!(running.broker.schedules(), [(orders(), remaining)]);
-    clock.advance(Duration::from_secs(MESSAGES));
+    clock.advance(Duration::from_secs(messages));
     let consumer = running
         .session(AcknowledgeMode::DupsOk)
         .await
@@ -175,12 +176,12 @@ async fn cancellation_spares_a_later_message_with_the_same_id() {
 
 #[tokio::test]
 async fn overdue_messages_are_delivered_in_order_even_if_they_do_not_fit_in_memory() {
-    const MESSAGES: u64 = 5_000;
+    let messages = short_or_full(1_500, 5_000);
     let (files, clock) = (SimFileSystem::new(), Clock::manual(Clock::system().now()));
     let running = PagingBroker::start("overdue", &files, &clock).await;
-    running.schedule_shuffled(MESSAGES).await;
+    running.schedule_shuffled(messages).await;
     running.broker.stop();
-    clock.advance(Duration::from_secs(MESSAGES));
+    clock.advance(Duration::from_secs(messages));
     let running = PagingBroker::start("overdue", &files, &clock).await;
     let consumer = running
         .session(AcknowledgeMode::DupsOk)
@@ -191,7 +192,7 @@ async fn overdue_messages_are_delivered_in_order_even_if_they_do_not_fit_in_memo
 
     // The delays of the two priorities are even and odd.
     let mut last_seconds = [0; 2];
-    for _ in 0..MESSAGES {
+    for _ in 0..messages {
         let message = with_timeout(consumer.receive()).await.unwrap().unwrap();
         let seconds: usize = message.as_text().unwrap().unwrap().parse().unwrap();
         assert!(

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::{application, startup_errors};
 
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A shared log that records bean lifecycle events in the order in which they occur.
 #[derive(Clone, Debug, Default)]

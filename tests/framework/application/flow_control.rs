@@ -10,6 +10,7 @@ use corriere::core::{
 use corriere::prelude::*;
 use corriere_tests::client_helpers::{next, or_timeout, queue, wait_until};
 use corriere_tests::log_capture::LogCapture;
+use corriere_tests::short_or_full;
 
 use crate::application;
 
@@ -92,8 +93,8 @@ async fn first_stage(delivery: Delivery, template: Bean<JmsTemplate>) -> Result<
 }
 
 #[jms_listener(queue = "mid", send_to = "out")]
-async fn second_stage(delivery: Delivery) -> String {
-    "x".repeat(delivery.as_bytes().unwrap().len())
+async fn second_stage(delivery: Delivery) -> Message {
+    numbered(2, delivery.as_bytes().unwrap().len())
 }
 
 #[jms_listener(queue = "out")]
@@ -103,7 +104,10 @@ async fn last_stage(_delivery: Delivery) {}
 async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_limit() {
     const COUNT: u64 = 40;
     for is_remote in [false, true] {
-        for ack in ["auto", "dups_ok", "client", "transacted"] {
+        for ack in ["auto", "transacted", "dups_ok", "client"]
+            .into_iter()
+            .take(short_or_full(2, 4))
+        {
             for (mode, size) in [("persistent", 100_000), ("non_persistent", 30_000)] {
                 // The last producer waits for almost the whole run, which is long on a busy
                 // machine.

@@ -6,6 +6,7 @@ use corriere::prelude::*;
 use corriere::templates::MessageConverter;
 use corriere_config::internal::DestinationsInternals;
 use corriere_core::internal::ConnectionFactoryInternals;
+use corriere_tests::process::in_child_process;
 
 use crate::{application, startup_errors};
 
@@ -188,7 +189,7 @@ fn debug_format_of_an_error_is_human_readable() {
             .await
     }
 
-    assert_eq!(main(), ExitCode::FAILURE);
+    in_child_process(|| assert_eq!(main(), ExitCode::FAILURE));
     let shown = format!(
         "{:?}",
         Application::from_config("no/such/config.toml").unwrap_err()
@@ -234,5 +235,5 @@ fn async_main_can_spawn_tasks_and_return_a_custom_exit_code() {
         Ok(code.into())
     }
 
-    assert_eq!(main(), ExitCode::from(7));
+    in_child_process(|| assert_eq!(main(), ExitCode::from(7)));
 }

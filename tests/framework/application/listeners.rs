@@ -140,7 +140,9 @@ async fn broker_honours_configured_prefetch() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(secs(30), window_filled).await.unwrap();
+        tokio::time::timeout(secs(120), window_filled)
+            .await
+            .unwrap();
         assert_eq!(in_flight(), u64::from(prefetch));
     }
 }

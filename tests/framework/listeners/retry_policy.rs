@@ -6,6 +6,7 @@ use corriere::core::SendOptions;
 use corriere::prelude::*;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_tests::log_capture::LogCapture;
+use corriere_tests::short_or_full;
 
 use crate::listeners::support::{Fixture, Log, json, queue, wait_until};
 
@@ -31,6 +32,7 @@ async fn plain(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
 
 #[tokio::test]
 async fn patient_policy_lets_others_pass_and_gives_up_after_about_a_day() {
+    let step_minutes = short_or_full(4, 2);
     for (listener, config) in [
         (
             patient::DEF,
@@ -62,9 +64,9 @@ async fn patient_policy_lets_others_pass_and_gives_up_after_about_a_day() {
         );
         let mut minutes = 0;
         while app.dead_letters("in").await.is_empty() {
-            app.advance(secs(120));
+            app.advance(secs(60 * step_minutes));
             app.idle().await;
-            minutes += 2;
+            minutes += step_minutes;
             assert!(minutes < 27 * 60, "{config}");
         }
         assert!(minutes > 22 * 60, "{config}: {minutes} minutes");

@@ -1,5 +1,7 @@
 //! A minimal JSON Schema validator that supports only the keywords used in the generated schema.
 
+use std::sync::LazyLock;
+
 use config::{FileFormat, Format};
 use regex_lite::Regex;
 use serde_json::Value;
@@ -8,7 +10,8 @@ use corriere_config::schema::json_schema;
 
 /// Returns whether a TOML configuration is valid according to the JSON Schema.
 pub(super) fn is_accepted(toml: &str) -> bool {
-    accepts(&json_schema(), &json(toml))
+    static SCHEMA: LazyLock<Value> = LazyLock::new(json_schema);
+    accepts(&SCHEMA, &json(toml))
 }
 
 fn json(toml: &str) -> Value {

@@ -11,9 +11,14 @@ use corriere_templates::internal::JmsTemplateRequestInternals;
 use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout, TemplateError};
 use corriere_tests::client_helpers::{HANG_TIMEOUT, text};
 use corriere_tests::fault_proxy::FaultProxy;
+use corriere_tests::short_or_full;
 use tokio::task::JoinHandle;
 
 use crate::templates::support::*;
+
+/// A call waits for its reply consumer on a real timer, although the fixture's clock is manual. On
+/// a busy machine, thousands of calls can need more than the default of 30 s to start.
+const UNREACHED_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// The replying side of a request/reply exchange. The test controls when it receives requests and
 /// when it replies.
@@ -99,6 +104,7 @@ async fn concurrent_calls_share_one_temporary_queue_and_get_their_own_replies() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
+    let count = short_or_full(500, 5_000);
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
     let templates: Vec<_> = (0..50)
@@ -106,15 +112,18 @@ async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
             fixture
                 .builder()
                 .reply_destination("replies")
+                .reply_timeout(UNREACHED_TIMEOUT)
                 .build()
                 .unwrap()
         })
         .collect();
-    let calls: Vec<_> = (0..5_000)
+    let calls: Vec<_> = (0..count)
         .map(|number| call(&templates[number % 50], number))
         .collect();
-    responder.echo(&responder.receive(5_000).await).await;
-    for (number, call) in calls.into_iter().enumerate() {
+    responder.echo(&responder.receive(count).await).await;
+
+    // Wait in the order of the replies, so that no wait includes the work for all of them.
+    for (number, call) in calls.into_iter().enumerate().rev() {
         assert_eq!(result(call).await.unwrap(), number);
     }
 
@@ -123,7 +132,7 @@ async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
             fixture.stats("replies").enqueued,
             temporary_queues(&fixture)
         ),
-        (5_000, 0)
+        (count as u64, 0)
     );
 }
 
@@ -160,6 +169,7 @@ async fn buffered_replies_are_received_and_acknowledged_together() {
 
 #[tokio::test]
 async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
+    let count = short_or_full(100, 1_000);
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
     for builder in [
@@ -167,8 +177,8 @@ async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
         fixture.builder().reply_destination("replies"),
     ] {
         let template = builder.build().unwrap();
-        let calls: Vec<_> = (0..1_000).map(|number| call(&template, number)).collect();
-        let requests = responder.receive(1_000).await;
+        let calls: Vec<_> = (0..count).map(|number| call(&template, number)).collect();
+        let requests = responder.receive(count).await;
         fixture.clock.advance(Duration::from_secs(30));
         for call in calls {
             let error = result(call).await.unwrap_err().to_string();
@@ -179,13 +189,16 @@ async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
         }
         assert_eq!(template.pending_replies(), 0);
 
-        let later = call(&template, 1_000);
+        let later = call(&template, count);
         let later_request = responder.receive(1).await;
         responder.echo(&requests).await;
         responder.echo(&later_request).await;
-        assert_eq!(result(later).await.unwrap(), 1_000);
+        assert_eq!(result(later).await.unwrap(), count);
         let queue = requests[0].headers().reply_to.as_ref().unwrap();
-        wait_for_stats(&fixture.broker, queue, |stats| stats.acknowledged == 1_001).await;
+        wait_for_stats(&fixture.broker, queue, |stats| {
+            stats.acknowledged == count as u64 + 1
+        })
+        .await;
     }
     wait_until("the dropped template's queue is deleted", || {
         temporary_queues(&fixture) == 0

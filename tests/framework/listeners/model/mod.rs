@@ -13,14 +13,16 @@ mod scenario;
 
 use corriere::prelude::*;
 use corriere_tests::random::env_u64;
+use corriere_tests::short_or_full;
 
 use self::scenario::Scenario;
 
-const DEFAULT_CASES: u64 = 30;
+const FULL_CASES: u64 = 30;
+const SHORT_CASES: u64 = 6;
 
 async fn check_scenarios(new_app: fn() -> TestApp) {
     let first_seed = env_u64("CORRIERE_SEED").unwrap_or(1);
-    for case in 0..env_u64("CORRIERE_CASES").unwrap_or(DEFAULT_CASES) {
+    for case in 0..env_u64("CORRIERE_CASES").unwrap_or(short_or_full(SHORT_CASES, FULL_CASES)) {
         let seed = first_seed.wrapping_add(case);
         println!("CORRIERE_SEED={seed} CORRIERE_CASES=1");
         check(new_app(), seed, &Scenario::generate(seed)).await;

@@ -15,6 +15,7 @@ use super::tables::META;
 use super::*;
 use crate::format::change::{AppendMeta, Change, Entry, LargeFile};
 use crate::index::Index;
+use crate::tests::short_or_full;
 use crate::{JournalOptions, JournalStore};
 
 const PATH: &str = "broker/kr-store/state";
@@ -507,7 +508,7 @@ fn checkpoint_survives_a_power_cut_during_a_file_resize() {
             checkpoint.compact()?;
             checkpoint.extent().trim(0)
         });
-        for seed in 0..4 {
+        for seed in 0..short_or_full(1, 4) {
             let survivors = files.crash(CrashMode::PowerCut {
                 seed: operation * 4 + seed,
             });

@@ -192,3 +192,13 @@ fn tail_at(end: Lsn, epoch: u64) -> Tail {
         epoch,
     }
 }
+
+/// Chooses the size of a costly test. A plain `cargo test` uses `short`.
+/// `cargo xtask test-extended` sets `CORRIERE_FULL_COUNTS`, and so uses `full`.
+pub(crate) fn short_or_full<T>(short: T, full: T) -> T {
+    if std::env::var_os("CORRIERE_FULL_COUNTS").is_some() {
+        full
+    } else {
+        short
+    }
+}

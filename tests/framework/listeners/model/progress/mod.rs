@@ -14,16 +14,18 @@ mod rules;
 mod scenario;
 
 use corriere_tests::random::env_u64;
+use corriere_tests::short_or_full;
 
 use self::scenario::Scenario;
 
 /// This many histories take about ten seconds.
-const DEFAULT_CASES: u64 = 50;
+const FULL_CASES: u64 = 50;
+const SHORT_CASES: u64 = 12;
 
 #[test]
 fn generated_listeners_work_or_say_why_they_do_not() {
     let first_seed = env_u64("CORRIERE_SEED").unwrap_or(1);
-    for case in 0..env_u64("CORRIERE_CASES").unwrap_or(DEFAULT_CASES) {
+    for case in 0..env_u64("CORRIERE_CASES").unwrap_or(short_or_full(SHORT_CASES, FULL_CASES)) {
         let seed = first_seed.wrapping_add(case);
         println!("CORRIERE_SEED={seed} CORRIERE_CASES=1");
 

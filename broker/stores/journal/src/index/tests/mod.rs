@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use self::model::{Model, Staged};
 use self::steps::{Step, queue, steps, subscription, topic, transaction, xid};
 use super::*;
+use crate::tests::short_or_full;
 
 const SEGMENT_BYTES: u64 = 1_000;
 const RECORD_BYTES: u64 = 100;
@@ -216,7 +217,7 @@ fn check(index: &Index, model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: short_or_full(50, 400), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn index_matches_model_across_checkpoints_and_restarts(steps in steps()) {
@@ -455,11 +456,11 @@ fn remove(name: u8) -> Entry {
 
 #[test]
 fn removing_a_subscription_stays_fast_when_other_destinations_have_large_backlogs() {
-    const MESSAGES: u64 = 100_000;
+    let messages: u64 = short_or_full(10_000, 100_000);
     let mut index = Index::default();
     index.add_segment(Lsn(0));
     index.apply(create(0));
-    for stored in 1..=MESSAGES {
+    for stored in 1..=messages {
         index.apply(if stored % 2 == 0 {
             published(stored, 0)
         } else {
@@ -468,17 +469,17 @@ fn removing_a_subscription_stays_fast_when_other_destinations_have_large_backlog
     }
 
     // This loop would time out if each removal were linear.
-    for stored in MESSAGES + 1..=2 * MESSAGES {
+    for stored in messages + 1..=2 * messages {
         index.apply(create(1));
         index.apply(published(stored, 1));
         index.apply(remove(1));
         assert!(index.purge_orphans(2));
     }
 
-    assert_eq!(index.messages() as u64, MESSAGES);
+    assert_eq!(index.messages() as u64, messages);
     assert!(!index.purge_orphans(1));
     index.apply(remove(0));
-    assert_eq!(index.messages() as u64, MESSAGES / 2);
+    assert_eq!(index.messages() as u64, messages / 2);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! checkpoint.
 
 use super::*;
+use crate::tests::short_or_full;
 
 #[test]
 fn repair_skips_a_corrupt_record_that_prevents_startup() {
@@ -131,7 +132,7 @@ fn repair_after_a_bit_flip_loses_at_most_one_message_and_reports_the_loss() {
     for checkpoint in [false, true] {
         let files = fifty_messages(checkpoint);
         let live = segments(&files, DIRECTORY);
-        for offset in (0..live.len() as u64 * SEGMENT_BYTES).step_by(1_021) {
+        for offset in (0..live.len() as u64 * SEGMENT_BYTES).step_by(short_or_full(4_093, 1_021)) {
             let files = files.crash(CrashMode::Process);
             files.flip(
                 &live[(offset / SEGMENT_BYTES) as usize],

@@ -7,6 +7,7 @@ use corriere_core::internal::ConnectionIdInternals;
 
 use super::*;
 use crate::index::SizeEstimate;
+use crate::tests::short_or_full;
 use crate::write::writer::WriteClass;
 
 /// Sends messages with consecutive ids, starting at `from`, until the store is full. Returns the
@@ -367,7 +368,7 @@ fn rejected_sends_do_not_fail_other_writes_in_the_same_group_commit() {
 #[test]
 fn disk_full_error_never_loses_a_confirmed_message() {
     for (operation, faults) in [(Operation::Write, 90), (Operation::SetLen, 10)] {
-        for nth in 1..=faults {
+        for nth in (1..=faults).step_by(short_or_full(3, 1)) {
             let store = TestStore::new();
             let events = watch(&store.store);
             store.files.fail(Fault {

@@ -2,7 +2,7 @@
 //! acknowledgement order.
 
 use super::*;
-use crate::tests::TestRng;
+use crate::tests::{TestRng, short_or_full};
 
 /// The parameters of a test case that fills the store and then drains it.
 #[derive(Debug)]
@@ -262,7 +262,7 @@ impl Simulation {
 
     fn run(&mut self) {
         self.store.store.housekeep();
-        for _ in 0..3 {
+        for _ in 0..short_or_full(1, 3) {
             self.fill();
             assert!(!self.live.is_empty(), "at least one message should fit");
             if self.rng.below(2) == 0 {
@@ -292,8 +292,9 @@ impl Simulation {
 fn store_on_a_full_disk_can_be_drained_and_refilled() {
     let first: u64 = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
     // A case takes seconds, far longer than one of the other randomised tests.
-    let cases = std::env::var("CORRIERE_CASES")
-        .map_or(3, |cases| cases.parse::<u64>().unwrap().div_ceil(20));
+    let cases = std::env::var("CORRIERE_CASES").map_or(short_or_full(2, 3), |cases| {
+        cases.parse::<u64>().unwrap().div_ceil(20)
+    });
     for seed in (0..cases).map(|case| first.wrapping_add(case)) {
         let mut simulation = Simulation::new(seed);
         eprintln!("seed {seed}: {:?}", simulation.case);
@@ -301,7 +302,8 @@ fn store_on_a_full_disk_can_be_drained_and_refilled() {
     }
 }
 
-/// In this case, the power fails just after a checkpoint that rewrote most of the index.
+/// In this case, the power fails just after a checkpoint that rewrote most of the index. Only
+/// the full count of rounds is known to reach that point.
 #[test]
 fn store_restarts_on_a_full_disk_although_the_previous_checkpoint_is_not_released() {
     Simulation::new(10_882_267_083_622_660_463).run();

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use corriere_broker_simulation::{Fault, Operation};
 
 use super::*;
+use crate::tests::short_or_full;
 
 /// The expected state after recovery.
 #[derive(Debug, Default)]
@@ -174,7 +175,7 @@ fn recovery_makes_data_durable_after_a_failed_sync() {
         let outcome = history(&store);
         if events.try_recv().is_ok() {
             failures += 1;
-        } else if nth > 200 {
+        } else if nth > short_or_full(40, 200) {
             break;
         }
         // The next process still sees the unsynced data in the page cache. The power failure then

@@ -7,6 +7,7 @@ use corriere_broker_store::fs::Disk;
 
 use super::*;
 use crate::inspect;
+use crate::tests::short_or_full;
 
 /// Creates a store with 20 messages, of which the first 10 are checkpointed.
 fn populated_directory() -> (tempfile::TempDir, PathBuf) {
@@ -247,7 +248,8 @@ fn resized_segment_never_causes_silent_message_loss() {
             4_097,
             5_000,
             8_192,
-            1 << 30,
+            // Reading a gigabyte of zeros takes seconds.
+            short_or_full(1 << 20, 1 << 30),
             (1 << 30) + 1,
             1 << 40,
         ] {
@@ -293,7 +295,7 @@ fn corrupt_checkpoint_is_reported_without_panic() {
         seed ^= seed << 17;
         seed
     };
-    for round in 0..150 {
+    for round in (0..4).chain((4..150).step_by(short_or_full(5, 1))) {
         let mut bytes = original.clone();
         match round {
             0 => bytes.clear(),

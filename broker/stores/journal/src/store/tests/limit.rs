@@ -1,6 +1,7 @@
 //! Tests of how the store's size limit applies to large messages.
 
 use super::*;
+use crate::tests::short_or_full;
 
 /// Opens a store whose limit allows one 16 KiB segment and two 8,000-byte large messages.
 fn store_limited_to_two_large() -> TestStore {
@@ -42,7 +43,7 @@ fn full_store_emits_a_space_available_event_after_space_is_reclaimed() {
 #[test]
 fn large_send_eventually_succeeds_no_matter_how_full_the_active_segment_is() {
     // Vary the position in the segment at which the large messages start.
-    for before in 0..40 {
+    for before in (0..40).step_by(short_or_full(3, 1)) {
         let store = store_limited_to_two_large();
         store.store.housekeep();
         // Each message is removed before the next is sent, so every send must succeed eventually.
