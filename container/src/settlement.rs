@@ -269,6 +269,8 @@ pub struct Failure {
     pub panicked: bool,
     /// Whether the handler has stopped early because its listener is stopping.
     pub is_interrupted: bool,
+    /// Whether a send was rejected, although some subscribers may have received it.
+    pub is_partial_send: bool,
     /// The participant's answer, or [`Custody::Broker`] if there is no participant.
     pub custody: Custody,
 }
@@ -1161,7 +1163,8 @@ impl<M, O> Machine<M, O> {
         let cause = Cause::failed_commit(
             format!("the commit failed: {error}"),
             error.is_back_pressure(),
-        );
+        )
+        .with_partial_send(error.is_partial_send());
         let kind = AckKind::Redelivered { delay: None, cause };
         let release = Release {
             kind,
@@ -1259,6 +1262,7 @@ impl<M, O> Machine<M, O> {
         };
         let cause = Cause::failure(&*failure.text)
             .with_kind(kind)
+            .with_partial_send(failure.is_partial_send)
             .with_listener(Some(self.setup.listener.into()));
 
         let (ack, outcome, is_final) = match disposition {
@@ -1430,7 +1434,9 @@ fn decide_for_batch(failure: Failure) -> Stage {
         }
     };
 
-    let cause = Cause::failure(&*failure.text).with_kind(kind);
+    let cause = Cause::failure(&*failure.text)
+        .with_kind(kind)
+        .with_partial_send(failure.is_partial_send);
     let report = failed(DeliveryOutcome::Redelivered, failure.text, failure.panicked);
     Stage::Decided(Box::new(Decision {
         step: Step::Recover(cause, delay),

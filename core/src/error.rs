@@ -33,6 +33,8 @@ pub enum JmsError {
         /// Whether the cause of the rollback was a full destination, a full broker or a quota. If
         /// so, a retry may succeed.
         is_full: bool,
+        /// Whether the cause of the rollback was a [`ProviderError::PartialSend`].
+        is_partial_send: bool,
     },
     /// The provider does not support a required capability.
     #[error("the provider does not support {0}{remedy}", remedy = .0.remedy())]
@@ -63,7 +65,21 @@ pub impl JmsError {
     }
 
     fn transaction_rolled_back(reason: String, is_full: bool) -> Self {
-        Self::TransactionRolledBack { reason, is_full }
+        Self::TransactionRolledBack {
+            reason,
+            is_full,
+            is_partial_send: false,
+        }
+    }
+
+    fn is_partial_send(&self) -> bool {
+        match self {
+            Self::Provider(error) => error.is_partial_send(),
+            Self::TransactionRolledBack {
+                is_partial_send, ..
+            } => *is_partial_send,
+            _ => false,
+        }
     }
 }
 
@@ -72,8 +88,15 @@ impl From<ProviderError> for JmsError {
         match error {
             ProviderError::Unsupported(capability) => Self::Unsupported(capability),
             ProviderError::RolledBack {
-                reason, is_full, ..
-            } => Self::TransactionRolledBack { reason, is_full },
+                reason,
+                is_full,
+                is_partial_send,
+                ..
+            } => Self::TransactionRolledBack {
+                reason,
+                is_full,
+                is_partial_send,
+            },
             other => Self::Provider(other),
         }
     }

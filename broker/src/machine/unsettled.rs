@@ -85,6 +85,7 @@ impl Tally {
                 transaction: id.to_string(),
                 reason,
                 is_full: false,
+                is_partial_send: false,
             });
         }
         Err(ProviderError::QuotaExceeded { reason })

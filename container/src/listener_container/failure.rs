@@ -1,9 +1,10 @@
 //! Turns the error of a handler into plain data, and tells the sender of a request about it.
 
+use std::error::Error as StdError;
 use std::pin::pin;
 use std::time::Duration;
 
-use corriere_core::internal::SessionInternals;
+use corriere_core::internal::{JmsErrorInternals, SessionInternals};
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::CauseKind;
 use corriere_core::text::error_chain;
@@ -122,6 +123,7 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
     });
 
     let kind = catch_panic_sync(|| classify(&error)).unwrap_or(CauseKind::Failure);
+    let is_partial_send = catch_panic_sync(|| is_partial_send(&error)).unwrap_or(false);
     let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
     let text = catch_panic_sync(|| error.chain())
         .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
@@ -137,6 +139,7 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
         text,
         panicked,
         is_interrupted,
+        is_partial_send,
         custody: Custody::Broker,
     };
     (
@@ -222,38 +225,45 @@ impl Refusal {
 /// If back pressure appears anywhere in the error's chain of causes, the attempt does not count
 /// towards the redelivery limit.
 fn classify(error: &ListenerError) -> CauseKind {
-    if error.is_outage() {
-        return CauseKind::Resource;
+    if error.is_outage() || causes(error).any(is_back_pressure) {
+        CauseKind::Resource
+    } else {
+        CauseKind::Failure
     }
+}
 
-    let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error.source());
-    while let Some(error) = next {
-        // Unwrap these variants by hand: the chain of causes skips a transparent variant, and a
-        // `Box` hides the type of its content from a downcast.
-        let client_error = match error.downcast_ref() {
-            Some(TemplateError::Client(error)) => Some(error),
-            Some(TemplateError::Batch { source, .. }) => Some(&**source),
-            Some(TemplateError::ReplyTimeout {
+fn is_partial_send(error: &ListenerError) -> bool {
+    causes(error)
+        .filter_map(client_error)
+        .any(JmsError::is_partial_send)
+}
+
+fn causes(error: &ListenerError) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    let first: &(dyn StdError + 'static) = error.source();
+    std::iter::successors(Some(first), |&cause| cause.source())
+}
+
+fn is_back_pressure(error: &(dyn StdError + 'static)) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(
+            TemplateError::ReplyTimeout {
                 was_accepted: false,
                 ..
-            }) => return CauseKind::Resource,
-            Some(TemplateError::Conversion(ConversionError::Unavailable { .. })) => {
-                return CauseKind::Resource;
-            }
-            _ if matches!(
-                error.downcast_ref(),
-                Some(ConversionError::Unavailable { .. })
-            ) =>
-            {
-                return CauseKind::Resource;
-            }
-            _ => error.downcast_ref::<JmsError>(),
-        };
-        if client_error.is_some_and(JmsError::is_back_pressure) {
-            return CauseKind::Resource;
-        }
-        next = error.source();
-    }
+            } | TemplateError::Conversion(ConversionError::Unavailable { .. })
+        )
+    ) || matches!(
+        error.downcast_ref(),
+        Some(ConversionError::Unavailable { .. })
+    ) || client_error(error).is_some_and(JmsError::is_back_pressure)
+}
 
-    CauseKind::Failure
+fn client_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a JmsError> {
+    // Unwrap these variants by hand: the chain of causes skips a transparent variant, and a `Box`
+    // hides the type of its content from a downcast.
+    match error.downcast_ref() {
+        Some(TemplateError::Client(error)) => Some(error),
+        Some(TemplateError::Batch { source, .. }) => Some(source),
+        _ => error.downcast_ref(),
+    }
 }

@@ -106,6 +106,7 @@ impl State {
                     transaction: transaction.to_string(),
                     reason,
                     is_full: false,
+                    is_partial_send: false,
                 }));
                 command = Command::Rollback {
                     transaction: transaction.clone(),

@@ -112,6 +112,9 @@ pub struct Cause {
     /// If so, a provider does not need to log the dead letter again. This flag is never sent to a
     /// server.
     pub is_logged: bool,
+    /// Whether a [partial send](super::ProviderError::PartialSend) has caused the failure. This
+    /// flag is never sent to a server.
+    pub is_partial_send: bool,
     /// The consumer's own dead-letter queue. Only a provider sets it, from the consumer's
     /// redelivery policy.
     #[doc(hidden)]
@@ -122,6 +125,7 @@ impl Cause {
     setters! {
         with_kind(kind: CauseKind);
         with_listener(listener: Option<Arc<str>>);
+        with_partial_send(is_partial_send: bool);
     }
 
     /// Creates a cause of kind [`CauseKind::Failure`].
@@ -132,6 +136,7 @@ impl Cause {
             text: text.into(),
             listener: None,
             is_logged: false,
+            is_partial_send: false,
             dead_letter_queue: None,
         }
     }
@@ -155,13 +160,6 @@ pub impl Cause {
             kind,
             ..Self::failure(text)
         }
-    }
-
-    /// Returns whether the cause is back pressure on a send that may already have reached some
-    /// subscribers.
-    fn is_partial_send(&self) -> bool {
-        matches!(self.kind, CauseKind::Resource | CauseKind::Overtaken)
-            && self.text.contains(super::ProviderError::PARTIAL_SEND)
     }
 }
 

@@ -234,6 +234,21 @@ pub enum ProviderError {
         /// The broker's description of the limit that was reached.
         reason: String,
     },
+    /// A subscriber's queue has not accepted a message, but other subscribers may have received it.
+    ///
+    /// Each retry can give those subscribers another copy, so a listener backs off.
+    #[error(
+        "broker resources exhausted while sending {message_id} to {destination}: {reason}; other \
+         subscribers may have received the message"
+    )]
+    PartialSend {
+        /// The id of the rejected message.
+        message_id: String,
+        /// The topic that the message was sent to.
+        destination: String,
+        /// Why the message was not confirmed.
+        reason: String,
+    },
     /// The request would exceed a quota of the user or the connection
     /// (`ResourceAllocationException`).
     #[error("{}{reason}", Self::QUOTA_PREFIX)]
@@ -259,6 +274,8 @@ pub enum ProviderError {
         /// Whether the cause of the rollback was a full destination, a full broker or a quota. If
         /// so, a retry may succeed.
         is_full: bool,
+        /// Whether the cause of the rollback was a [`Self::PartialSend`].
+        is_partial_send: bool,
     },
     /// A two-phase commit was requested for a transaction that is not prepared.
     #[error("two-phase commit failed: transaction {transaction} is not prepared")]
@@ -305,14 +322,6 @@ impl ProviderError {
     #[doc(hidden)]
     pub const QUOTA_PREFIX: &'static str = "quota exceeded: ";
 
-    /// The text in a [`Self::ResourceExhausted`] error by which a listener recognises a *partial
-    /// send*, which is a rejected send that may already have reached some subscribers.
-    ///
-    /// A text is used instead of a field, because the text is preserved in the reason of a rollback
-    /// and in the cause of a redelivery.
-    #[doc(hidden)]
-    pub const PARTIAL_SEND: &'static str = "other subscribers may have received the message";
-
     /// Returns `true` if the error means that the connection and all its resources are closed.
     #[must_use]
     pub fn ends_connection(&self) -> bool {
@@ -346,6 +355,7 @@ impl ProviderError {
             Self::MemoryFull { .. }
                 | Self::StoreFull { .. }
                 | Self::ResourceExhausted { .. }
+                | Self::PartialSend { .. }
                 | Self::QuotaExceeded { .. }
         )
     }
@@ -355,6 +365,19 @@ impl ProviderError {
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.is_resource_exhausted() || matches!(self, Self::RolledBack { is_full: true, .. })
+    }
+
+    /// Returns `true` for a [`Self::PartialSend`], and for a rollback that it has caused.
+    #[must_use]
+    pub fn is_partial_send(&self) -> bool {
+        matches!(
+            self,
+            Self::PartialSend { .. }
+                | Self::RolledBack {
+                    is_partial_send: true,
+                    ..
+                }
+        )
     }
 
     /// Returns `true` if a request failed because the broker or its store is unavailable.

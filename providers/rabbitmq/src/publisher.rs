@@ -567,11 +567,11 @@ async fn publish(channel: Arc<Channel>, message: Outgoing, deadline: Instant) ->
 /// Returns the error for a message that RabbitMQ has routed, but that a queue has not accepted.
 fn unconfirmed(destination: &Destination, id: Option<&ShortString>, reason: &str) -> ProviderError {
     if destination.is_topic() {
-        exhausted(
-            destination,
-            id,
-            &format!("{reason}; {}", ProviderError::PARTIAL_SEND),
-        )
+        ProviderError::PartialSend {
+            message_id: id.map_or("a message", ShortString::as_str).to_owned(),
+            destination: destination.to_string(),
+            reason: reason.to_owned(),
+        }
     } else {
         exhausted(destination, id, reason)
     }

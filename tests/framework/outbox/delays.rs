@@ -59,6 +59,7 @@ impl Interceptor for FailingCommits {
                 transaction,
                 reason: "a queue is full".to_owned(),
                 is_full: true,
+                is_partial_send: false,
             }
         };
         Receipt::ready(Err(error))

@@ -223,6 +223,7 @@ impl DuplicateIds {
             transaction: transaction.1.to_string(),
             reason,
             is_full: false,
+            is_partial_send: false,
         })
     }
 

@@ -472,5 +472,6 @@ pub(super) fn rolled_back(key: &TransactionKey, reason: &RollbackReason) -> Prov
         transaction: key.1.to_string(),
         reason: reason.text.clone(),
         is_full: reason.is_full,
+        is_partial_send: false,
     }
 }

@@ -16,9 +16,7 @@ use std::task::Context;
 use std::time::Duration;
 
 use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_handler};
-use corriere_core::internal::{
-    CauseInternals, ClockInternals, ConnectionFactoryInternals, DeliveryInternals,
-};
+use corriere_core::internal::{ClockInternals, ConnectionFactoryInternals, DeliveryInternals};
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, JmsError, Session};
@@ -532,7 +530,7 @@ impl<'a> Settler<'a> {
     fn delay_partial_send(&self, ack: &mut AckKind) {
         let partial_sends = &self.shared.partial_sends;
         self.with_oldest(|job| match ack {
-            AckKind::Redelivered { delay, cause } if cause.is_partial_send() => {
+            AckKind::Redelivered { delay, cause } if cause.is_partial_send => {
                 let delay = delay.get_or_insert_with(|| partial_sends.next_delay(job.deliveries()));
                 partial_sends.record(job.deliveries(), *delay, &cause.text);
             }

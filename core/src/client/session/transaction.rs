@@ -52,6 +52,7 @@ impl SessionInner {
                 Err(JmsError::TransactionRolledBack {
                     reason: reason.text,
                     is_full: reason.is_full,
+                    is_partial_send: false,
                 })
             }
         }
@@ -97,6 +98,7 @@ impl SessionInner {
     ) -> Result<(), JmsError> {
         let cause = outcome.as_ref().err().map(|error| {
             Cause::failed_commit(format!("the commit failed: {error}"), error.is_full())
+                .with_partial_send(error.is_partial_send())
         });
         self.finish_ranges(ranges, cause.as_ref());
         outcome.map(drop).map_err(JmsError::from)
@@ -113,7 +115,7 @@ impl SessionInner {
                 if let Some(tracker) = state.subscriptions.get_mut(&subscription) {
                     self.recall(subscription, tracker, last);
                 }
-                let delay = if cause.is_partial_send() {
+                let delay = if cause.is_partial_send {
                     state.partial_send_delay
                 } else {
                     None

@@ -151,6 +151,7 @@ impl XaSession {
             return Err(JmsError::TransactionRolledBack {
                 reason: reason.text,
                 is_full: reason.is_full,
+                is_partial_send: false,
             });
         }
         Ok(receipt.await.map(drop)?)

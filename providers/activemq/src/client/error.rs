@@ -127,6 +127,7 @@ pub(super) fn to_provider_error(
                 transaction,
                 reason,
                 is_full,
+                is_partial_send: false,
             }
         }
         (Some(JavaException::Xa), RequestContext::Xa(branch)) => match xa_code {
@@ -134,6 +135,7 @@ pub(super) fn to_provider_error(
                 transaction: branch.clone(),
                 reason,
                 is_full,
+                is_partial_send: false,
             },
             code => ProviderError::Xa { code, reason },
         },
@@ -145,6 +147,7 @@ pub(super) fn to_provider_error(
             transaction: transaction.clone(),
             reason,
             is_full,
+            is_partial_send: false,
         },
         _ => ProviderError::Remote {
             exception: class.to_string(),

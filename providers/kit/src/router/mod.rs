@@ -350,6 +350,7 @@ impl<L: Link> Router<L> {
                         )
                     },
                     is_full: error.is_full(),
+                    is_partial_send: error.is_partial_send(),
                 })),
             },
         );

@@ -771,6 +771,7 @@ fn failure(kind: CauseKind) -> settlement::Failure {
         text: "failed".to_owned(),
         panicked: false,
         is_interrupted: false,
+        is_partial_send: false,
         custody: Custody::Broker,
     }
 }

@@ -322,6 +322,7 @@ impl Session {
                 transaction: excerpt(name),
                 reason,
                 is_full: false,
+                is_partial_send: false,
             };
             return Ok(Receipt::ready(Err(error)));
         }

@@ -617,7 +617,8 @@ impl SessionInner {
             // close, it is still waiting for these deliveries to be settled. Release them here,
             // because the session no longer tracks them.
             let cause =
-                Cause::failed_commit(format!("the commit failed: {error}"), error.is_full());
+                Cause::failed_commit(format!("the commit failed: {error}"), error.is_full())
+                    .with_partial_send(error.is_partial_send());
             let kind = AckKind::Redelivered { delay: None, cause };
             drop(self.acknowledge(
                 subscription,
