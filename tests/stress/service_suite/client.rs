@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use corriere::config::Document;
 use corriere::prelude::*;
+use corriere_core::identity::MESSAGE_KEY;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -31,25 +32,25 @@ struct Submission {
 
 impl Client {
     pub(super) async fn start(scenario: &Scenario, config: &str, directory: &Path) -> Self {
-        let collect = |id: &str, record: fn(u64) -> Record| {
+        let collect = |id: &str, record: fn(u64, &Message) -> Record| {
             let directory = directory.to_owned();
-            ListenerDef::new(id, async move |job: Job| {
-                history::append(&directory, &record(job.id));
+            ListenerDef::new(id, async move |job: Job, message: Message| {
+                history::append(&directory, &record(job.id, &message));
             })
         };
         let mut listeners =
-            vec![collect("dead_letters", Record::DeadLetter).queue(scenario.dead_letter_queue())];
+            vec![collect("dead_letters", dead_letter).queue(scenario.dead_letter_queue())];
         if scenario.shares_dead_letter_queue {
             let selector = format!("_AMQ_ORIG_ADDRESS = '{}'", scenario.name);
             listeners.push(
-                collect("shared_dead_letters", Record::DeadLetter)
+                collect("shared_dead_letters", dead_letter)
                     .queue("DLQ")
                     .set("selector", selector),
             );
         }
 
         if scenario.handler.has_output() {
-            listeners.push(collect("outputs", Record::Output).queue(scenario.output_queue()));
+            listeners.push(collect("outputs", output).queue(scenario.output_queue()));
         }
         let builder = Application::from_document(Document::from_text("client", config).unwrap());
         let app = Box::pin(builder.listeners(listeners).start())
@@ -147,4 +148,16 @@ impl Sender {
         }
         send.convert_and_send(&job).await.map(drop)
     }
+}
+
+fn dead_letter(job: u64, _: &Message) -> Record {
+    Record::DeadLetter(job)
+}
+
+fn output(job: u64, message: &Message) -> Record {
+    let key = message
+        .properties()
+        .get(MESSAGE_KEY)
+        .map(ToString::to_string);
+    Record::Output { job, key }
 }

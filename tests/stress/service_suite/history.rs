@@ -42,7 +42,11 @@ pub(super) enum Record {
         call: u64,
         outcome: Outcome,
     },
-    Output(u64),
+    Output {
+        job: u64,
+        /// The key by which an `Inbox` would recognise a copy of this output.
+        key: Option<String>,
+    },
     DeadLetter(u64),
     /// The rows that `Inbox` handlers have committed, in the order of their insertion.
     Effects(Vec<u64>),
@@ -270,6 +274,8 @@ pub(super) struct History {
     pub(super) runs: Vec<Call>,
     pub(super) succeeded: BTreeSet<u64>,
     pub(super) outputs: Vec<(u64, Moment)>,
+    /// The key of each output of a job.
+    pub(super) output_keys: BTreeMap<u64, Vec<Option<String>>>,
     /// When the client received the dead letters of each job.
     pub(super) dead_letters: BTreeMap<u64, Vec<Moment>>,
     pub(super) effects: Option<Vec<u64>>,
@@ -346,7 +352,10 @@ impl History {
                     self.succeeded.extend(&call.jobs);
                 }
             }
-            Record::Output(job) => self.outputs.push((job, now)),
+            Record::Output { job, key } => {
+                self.outputs.push((job, now));
+                self.output_keys.entry(job).or_default().push(key);
+            }
             Record::DeadLetter(job) => self.dead_letters.entry(job).or_default().push(now),
             Record::Effects(jobs) => self.effects = Some(jobs),
             Record::Health { instance, health } => {

@@ -41,6 +41,7 @@ pub(super) enum Rule {
     /// An `Inbox` takes effect once.
     OneEffect,
     /// An output arrives once for each success. With a transaction or an `Inbox`, it arrives once.
+    /// If a limit lets the output of an `Inbox` arrive again, the copy has the same key.
     OneOutput,
     /// A dead letter arrives once.
     OneDeadLetter,
@@ -111,6 +112,7 @@ pub(super) fn check(broker: Broker, scenario: &Scenario, history: &History) -> V
     checker.check_overlaps();
     checker.check_rate();
     checker.check_effects();
+    checker.check_output_keys();
     let mut waits = Vec::new();
     for &job in history.jobs.keys() {
         waits.extend(checker.check_retries(job));
@@ -494,6 +496,22 @@ impl Checker<'_> {
                 self.report_unless_excused(Rule::OneOutput, subject, at, touches, &description);
             }
             done_millis = at.millis;
+        }
+    }
+
+    /// No event excuses a copy that the receiver cannot recognise.
+    fn check_output_keys(&mut self) {
+        if self.scenario.commit() != Commit::Inbox {
+            return;
+        }
+        let history = self.history;
+        for (&job, keys) in &history.output_keys {
+            let distinct = BTreeSet::from_iter(keys.iter().flatten()).len();
+            let missing = keys.iter().filter(|key| key.is_none()).count();
+            if distinct + missing > history.copies_of(job) {
+                let description = format!("the outputs of job {job} have the keys {keys:?}");
+                self.report_at_end(Rule::OneOutput, &description);
+            }
         }
     }
 

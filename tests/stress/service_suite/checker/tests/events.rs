@@ -1,12 +1,15 @@
 //! An event excuses only what it has touched.
 
-use super::{BROKERS, HOUR, Rule, SECOND, Script};
+use super::{BROKERS, HOUR, Rule, SECOND, Script, check};
 use crate::service_suite::history::Event::{
     Failover, Freeze, Kill, Reset, ServerFault, Silence, Stop,
 };
 use crate::service_suite::history::Outcome::{Interrupted, Postponed, Succeeded};
 use crate::service_suite::history::Record;
-use crate::service_suite::scenario::Broker::{ActiveMq, Corriere, Kafka, Nats, Postgres, RabbitMq};
+use crate::service_suite::promises::Exception;
+use crate::service_suite::scenario::Broker::{
+    ActiveMq, Artemis, Corriere, Kafka, Nats, Postgres, RabbitMq,
+};
 use crate::service_suite::scenario::{Handler, Policy};
 
 #[test]
@@ -338,13 +341,13 @@ fn graceful_stop_restarts_neither_the_attempts_nor_the_backoff() {
 }
 
 #[test]
-fn output_of_an_inbox_is_repeated_once_and_only_without_duplicate_detection() {
+fn output_of_an_inbox_is_repeated_once_and_only_after_a_fault() {
     let inbox = || Script::of(Handler::Inbox, Policy::Default);
     inbox().send([1]).succeed([1]).output([1]).passes();
     inbox()
         .send([1])
         .succeed([1])
-        .output([1, 1, 1])
+        .output([1, 1])
         .breaks(Rule::OneOutput);
 
     let kill_and_repeat = |pause, repeats| {
@@ -358,10 +361,57 @@ fn output_of_an_inbox_is_repeated_once_and_only_without_duplicate_detection() {
             .output(vec![1; repeats]);
         script
     };
-    kill_and_repeat(0, 1).passes_on(&[ActiveMq, RabbitMq, Kafka]);
-    kill_and_repeat(0, 1).breaks_on(&[Corriere, Postgres, Nats], Rule::OneOutput);
+    kill_and_repeat(0, 1).passes_on(&[Corriere, ActiveMq, Artemis, RabbitMq, Nats, Kafka]);
+    kill_and_repeat(0, 1).breaks_on(&[Postgres], Rule::OneOutput);
     kill_and_repeat(0, 2).breaks(Rule::OneOutput);
     kill_and_repeat(HOUR, 1).breaks(Rule::OneOutput);
+}
+
+#[test]
+fn repeated_output_of_an_inbox_has_the_key_of_the_first() {
+    let repeat = |first: Option<&str>, second: Option<&str>| {
+        let output = |key: Option<&str>| Record::Output {
+            job: 1,
+            key: key.map(str::to_owned),
+        };
+        let mut script = Script::of(Handler::Inbox, Policy::Default);
+        script
+            .send([1])
+            .succeed([1])
+            .record(output(first))
+            .event(Kill)
+            .record(output(second));
+        script
+    };
+    repeat(Some("a"), Some("a")).passes_on(&[Corriere, Kafka]);
+    repeat(Some("a"), Some("b")).breaks(Rule::OneOutput);
+    repeat(Some("a"), None).breaks(Rule::OneOutput);
+    repeat(None, None).breaks(Rule::OneOutput);
+}
+
+#[test]
+fn repeat_of_a_prefetched_job_is_a_known_failure_only_on_nats_after_a_silence() {
+    let is_known = |broker, event| {
+        let mut script = Script::plain();
+        script
+            .send([1])
+            .event(event)
+            .on(2)
+            .succeed([1])
+            .wait(15 * SECOND)
+            .on(1)
+            .succeed([1]);
+        script.breaks_on(&[broker], Rule::NoRepeat);
+
+        let violations = check(broker, &script.scenario, &script.history);
+        Exception::known_failures().iter().any(|known| {
+            known.covers(broker, &script.scenario)
+                && violations.iter().all(|it| known.describes(it))
+        })
+    };
+    assert!(is_known(Nats, Silence));
+    assert!(!is_known(Nats, Freeze));
+    assert!(!is_known(RabbitMq, Silence));
 }
 
 #[test]

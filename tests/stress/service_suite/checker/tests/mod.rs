@@ -138,7 +138,10 @@ impl Script {
     }
 
     fn output(&mut self, jobs: impl IntoIterator<Item = u64>) -> &mut Self {
-        self.each(jobs, |script, job| script.record(Record::Output(job)))
+        self.each(jobs, |script, job| {
+            let key = Some(job.to_string());
+            script.record(Record::Output { job, key })
+        })
     }
 
     fn dead_letter(&mut self, jobs: impl IntoIterator<Item = u64>) -> &mut Self {
