@@ -258,6 +258,7 @@ pub enum Ending {
 ///
 /// A `Failure` is plain data, so formatting or dropping it cannot run user code.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct Failure {
     /// What the handler or the error handler asks for.
     pub disposition: Disposition,
@@ -271,6 +272,8 @@ pub struct Failure {
     pub is_interrupted: bool,
     /// Whether a send was rejected, although some subscribers may have received it.
     pub is_partial_send: bool,
+    /// Whether a recurring job must wait for its lease or for its store.
+    pub is_job_wait: bool,
     /// The participant's answer, or [`Custody::Broker`] if there is no participant.
     pub custody: Custody,
 }
@@ -1263,6 +1266,7 @@ impl<M, O> Machine<M, O> {
         let cause = Cause::failure(&*failure.text)
             .with_kind(kind)
             .with_partial_send(failure.is_partial_send)
+            .with_job_wait(failure.is_job_wait)
             .with_listener(Some(self.setup.listener.into()));
 
         let (ack, outcome, is_final) = match disposition {

@@ -15,7 +15,7 @@ use super::occurrence::time_of;
 use super::store::Progress;
 use crate::internal::DispositionInternals;
 use crate::lease::Lease;
-use crate::listener::{Disposition, Invocation, ListenerError, Outcome, Shutdown};
+use crate::listener::{Invocation, ListenerError, Outcome, Shutdown};
 use crate::middleware::{Middleware, Next};
 
 const NEVER: Timestamp = Timestamp(0);
@@ -27,12 +27,7 @@ impl Middleware for Job {
             Ok(outcome) => outcome,
             // The handler itself has not failed, so postpone the message instead of using up an
             // attempt.
-            Err(error) => Outcome::Failed(ListenerError::new(
-                Disposition::Postpone {
-                    delay: Duration::from_secs(1),
-                },
-                error,
-            )),
+            Err(error) => Outcome::Failed(ListenerError::job_wait(Duration::from_secs(1), error)),
         }
     }
 }

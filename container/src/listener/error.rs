@@ -72,6 +72,8 @@ enum Condition {
     Outage,
     Interruption,
     Duplicate,
+    /// A recurring job must wait for its lease or for its store.
+    JobWait,
 }
 
 impl ListenerError {
@@ -228,6 +230,17 @@ impl ListenerError {
     pub(crate) fn is_outage(&self) -> bool {
         self.0.condition == Some(Condition::Outage)
             && matches!(self.0.disposition, Disposition::Postpone { .. })
+    }
+
+    /// Creates the postponement of a recurring job that lacks its lease or its store.
+    pub(crate) fn job_wait(delay: Duration, source: impl Into<Self>) -> Self {
+        let mut error = Self::postpone(delay, source);
+        error.0.condition = Some(Condition::JobWait);
+        error
+    }
+
+    pub(crate) fn is_job_wait(&self) -> bool {
+        self.0.condition == Some(Condition::JobWait)
     }
 
     pub(crate) fn is_duplicate(&self) -> bool {

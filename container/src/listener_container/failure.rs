@@ -124,6 +124,7 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
 
     let kind = catch_panic_sync(|| classify(&error)).unwrap_or(CauseKind::Failure);
     let is_partial_send = catch_panic_sync(|| is_partial_send(&error)).unwrap_or(false);
+    let is_job_wait = error.is_job_wait();
     let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
     let text = catch_panic_sync(|| error.chain())
         .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
@@ -140,6 +141,7 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
         panicked,
         is_interrupted,
         is_partial_send,
+        is_job_wait,
         custody: Custody::Broker,
     };
     (

@@ -115,6 +115,9 @@ pub struct Cause {
     /// Whether a [partial send](super::ProviderError::PartialSend) has caused the failure. This
     /// flag is never sent to a server.
     pub is_partial_send: bool,
+    /// Whether a recurring job must wait for its lease or for its store. This flag is never
+    /// sent to a server.
+    pub is_job_wait: bool,
     /// The consumer's own dead-letter queue. Only a provider sets it, from the consumer's
     /// redelivery policy.
     #[doc(hidden)]
@@ -126,6 +129,7 @@ impl Cause {
         with_kind(kind: CauseKind);
         with_listener(listener: Option<Arc<str>>);
         with_partial_send(is_partial_send: bool);
+        with_job_wait(is_job_wait: bool);
     }
 
     /// Creates a cause of kind [`CauseKind::Failure`].
@@ -137,6 +141,7 @@ impl Cause {
             listener: None,
             is_logged: false,
             is_partial_send: false,
+            is_job_wait: false,
             dead_letter_queue: None,
         }
     }

@@ -1,7 +1,7 @@
 //! Tests how an instance ends the leases that other instances have left in a data source.
 
 use corriere::prelude::*;
-use corriere_tests::client_helpers::wait_until;
+use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::databases::Database;
 use sqlx::Executor;
 
@@ -45,6 +45,28 @@ async fn overdue_lease_is_marked_and_ends_when_its_mark_expires() {
     observer.wait_for_count(&unmarked, 1).await;
     worker.stop().await;
     observer.app.stop().await;
+}
+
+/// Otherwise, each unrelated crash would cost a polling message an attempt.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn handler_that_postpones_clears_the_record_of_a_crash() {
+    let url = Database::shared_postgres().create_unique();
+    let poll = async || Err::<(), _>(ListenerError::postpone(secs(3_600), "not paid yet"));
+    let listener = ListenerDef::new("polls", poll).queue("polls");
+    let shop = Shop::start(with_database_url(&url).add_listener(listener)).await;
+
+    let crash = "SELECT corriere_queues.send('polls', '1'); \
+        UPDATE corriere_queues.queue_messages SET flags = 5";
+    shop.pool.execute(crash).await.unwrap();
+    let flagged = "SELECT count(*) FROM corriere_queues.queue_messages WHERE flags & 4 = 4";
+    or_timeout(async {
+        while shop.number(flagged).await > 0 {
+            tokio::time::sleep(secs(1) / 20).await;
+        }
+    })
+    .await;
+    shop.stop().await;
 }
 
 /// A crash costs an attempt only if the message's row says that a handler has it.

@@ -472,9 +472,9 @@ impl<T> Window<T> {
                     }
 
                     let may_wait_at_broker = if self.stores_attempts {
-                        // A postponement does not show that the message is harmless. After each
-                        // crash, a job is postponed until the lease of its previous run has ended.
-                        entry.incoming.was_in_crash &= cause.kind == CauseKind::Postponed;
+                        // Only a handler that has returned shows that the message is harmless.
+                        // After each crash, a job waits for the lease of its previous run.
+                        entry.incoming.was_in_crash &= cause.is_job_wait;
                         self.backlog.unrecorded.push((due, entry.arrival));
                         !is_throttle
                     } else {

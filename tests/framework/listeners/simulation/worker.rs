@@ -772,6 +772,7 @@ fn failure(kind: CauseKind) -> settlement::Failure {
         panicked: false,
         is_interrupted: false,
         is_partial_send: false,
+        is_job_wait: false,
         custody: Custody::Broker,
     }
 }
