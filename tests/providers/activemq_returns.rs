@@ -422,6 +422,21 @@ async fn stop_on_a_slow_link_waits_until_the_connection_has_closed() {
     assert!(returned[1..].iter().all(|it| *it == first(&large)));
 }
 
+#[tokio::test]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn close_that_the_broker_does_not_answer_is_logged() {
+    let (log, _guard) = LogCapture::capture();
+    let peer = Peer::activemq();
+    let proxy = FaultProxy::start(&peer.url().replace("localhost", "127.0.0.1")).await;
+    let url = format!("{}?jms.closeTimeout=100", proxy.url());
+    let factory = ConnectionFactory::from_url(&url).unwrap();
+    let connection = factory.create_connection().await.unwrap();
+
+    proxy.blackhole();
+    connection.close().await.unwrap();
+    assert_eq!(log.lines_with("has not closed in time"), 1);
+}
+
 macro_rules! on_both_brokers {
     ($($name:ident,)*) => {
         mod activemq {

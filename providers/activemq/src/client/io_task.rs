@@ -177,11 +177,19 @@ async fn sleep_until_due(due: Option<Instant>) {
 async fn close_timeout(shared: &Shared) -> LinkError {
     shared.closing.notified().await;
     sleep(shared.close_timeout).await;
+    let state = shared.state();
+    if state.terminal_error().is_none() {
+        tracing::warn!(
+            peer = state.peer.url,
+            limit = ?shared.close_timeout,
+            "the connection has not closed in time (`jms.closeTimeout`); finished messages may run again"
+        );
+    }
     LinkError::Closed
 }
 
-/// Writes queued commands until the outbox is closed, then gives the broker `close_timeout` to
-/// disconnect. Returns the reason why the connection ended.
+/// Writes queued commands until the outbox is closed, then starts [`close_timeout`]. Returns only
+/// if writing fails.
 async fn write_loop(
     shared: &Shared,
     outbox: &Outbox<Outgoing>,
@@ -196,8 +204,8 @@ async fn write_loop(
     if let Err(error) = written {
         return error;
     }
-    sleep(shared.close_timeout).await;
-    LinkError::Closed
+    shared.closing.notify_one();
+    pending().await
 }
 
 /// Encodes a command. Normally, an encoding error fails only that command.
