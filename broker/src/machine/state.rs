@@ -83,6 +83,9 @@ pub struct Machine {
     pub(super) admission: Admission,
     pub(super) memory_account: SpaceAccount,
     pub(super) store_account: SpaceAccount,
+    /// Whether a send has exceeded its share since the store began to use its reserve. The reserve
+    /// alone is no fault, because a busy journal enters it before reclaiming its segments.
+    pub(super) has_exceeded_store_share: bool,
     pub(super) dedup: DuplicateDetector,
     pub(super) duplicate_ids: DuplicateIds,
     pub(super) scheduler: Scheduler,
@@ -116,6 +119,7 @@ impl Machine {
             admission: Admission::new(config.send_timeout),
             memory_account: SpaceAccount::new(cache.terms()),
             store_account: SpaceAccount::default(),
+            has_exceeded_store_share: false,
             dedup: DuplicateDetector::default(),
             duplicate_ids: DuplicateIds::default(),
             scheduler: Scheduler::new(&config),

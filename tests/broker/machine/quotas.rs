@@ -806,6 +806,29 @@ fn user_who_fills_the_store_blocks_only_its_own_persistent_sends() {
 }
 
 #[test]
+fn reserve_counts_as_a_full_store_only_after_a_send_has_exceeded_its_share() {
+    for timeout in [None, Some(Duration::ZERO)] {
+        let mut harness = start_nearly_full();
+        harness.call_ok(EVE, send(half_share(message(&queue("q"), 1)), None));
+        assert_eq!(harness.machine.describe_full_store(), None);
+
+        let Command::Send(mut excess) = send(half_share(message(&queue("q"), 2)), None) else {
+            unreachable!()
+        };
+        excess.timeout = timeout;
+        harness.submit(EVE, Command::Send(excess));
+        harness.advance(MINUTE);
+        assert!(
+            harness.machine.describe_full_store().is_some(),
+            "{timeout:?}"
+        );
+
+        harness.step(Input::StoreReserve { bytes: None });
+        assert_eq!(harness.machine.describe_full_store(), None);
+    }
+}
+
+#[test]
 fn message_takes_a_share_of_the_store_until_it_is_rolled_back_or_consumed() {
     let (mut harness, q) = (start_nearly_full(), queue("q"));
     harness.begin(EVE, 1);

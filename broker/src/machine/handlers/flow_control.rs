@@ -302,7 +302,9 @@ impl Machine {
         let destination =
             public_name(&self.deciding_demand(&blocked.demand).destination).to_string();
         let waited = self.context.now().since(blocked.request.arrived_at);
-        let error = match (resource, self.admit(&blocked.demand, true).err()) {
+        let limit = self.admit(&blocked.demand, true).err();
+        self.has_exceeded_store_share |= matches!(limit, Some(Limit::StoreShare(_)));
+        let error = match (resource, limit) {
             (Resource::Store, _) => {
                 let reason = self
                     .admission

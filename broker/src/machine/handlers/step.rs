@@ -298,6 +298,7 @@ impl Machine {
             Input::StoreSpaceAvailable => self.on_store_space(),
             Input::StoreReserve { bytes } => {
                 self.store_account.set_terms(bytes.map(Terms::for_store));
+                self.has_exceeded_store_share &= bytes.is_some();
             }
             Input::Admin {
                 request_id,

@@ -46,6 +46,7 @@ impl Machine {
     }
 
     pub(super) fn warn_full(&mut self, destination: &Destination, limit: Limit, action: &str) {
+        self.has_exceeded_store_share |= matches!(limit, Limit::StoreShare(_));
         if self
             .warnings
             .is_due(destination, WarningKind::Full, self.context.now())
@@ -87,14 +88,15 @@ impl Machine {
     }
 
     /// Says why the store is full and which queues fill it. Returns `None` if it has space.
-    pub(crate) fn describe_full_store(&self) -> Option<String> {
+    #[must_use]
+    pub fn describe_full_store(&self) -> Option<String> {
         let mut text = if let Some(reason) = self.admission.store_full_reason() {
             // An unreachable store has this state too.
             format!(
                 "the store refuses sends: {reason}; if it is full, free disk space or raise \
                  `broker.store.store_limit`"
             )
-        } else if self.store_account.share().is_some() {
+        } else if self.has_exceeded_store_share {
             // Senders use up their shares first, so the store may never reach the limit itself.
             "the store is nearly full, and sends may fail; delete messages or raise \
              `broker.store.store_limit`"
