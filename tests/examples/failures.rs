@@ -210,7 +210,9 @@ fn interrupt(signal: &str) -> Output {
         "order_pipeline",
         ["--json", "--outbox", "outbox", "--repeat", "1000000"],
     );
-    program.wait_until(|program| program.count_files("outbox") > 100);
+    program.wait_until(|program| {
+        program.count_files("outbox") > corriere_tests::short_or_full(10, 100)
+    });
     program.signal(signal);
     program.wait()
 }

@@ -44,17 +44,22 @@ fn totals(output: &Output) -> Vec<&str> {
 
 #[test]
 fn rerun_after_completion_publishes_nothing_and_reports_same_totals() {
-    let first = run(tempfile::tempdir().unwrap(), &["--repeat", "2"]);
+    let rounds: u64 = short_or_full(1, 2);
+    let repeat = rounds.to_string();
+    let first = run(tempfile::tempdir().unwrap(), &["--repeat", &repeat]);
     assert_eq!(first.code, Some(0), "{first:?}");
     let expected: Vec<_> = totals(&first).into_iter().map(str::to_owned).collect();
-    assert!(expected[0].ends_with(" 640"), "{expected:?}");
+    assert!(
+        expected[0].ends_with(&format!(" {}", 320 * rounds)),
+        "{expected:?}"
+    );
     fs::remove_dir_all(first.directory.path().join("outbox")).unwrap();
 
-    let second = run(first.directory, &["--repeat", "2"]);
+    let second = run(first.directory, &["--repeat", &repeat]);
     assert_eq!(second.code, Some(0), "{second:?}");
     assert_eq!(totals(&second), expected);
     assert_eq!(second.files("outbox"), []);
-    let third = run(second.directory, &["--repeat", "2", "--json"]);
+    let third = run(second.directory, &["--repeat", &repeat, "--json"]);
     let json = third.json();
     assert_eq!(
         (
@@ -63,7 +68,7 @@ fn rerun_after_completion_publishes_nothing_and_reports_same_totals() {
             json.dead_letters,
             json.redeliveries
         ),
-        (640, 600, 40, 0)
+        (320 * rounds, 300 * rounds, 20 * rounds, 0)
     );
     assert!(json.orders_per_s.abs() < f64::EPSILON, "{json:?}");
 }

@@ -292,7 +292,7 @@ impl Simulation {
 fn store_on_a_full_disk_can_be_drained_and_refilled() {
     let first: u64 = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
     // A case takes seconds, far longer than one of the other randomised tests.
-    let cases = std::env::var("CORRIERE_CASES").map_or(short_or_full(2, 3), |cases| {
+    let cases = std::env::var("CORRIERE_CASES").map_or(short_or_full(1, 3), |cases| {
         cases.parse::<u64>().unwrap().div_ceil(20)
     });
     for seed in (0..cases).map(|case| first.wrapping_add(case)) {
