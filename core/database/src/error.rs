@@ -33,13 +33,18 @@ pub enum SqlError {
     },
     /// An earlier version of Corriere has created tables that cannot be migrated.
     #[error(
-        "the tables in database `{database}` have an older store format that this version cannot read; nothing was \
-         changed; run `corriere export` with the version that wrote them, and `corriere import` with this version on \
-         a new database"
+        "the {component} tables in database `{database}` have schema version {found}, which is no \
+         longer supported; nothing was changed; {advice}"
     )]
     OlderSchema {
+        /// The component that owns the tables.
+        component: &'static str,
         /// The database URL without credentials and options.
         database: String,
+        /// The schema version in the database.
+        found: usize,
+        /// What the user must do.
+        advice: &'static str,
     },
     /// A later release of Corriere has changed the tables in a way that is incompatible with this
     /// release.

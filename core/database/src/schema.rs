@@ -82,6 +82,8 @@ pub struct Schema<'a> {
     /// The oldest compatible version. A program that was built for this version can still use the
     /// latest schema. Raise the number only when a migration removes something.
     pub oldest_compatible: usize,
+    /// What the user must do if the tables have a version that is no longer supported.
+    pub advice_if_retired: Option<&'static str>,
 }
 
 /// The result row of [`Schema::select_installed`].
@@ -150,7 +152,7 @@ impl Schema<'_> {
             });
         }
         if self.is_retired(found) {
-            return Err(SqlError::OlderSchema { database });
+            return Err(self.retired(found, database));
         }
         Ok(())
     }
@@ -172,6 +174,15 @@ impl Schema<'_> {
 
         for schema in components {
             for (version, statements) in (1..).zip(schema.versions) {
+                if schema.is_retired(version) {
+                    let error = schema.retired(version, "%".to_owned()).to_string();
+                    parts.push(format!(
+                        "\nIF {} = {version} THEN RAISE '{}', current_database(); END IF;",
+                        version_of(schema.component),
+                        error.replace('\'', "''")
+                    ));
+                    continue;
+                }
                 parts.push(format!(
                     "\nIF coalesce({}, 0) < {version} THEN",
                     version_of(schema.component)
@@ -210,6 +221,15 @@ impl Schema<'_> {
             .take_while(|statements| statements.is_empty())
             .count())
             .contains(&version)
+    }
+
+    fn retired(&self, found: usize, database: String) -> SqlError {
+        SqlError::OlderSchema {
+            component: self.component,
+            database,
+            found,
+            advice: self.advice_if_retired.unwrap_or("recreate them"),
+        }
     }
 
     fn oldest_key(&self) -> String {

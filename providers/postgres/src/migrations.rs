@@ -10,7 +10,9 @@ use crate::settings::Settings;
 /// The tables and routines of the queues.
 pub const SCHEMA: Schema<'_> = Schema {
     component: "queue",
-    versions: &[&[include_str!("../sql/tables/1.sql")]],
+    // Unreleased builds wrote different tables and routines as version 1. Some of those routines
+    // let a sender gain the owner's rights.
+    versions: &[&[], &[include_str!("../sql/tables/2.sql")]],
     routines: &[
         include_str!("../sql/routines/sending.sql"),
         include_str!("../sql/routines/delays.sql"),
@@ -22,7 +24,12 @@ pub const SCHEMA: Schema<'_> = Schema {
         include_str!("../sql/routines/interface.sql"),
         include_str!("../sql/routines/planner.sql"),
     ],
-    oldest_compatible: 1,
+    oldest_compatible: 2,
+    advice_if_retired: Some(
+        "first drain the queues and the outbox with the old build, and then drop the schema or set \
+         another `schema`; recreating the schema deletes scheduled messages, dead letters, stored \
+         retries, sagas and inbox keys",
+    ),
 };
 
 /// Applies the schema versions that the database is missing.

@@ -147,7 +147,7 @@ async fn wrong_password_missing_right_and_newer_schema_fail_startup() {
         "REVOKE DELETE ON corriere_queues.corriere_outbox FROM corriere",
     );
     assert_startup_fails(&url, "permission denied for table corriere_outbox").await;
-    database.execute("db_startup", "CREATE OR REPLACE VIEW corriere_queues.corriere_schema (component, version) AS VALUES ('queue', 1), ('outbox', 99::bigint)");
+    database.execute("db_startup", "CREATE OR REPLACE VIEW corriere_queues.corriere_schema (component, version) AS VALUES ('queue', 2), ('outbox', 99::bigint)");
     assert_startup_fails(&url, "schema version 99").await;
 }
 

@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use corriere_core::provider::{LagGauge, ProviderError};
-use corriere_core::{JmsError, Message};
+use corriere_core::{ConnectionFactory, JmsError, Message};
+use corriere_tests::application_helpers::application_builder;
 use corriere_tests::databases::PASSWORD;
 use futures_util::future::join_all;
 
@@ -17,7 +18,7 @@ async fn processes_that_start_together_migrate_once_and_refuse_an_incompatible_s
     join_all(processes.iter().map(|process| process.connect(""))).await;
     assert_eq!(
         schema.sql("SELECT version FROM corriere_schema WHERE component = 'queue'"),
-        "1"
+        "2"
     );
 
     schema.sql("CREATE OR REPLACE VIEW corriere_schema (component, version) AS VALUES ('queue', 99::bigint)");
@@ -179,4 +180,34 @@ async fn damaged_row_is_dead_lettered_with_its_bytes() {
         next(&letters).await.body(),
         Message::from_bytes(&b"damaged"[..]).body()
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn startup_and_the_script_refuse_queues_of_version_1() {
+    let url = shared_postgres().create_unique();
+    let pool = sqlx::PgPool::connect(&url).await.unwrap();
+    let run = async |sql: &str| sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&pool).await;
+    let script = ::corriere::postgres::migrations("corriere_queues").unwrap();
+    run(&script).await.unwrap();
+    let downgrade = "CREATE OR REPLACE VIEW corriere_queues.corriere_schema (component, version) \
+                     AS VALUES ('queue', 1::bigint)";
+    run(downgrade).await.unwrap();
+
+    let builder = application_builder(&format!("data_sources.main.url = '{url}'"));
+    let factory = ConnectionFactory::from_url(&url).unwrap();
+    let errors = [
+        run(&script).await.unwrap_err().to_string(),
+        builder.start().await.unwrap_err().to_string(),
+        factory.create_connection().await.unwrap_err().to_string(),
+    ];
+    for error in errors {
+        for part in [
+            "version 1",
+            "with the old build",
+            "deletes scheduled messages, dead letters",
+        ] {
+            assert!(error.contains(part), "{error}");
+        }
+    }
 }

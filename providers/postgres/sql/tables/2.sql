@@ -1,4 +1,4 @@
--- Version 1 of the queues of Corriere.
+-- Version 2 of the queues of Corriere.
 --
 -- Each operation is a function, because a function takes a new snapshot after each lock within one
 -- round trip, and can fix the planner's settings without changing the session.
