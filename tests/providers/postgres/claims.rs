@@ -3,6 +3,7 @@
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{ConsumerOptions, Priority, RedeliveryOverrides, Release};
+use sqlx::postgres::PgListener;
 use sqlx::{Connection, Executor, PgConnection};
 
 use super::*;
@@ -455,4 +456,47 @@ async fn rotation_reads_below_the_floor_only_if_a_message_is_parked() {
 
     schema.sql("UPDATE queue_messages SET state = 'parked' WHERE id = 3");
     assert_eq!(schema.sql(rotate), "{1}");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn closing_consumer_asks_the_other_processes_to_poll() {
+    let schema = Schema("announced_close");
+    let peer = schema.process("");
+    send(&peer, ["a 1"]).await;
+    let session = peer.session(AcknowledgeMode::Individual).await;
+    let holder = session.create_consumer(&jobs()).await.unwrap();
+    next(&holder).await.acknowledge().await.unwrap();
+    let mut listener = PgListener::connect(&shared_postgres().url()).await.unwrap();
+    listener.listen(schema.0).await.unwrap();
+
+    // The end of the consumer may have freed a group.
+    holder.close().await.unwrap();
+    with_timeout("a notification without a destination", async {
+        while !listener.recv().await.unwrap().payload().ends_with(' ') {}
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn group_continues_when_a_consumer_returns_a_message_whose_row_is_gone() {
+    let schema = Schema("returned_head");
+    let peer = schema.process("");
+    send(&peer, ["a 1"]).await;
+    let session = peer.session(AcknowledgeMode::Individual).await;
+    let holder = session.create_consumer(&jobs()).await.unwrap();
+    let _unsettled = next(&holder).await;
+
+    // Another consumer has parked the group's next message. Then a handler's transaction has
+    // deleted the first message, but the holder has not heard of the commit.
+    schema.sql(
+        "SELECT send('jobs', '2'); \
+         WITH head AS (DELETE FROM queue_messages WHERE state = 'claimed' RETURNING group_key) \
+         UPDATE queue_messages SET state = 'parked', group_key = head.group_key FROM head WHERE state = 'ready'",
+    );
+    session.close().await.unwrap();
+
+    let waiter = consumer(&schema.process(""), 0).await;
+    assert_eq!(text(next(&waiter).await.message()), "2");
 }

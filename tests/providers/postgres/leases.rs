@@ -299,3 +299,19 @@ async fn first_connection_after_the_loss_of_the_schema_creates_it_again() {
     peer.connect("").await;
     assert_eq!(schema.sql("SELECT count(*) FROM queue_messages"), "0");
 }
+
+/// Processes that keep crashing never watch a lease for its whole length. They rely on the mark.
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn renewal_marks_only_the_overdue_leases_as_missed() {
+    let schema = Schema("missed_leases");
+    schema.process("").connect("").await.close().await.unwrap();
+    schema.sql(
+        "INSERT INTO queue_leases (process, renewed_at, lease) \
+         VALUES (1, now(), '1 h'), (2, now() - interval '30 min', '1 h'), (3, now() - interval '90 min', '1 h'); \
+         SELECT queue_renew(1, '{}')",
+    );
+
+    let missed = "SELECT process FROM queue_leases WHERE lease = '1 h' AND missed_at IS NOT NULL";
+    assert_eq!(schema.sql(missed), "3");
+}

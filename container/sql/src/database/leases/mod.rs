@@ -299,3 +299,57 @@ impl Drop for Guard {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewer_stops_once_the_last_released_lease_is_deleted() {
+        let leases = HeldLeases(Mutex::new(State {
+            released: vec![RowKey {
+                name: "job".to_owned(),
+                content: "10000 a".to_owned(),
+            }],
+            has_renewer: true,
+            ..State::default()
+        }));
+        assert!(leases.keeps_renewer());
+
+        leases.0.lock().released.clear();
+        assert!(!leases.keeps_renewer());
+        assert!(!leases.has_renewer());
+    }
+
+    /// A lease that counted from the first insert could be expiring as soon as it has begun.
+    #[cfg(feature = "sqlite")]
+    #[tokio::test]
+    async fn lease_that_begins_during_a_failover_counts_from_the_repeated_insert() {
+        use corriere_database::DataSource;
+        use futures_util::FutureExt;
+
+        let directory = tempfile::tempdir().unwrap();
+        let url = format!("sqlite:{}/leases.db", directory.path().display());
+        let source = DataSource::from_url(&url).unwrap();
+        let (database, _tasks) = Database::new(source, Duration::from_secs(10), false);
+        let create = "CREATE TABLE corriere_service (kind, name, content, version, expires_at)";
+        database.execute(database.statement(create)).await.unwrap();
+        // Keep the renewer from starting, because a renewal also sets the lease's time.
+        database.0.leases.0.lock().has_renewer = true;
+
+        // Exhaust the pool, so that the first insert has to wait.
+        let reserve = || database.0.pool.reserve().now_or_never();
+        let reservations: Vec<_> = std::iter::from_fn(reserve).collect();
+        let mut acquire = database.acquire();
+        assert!(acquire.as_mut().now_or_never().is_none());
+
+        let failover_at = Instant::now();
+        database.failover().replace_connections(failover_at);
+        assert!(acquire.as_mut().now_or_never().is_none());
+        drop(reservations);
+
+        let _lease = acquire.await.unwrap();
+        let renewal = *database.0.leases.0.lock().held[0].renewal.lock();
+        assert!(renewal.sent_at >= failover_at);
+    }
+}

@@ -378,3 +378,32 @@ async fn replace_connections(database: Database, asked_at: Instant, has_moved: b
         database.failover().replace_connections(asked_at);
     }
 }
+
+#[cfg(all(test, feature = "sqlite"))]
+mod tests {
+    use corriere_database::DataSource;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn no_replacement_connection_is_opened_before_a_round_is_late() {
+        const LEASE: Duration = Duration::from_secs(10);
+        let directory = tempfile::tempdir().unwrap();
+        let url = format!("sqlite:{}/leases.db", directory.path().display());
+        let (database, _tasks) = Database::new(DataSource::from_url(&url).unwrap(), LEASE, false);
+        let renewer = Renewer {
+            database,
+            monitor: Mutex::new(LeaseMonitor::new(LEASE, Instant::now())),
+            next_read: Mutex::new(Instant::now()),
+        };
+
+        // The shorter timer is polled first, so a slow machine can only hide the fault.
+        tokio::select! {
+            biased;
+            () = sleep(patience(LEASE) / 10) => {}
+            _ = renewer.connect_replacement() => {}
+        }
+        // A connection would have created the file.
+        assert!(!renewer.database.source().sqlite_file().exists());
+    }
+}
