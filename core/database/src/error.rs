@@ -34,7 +34,7 @@ pub enum SqlError {
     /// An earlier version of Corriere has created tables that cannot be migrated.
     #[error(
         "the {component} tables in database `{database}` have schema version {found}, which is no \
-         longer supported; nothing was changed; {advice}"
+         longer supported; they were not changed; {advice}"
     )]
     OlderSchema {
         /// The component that owns the tables.

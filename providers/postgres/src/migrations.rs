@@ -26,9 +26,9 @@ pub const SCHEMA: Schema<'_> = Schema {
     ],
     oldest_compatible: 2,
     advice_if_retired: Some(
-        "first drain the queues and the outbox with the old build, and then drop the schema or set \
-         another `schema`; recreating the schema deletes scheduled messages, dead letters, stored \
-         retries, sagas and inbox keys",
+        "first drain the queues and the outbox with the old build; then drop Corriere's schema \
+         (`corriere_queues` by default), but move your own tables out of it first; recreating the \
+         schema deletes scheduled messages, dead letters, stored retries, sagas and inbox keys",
     ),
 };
 
