@@ -91,6 +91,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
                 (SEED_VAR, seed),
                 ("PROPTEST_RNG_SEED", seed),
                 ("CORRIERE_KILLS", 50),
+                ("CORRIERE_FULL_COUNTS", 1),
             ];
             workspace
                 .cargo_test()

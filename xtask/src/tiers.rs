@@ -1,5 +1,5 @@
-//! The two tiers of tests. Each test binary belongs to exactly one, so CI compiles and runs it
-//! once.
+//! The two tiers of tests. Each test binary belongs to exactly one, so CI compiles it once.
+//! `test-extended` also repeats the basic tier with its full counts.
 
 use std::collections::BTreeSet;
 
