@@ -95,9 +95,3 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         .args((load.connections > 1).then(|| format!("--connections={}", load.connections)));
     run_for_json(&mut command)
 }
-
-/// Returns a queue name that no earlier measurement has used. A hand-written loop ends abruptly,
-/// and can leave its last messages unacknowledged on a shared broker.
-pub(super) fn unused_name(prefix: &str) -> &'static str {
-    format!("{prefix}-{}", std::process::id()).leak()
-}

@@ -104,3 +104,9 @@ pub(crate) struct Load {
     #[arg(long)]
     pub(crate) url_options: Option<String>,
 }
+
+/// Returns a queue name that no earlier measurement has used. A hand-written loop ends abruptly,
+/// and can leave its last messages unacknowledged on a shared broker.
+pub(super) fn unused_name(prefix: &str) -> &'static str {
+    format!("{prefix}-{}", std::process::id()).leak()
+}

@@ -22,8 +22,7 @@ use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProper
 use serde_json::Value;
 
 use super::framework;
-use super::load::unused_name;
-use super::options::Load;
+use super::options::{Load, unused_name};
 use crate::driver::{self, Encoder, Meter, Producer, Shape, Stamp};
 
 /// The prefetch count of the hand-written `lapin` consumer. It is larger than the framework's

@@ -24,8 +24,7 @@ use self::fixture::Kafka;
 use super::backlog::Backlog;
 use crate::driver::{self, Encoder, Meter, Order, Producer, Shape, Stamp};
 use crate::measure::framework;
-use crate::measure::load::unused_name;
-use crate::measure::options::Load;
+use crate::measure::options::{Load, unused_name};
 use crate::measure::rabbitmq::fixture::free_port;
 
 const GROUP: &str = "kafka.group.id=bench";
