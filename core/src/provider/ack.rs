@@ -114,9 +114,11 @@ pub struct Cause {
     pub is_logged: bool,
     /// Whether a [partial send](super::ProviderError::PartialSend) has caused the failure. This
     /// flag is never sent to a server.
+    #[doc(hidden)]
     pub is_partial_send: bool,
     /// Whether a recurring job must wait for its lease or for its store. This flag is never
     /// sent to a server.
+    #[doc(hidden)]
     pub is_job_wait: bool,
     /// The consumer's own dead-letter queue. Only a provider sets it, from the consumer's
     /// redelivery policy.
@@ -128,8 +130,6 @@ impl Cause {
     setters! {
         with_kind(kind: CauseKind);
         with_listener(listener: Option<Arc<str>>);
-        with_partial_send(is_partial_send: bool);
-        with_job_wait(is_job_wait: bool);
     }
 
     /// Creates a cause of kind [`CauseKind::Failure`].
@@ -164,6 +164,22 @@ pub impl Cause {
         Self {
             kind,
             ..Self::failure(text)
+        }
+    }
+
+    /// Sets whether the failure is a partial send.
+    fn with_partial_send(self, is_partial_send: bool) -> Self {
+        Self {
+            is_partial_send,
+            ..self
+        }
+    }
+
+    /// Sets whether the failure is a wait of a recurring job.
+    fn with_job_wait(self, is_job_wait: bool) -> Self {
+        Self {
+            is_job_wait,
+            ..self
         }
     }
 }
