@@ -36,11 +36,16 @@ pub fn in_child_process(test: impl FnOnce()) {
     }
 
     // The test harness gives each thread the name of its test.
-    let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", std::thread::current().name().unwrap()])
+    let output = Command::new(std::env::current_exe().expect("the test binary has a path"))
+        .args([
+            "--exact",
+            std::thread::current()
+                .name()
+                .expect("the thread has a name"),
+        ])
         .env(IS_CHILD, "1")
         .output()
-        .unwrap();
+        .expect("the test binary starts");
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(stdout.contains(" 1 passed;"), "{stdout}{stderr}");

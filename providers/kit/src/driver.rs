@@ -238,7 +238,8 @@ pub trait Link: Send + Sync + 'static {
     /// # Errors
     /// Returns [`ProviderError::ResourceExhausted`] if waiting may help. The error can come from
     /// this method or from the [`Confirm`]. If the sender is a listener, this error does not use up
-    /// a delivery attempt of the message that the listener is handling.
+    /// a delivery attempt of the message that the listener is handling. Return
+    /// [`ProviderError::PartialSend`] instead if some subscribers may have received the message.
     ///
     /// During an outage, return `ResourceExhausted` or [`ProviderError::ConnectionLost`], because
     /// any other error counts as a failure of the message.

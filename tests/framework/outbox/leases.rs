@@ -56,12 +56,13 @@ async fn handler_that_postpones_clears_the_record_of_a_crash() {
     let listener = ListenerDef::new("polls", poll).queue("polls");
     let shop = Shop::start(with_database_url(&url).add_listener(listener)).await;
 
+    // The flag 4 records a crash, and the flag 1 a redelivery.
     let crash = "SELECT corriere_queues.send('polls', '1'); \
         UPDATE corriere_queues.queue_messages SET flags = 5";
     shop.pool.execute(crash).await.unwrap();
-    let flagged = "SELECT count(*) FROM corriere_queues.queue_messages WHERE flags & 4 = 4";
+    let cleared = "SELECT count(*) FROM corriere_queues.queue_messages WHERE flags & 4 = 0";
     or_timeout(async {
-        while shop.number(flagged).await > 0 {
+        while shop.number(cleared).await == 0 {
             tokio::time::sleep(secs(1) / 20).await;
         }
     })

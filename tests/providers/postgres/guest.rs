@@ -144,7 +144,7 @@ async fn polling_alone_delivers_and_measures_the_backlog() {
 
     // Only a reader has the queues counted.
     assert_eq!(schema.sql("SELECT count(*) FROM queue_census"), "0");
-    let factory = corriere_core::ConnectionFactory::from_url(peer.url()).unwrap();
+    let factory = ConnectionFactory::from_url(peer.url()).unwrap();
     corriere_postgres::Queues::of(&factory)
         .unwrap()
         .counts(&[], Duration::ZERO)

@@ -8,15 +8,17 @@
 //! # Invariants
 //!
 //! 1. An unfinished replay is either in `Machine::replays` or in one [`ReplayWrite`]. Code that
-//!    pops a replay must insert it again, insert its rest, or begin a write.
+//!    pops a replay must insert it again, insert its rest, or begin a write. A replay is dropped
+//!    only if its subscription has closed, or its filter was removed or bound again.
 //! 2. Something wakes each unfinished replay: a task, the retry timer, the end of a load or a
 //!    write, or the return of an offline mailbox's client.
 //! 3. A batch stores its persistent copies atomically with the new position. A crash therefore
 //!    neither loses nor repeats a copy, and a failed write starts again at the old position.
-//! 4. Every filter has its own write in flight. A short replay therefore precedes the persistent
-//!    messages that are sent after the filter was bound.
-//! 5. Every stored copy enters its queue, even if it is outdated. The queue and the store must
-//!    number their messages alike.
+//! 4. Each filter has at most one write in flight, and does not wait for another filter's write. A
+//!    replay whose only batch is admitted at once therefore precedes the persistent messages that
+//!    are sent after the filter was bound.
+//! 5. While the queue exists, every stored copy enters it, even an outdated copy. The queue and the
+//!    store must number their messages alike.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -45,6 +45,7 @@ impl Machine {
         }
     }
 
+    /// Warns that `limit` is reached. Also records an exceeded store share for the health check.
     pub(super) fn warn_full(&mut self, destination: &Destination, limit: Limit, action: &str) {
         self.has_exceeded_store_share |= matches!(limit, Limit::StoreShare(_));
         if self

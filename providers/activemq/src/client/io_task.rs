@@ -38,7 +38,7 @@ pub(super) struct Shared {
     /// Wakes the I/O task. Signalled when a delivery, event or confirmation is queued, and when the
     /// next redelivery deadline changes.
     pub(super) changed: Notify,
-    /// Signalled when the application closes the connection.
+    /// Signalled when the application closes the connection, or when the write loop has finished.
     pub(super) closing: Notify,
     /// How long closing the connection waits for the broker.
     pub(super) close_timeout: Duration,

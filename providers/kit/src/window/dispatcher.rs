@@ -472,8 +472,8 @@ impl<T> Window<T> {
                     }
 
                     let may_wait_at_broker = if self.stores_attempts {
-                        // Only a handler that has returned shows that the message is harmless.
-                        // After each crash, a job waits for the lease of its previous run.
+                        // After each crash, a recurring job waits for the lease of its previous
+                        // run. That wait does not show that the message is harmless.
                         entry.incoming.was_in_crash &= cause.is_job_wait;
                         self.backlog.unrecorded.push((due, entry.arrival));
                         !is_throttle

@@ -57,8 +57,8 @@ pub struct Incoming<T> {
     /// Whether the conversion of the message's payload has failed before. The first such failure
     /// does not count as an attempt. Default: `false`.
     pub has_failed_conversion: bool,
-    /// Whether a process has died while it had the message, and no handler has returned the
-    /// message since.
+    /// Whether a process has died while it had the message. A request for redelivery clears this
+    /// flag, unless a recurring job is waiting for its lease or its store.
     ///
     /// If such a message has used up at least one attempt, no other message runs during its last
     /// attempt. This prevents another message from crashing the process during that attempt.

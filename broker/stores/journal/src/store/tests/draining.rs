@@ -260,9 +260,9 @@ impl Simulation {
         }
     }
 
-    fn run(&mut self) {
+    fn run(&mut self, rounds: u32) {
         self.store.store.housekeep();
-        for _ in 0..short_or_full(1, 3) {
+        for _ in 0..rounds {
             self.fill();
             assert!(!self.live.is_empty(), "at least one message should fit");
             if self.rng.below(2) == 0 {
@@ -298,7 +298,7 @@ fn store_on_a_full_disk_can_be_drained_and_refilled() {
     for seed in (0..cases).map(|case| first.wrapping_add(case)) {
         let mut simulation = Simulation::new(seed);
         eprintln!("seed {seed}: {:?}", simulation.case);
-        simulation.run();
+        simulation.run(short_or_full(1, 3));
     }
 }
 
@@ -306,5 +306,5 @@ fn store_on_a_full_disk_can_be_drained_and_refilled() {
 /// the full count of rounds is known to reach that point.
 #[test]
 fn store_restarts_on_a_full_disk_although_the_previous_checkpoint_is_not_released() {
-    Simulation::new(10_882_267_083_622_660_463).run();
+    Simulation::new(10_882_267_083_622_660_463).run(short_or_full(1, 3));
 }
