@@ -363,10 +363,10 @@ impl PullReceiver {
         }
         match Box::pin(Returns::read(&self.consumer)).await {
             Ok(returns) => {
-                for message in &mut messages {
+                for message in messages.iter_mut().filter(|message| message.requeues > 0) {
                     message.requeues = message
                         .requeues
-                        .saturating_sub(returns.get(message.tag.sequence));
+                        .saturating_sub_signed(returns.get(message.tag.sequence));
                 }
             }
             Err(failure) => {
@@ -390,9 +390,11 @@ impl PullReceiver {
             ..
         } in messages
         {
+            let deliveries = tag.requeues + 1;
+            let attempts = requeues.saturating_add(*failures);
             returns.set(
                 tag.sequence,
-                (tag.requeues + 1).saturating_sub(requeues.saturating_add(*failures)),
+                deliveries.checked_signed_diff(attempts).unwrap_or(0),
             );
         }
         if let Err(failure) = Box::pin(returns.store(&self.consumer)).await {

@@ -3,6 +3,8 @@
 //! NATS counts each delivery, whether the message failed, was interrupted by a graceful stop or was
 //! only prefetched. A receiver that returns a message without a failure therefore records that
 //! first, and the next one subtracts it.
+//!
+//! The count is negative if retries within a process have made more attempts than deliveries.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +24,7 @@ const MAX_WRITES: usize = 4;
 /// The number of returns of each unacknowledged message that has had any, by position in the
 /// stream.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Returns(BTreeMap<u64, u32>);
+pub(super) struct Returns(BTreeMap<u64, i32>);
 
 impl Returns {
     pub(super) async fn read(consumer: &Consumer) -> Result<Self, Failure> {
@@ -39,11 +41,11 @@ impl Returns {
         returns
     }
 
-    pub(super) fn get(&self, position: u64) -> u32 {
+    pub(super) fn get(&self, position: u64) -> i32 {
         self.0.get(&position).copied().unwrap_or(0)
     }
 
-    pub(super) fn set(&mut self, position: u64, count: u32) {
+    pub(super) fn set(&mut self, position: u64, count: i32) {
         self.0.insert(position, count);
     }
 
@@ -63,7 +65,7 @@ impl Returns {
         Ok(())
     }
 
-    /// Parses ranges such as `7-9:1,12-12:3`.
+    /// Parses ranges such as `7-9:1,12-12:-3`.
     fn parse(text: &str) -> Self {
         let parse_range = |range: &str| {
             let (positions, count) = range.split_once(':')?;
@@ -71,7 +73,7 @@ impl Returns {
             Some((
                 first.parse::<u64>().ok()?,
                 last.parse::<u64>().ok()?,
-                count.parse::<u32>().ok()?,
+                count.parse::<i32>().ok()?,
             ))
         };
         let mut returns = Self::default();
@@ -84,8 +86,8 @@ impl Returns {
     }
 
     fn format(&self) -> String {
-        let mut ranges: Vec<(u64, u64, u32)> = Vec::new();
-        for (&position, &count) in self.0.iter().filter(|(_, count)| **count > 0) {
+        let mut ranges: Vec<(u64, u64, i32)> = Vec::new();
+        for (&position, &count) in self.0.iter().filter(|(_, count)| **count != 0) {
             match ranges.last_mut() {
                 Some((first, last, same))
                     if *last + 1 == position

@@ -487,6 +487,42 @@ async fn graceful_stops_cost_neither_a_running_nor_a_prefetched_message_an_attem
     assert_eq!(*FAILURES.lock().unwrap(), [1, 1, 1, 2, 2, 2]);
 }
 
+/// A single worker retries in its process, so NATS counts one delivery for several attempts.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn graceful_stops_keep_the_attempts_that_were_made_in_the_process() {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    /// The third and the sixth call last until a stop, and the others fail.
+    async fn export(shutdown: Shutdown) -> Result<(), ListenerError> {
+        if matches!(CALLS.fetch_add(1, Ordering::Relaxed) + 1, 3 | 6) {
+            shutdown.requested().await;
+            shutdown.check()?;
+        }
+        Err(ListenerError::redeliver("down"))
+    }
+
+    let nats = Nats::start(1, "");
+    let url = nats.url();
+    let session = connect(&url).await.unwrap();
+    send(&session, "exports", &Message::from_text("1"))
+        .await
+        .unwrap();
+    let listener = ListenerDef::new("exports", export)
+        .queue("exports")
+        .set("redelivery.delay", "10ms");
+    for calls in [3, 6] {
+        let app = start(&url, [listener.clone()]).await;
+        wait_until(async || CALLS.load(Ordering::Relaxed) == calls).await;
+        app.stop().await;
+    }
+
+    let _app = start(&url, [listener]).await;
+    let letters = consume(&session, "DLQ.exports").await.unwrap();
+    assert_eq!(next_text(&letters).await, "1");
+    // These are the policy's seven attempts and the two interrupted calls.
+    assert_eq!(CALLS.load(Ordering::Relaxed), 9);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn handler_is_told_that_its_message_has_moved_on_while_its_process_stood_still() {
