@@ -103,12 +103,11 @@ impl Cluster {
         found.unwrap()
     }
 
-    /// Waits until the other two members are followers with data, and returns the leader.
+    /// Waits until the cluster can spare a member, and returns the leader.
     fn wait_for_leader(&mut self) -> usize {
         self.wait_for_status(&[0, 1, 2], |members| {
-            let is_voter =
-                |it: &Value| it["role"] != "learner" && it["is_up"] == true && it["lag"].is_u64();
-            if members.len() == 3 && members.iter().all(is_voter) {
+            let is_caught_up = |it: &Value| it["is_caught_up"] == true;
+            if members.len() == 3 && members.iter().all(is_caught_up) {
                 leader_among(members)
             } else {
                 None

@@ -201,7 +201,7 @@ impl View {
     }
 
     /// Describes the cluster, except for its condition. A member has caught up if it has
-    /// `expected_entries`.
+    /// `expected_entries` and the latest membership.
     pub(crate) fn status(
         &self,
         node: &str,
@@ -209,6 +209,10 @@ impl View {
         expected_entries: u64,
     ) -> ClusterStatus {
         let metrics = &self.metrics;
+        // A member with an older membership may still need the vote of a replaced member.
+        let expected_entries =
+            expected_entries.max(metrics.membership_config.log_id().next_index());
+
         let mut members = Vec::new();
         for (&id, member) in metrics.membership_config.nodes() {
             let is_being_replaced = metrics
@@ -261,5 +265,44 @@ impl View {
             members,
             integrity: Integrity::default(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::types::{LeaderId, LogId, Membership, StoredMembership};
+
+    #[test]
+    fn member_has_caught_up_only_when_it_has_the_latest_membership() {
+        let entry = |index| {
+            Some(LogId::new(
+                LeaderId {
+                    term: 1,
+                    node_id: 1,
+                },
+                index,
+            ))
+        };
+        let member = |id| (id, format!("{id}=host:{id}").parse().unwrap());
+        let nodes = BTreeMap::from([1, 2, 3].map(member));
+        let membership = Membership::new(vec![[1, 2, 3].into()], nodes).unwrap();
+        let now = Some(openraft::metrics::SerdeInstant::new(Instant::now()));
+
+        let mut metrics = Metrics::new_initial(1);
+        metrics.membership_config = Arc::new(StoredMembership::new(entry(10), membership));
+        metrics.heartbeat = Some([(2, now), (3, now)].into());
+        metrics.replication = Some([(2, entry(10)), (3, entry(9))].into());
+        let view = View {
+            metrics,
+            election_timeout: Duration::from_hours(1),
+        };
+
+        let members = view.status("1", true, 5).members;
+        let caught_up = Vec::from_iter(members.iter().map(|member| member.is_caught_up));
+        assert_eq!(caught_up, [true, true, false]);
     }
 }
