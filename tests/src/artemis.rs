@@ -91,6 +91,12 @@ pub fn spawn(url: &str, directory: &Path) -> KillOnDrop {
             created.status.success(),
             "cannot create an Artemis instance: {created:?}"
         );
+
+        // By default, Artemis blocks all sends once the machine's disk is 90 % full.
+        let path = instance.join("etc/broker.xml");
+        let config = std::fs::read_to_string(&path).unwrap();
+        let config = config.replace("<max-disk-usage>90<", "<max-disk-usage>100<");
+        std::fs::write(path, config).unwrap();
     }
 
     let mut server = Command::new(instance.join("bin/artemis"));
