@@ -593,6 +593,32 @@ fn unreadable_row_of_the_checkpoint_costs_only_that_row() {
     assert!(found == expected, "{report:?}");
 }
 
+/// The repair then replays the whole journal over the facts that the checkpoint still has.
+#[test]
+fn unreadable_position_of_the_checkpoint_costs_no_message() {
+    let original = filled(true);
+    let expected = Contents::after_start(&original, STORE).unwrap();
+    let disk = copy(&original);
+    for damage in flips_in(&disk, "position") {
+        Damage {
+            offset: damage.offset - 3,
+            bytes: 4,
+            ..damage
+        }
+        .apply(&disk);
+    }
+
+    let report = inspect::repair(&shared(&disk), STORE.as_ref(), COPY.as_ref()).unwrap();
+    assert!(
+        report.lost[0]
+            .description
+            .contains("rebuilding from the journal"),
+        "{report:?}"
+    );
+    let missing = expected.missing_from(&Contents::after_start(&disk, COPY).unwrap());
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
 #[test]
 fn damage_in_the_last_write_before_a_clean_stop_is_not_taken_for_a_torn_write() {
     let original = filled(true);

@@ -236,7 +236,12 @@ impl Index {
             }
             Change::DeliveryState { stored, state } => self.set_state(stored, state),
             Change::PutFact(fact) => {
-                self.delete_fact(&fact.key);
+                // A repair can replay a fact that it has already salvaged from the checkpoint.
+                if let Some(replaced) = self.facts.remove(&fact.key)
+                    && fact.message != Some(replaced)
+                {
+                    self.remove(replaced, RemoveReason::Discarded);
+                }
                 self.facts.insert(fact);
             }
             Change::DeleteFact(key) => self.delete_fact(&key),
