@@ -330,7 +330,8 @@ async fn change_a_retry_and_crash(change: QueueChange, step: u64) -> bool {
     broker.send(&queue("q"), 1..=2).await;
     for _ in 0..2 {
         let consumer = broker.consumer(Client, &queue("q")).await;
-        let (delay, cause) = (Some(Duration::from_hours(1)), Cause::failure("E1"));
+        let delay = Some(Duration::from_hours(1));
+        let cause = Cause::failure("E1");
         let delivery = next(&consumer).await;
         delivery
             .release(Release::Redeliver { delay, cause })
