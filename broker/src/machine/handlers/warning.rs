@@ -88,7 +88,8 @@ impl Machine {
         Some(Target::Queue(largest.key()))
     }
 
-    /// Says why the store is full and which queues fill it. Returns `None` if it has space.
+    /// Says why the store is full and which queues fill it. Returns `None` unless the store refuses
+    /// sends, or a send has exceeded its share of the reserve.
     #[must_use]
     pub fn describe_full_store(&self) -> Option<String> {
         let mut text = if let Some(reason) = self.admission.store_full_reason() {

@@ -112,8 +112,8 @@ pub struct MemberStatus {
     pub role: Role,
     /// Whether the member is the one that reports, or has answered it recently.
     pub is_up: bool,
-    /// Whether the member is up, votes, and has the entries that were committed a second ago. Only
-    /// the leader knows it.
+    /// Whether the member is up, votes, and has the latest membership and the entries that were
+    /// committed a second ago. Only the leader knows it.
     pub is_caught_up: bool,
     /// The number of log entries that the member lacks, if it is known.
     pub lag: Option<u64>,

@@ -331,9 +331,9 @@ impl PullReceiver {
         Ok(())
     }
 
-    /// Returns the messages that have arrived, after subtracting from their `requeues` the
-    /// deliveries that were not attempts. A message that this receiver has already acknowledged is
-    /// acknowledged again instead.
+    /// Returns the messages that have arrived, after correcting their `requeues` by the recorded
+    /// [`Returns`]. A message that this receiver has already acknowledged is acknowledged again
+    /// instead.
     async fn take_arrived(&mut self) -> Result<Vec<Incoming<Tag>>, ProviderError> {
         let is_acknowledged = |message: &Incoming<Tag>| self.recent_acks.contains(&message.tag);
         if self.arrived.iter().any(is_acknowledged) {
@@ -363,6 +363,7 @@ impl PullReceiver {
         }
         match Box::pin(Returns::read(&self.consumer)).await {
             Ok(returns) => {
+                // A first delivery has had no attempts, so any count at its position is stale.
                 for message in messages.iter_mut().filter(|message| message.requeues > 0) {
                     message.requeues = message
                         .requeues
@@ -376,8 +377,8 @@ impl PullReceiver {
         Ok(messages)
     }
 
-    /// Records that the current deliveries of `messages` are not attempts, unless they have failed
-    /// in this process.
+    /// Records how far the deliveries of `messages` differ from their attempts, for the next
+    /// receiver.
     async fn record_returns(&self, messages: &[Incoming<Tag>]) {
         if self.is_foreign() || messages.is_empty() {
             return;

@@ -4,7 +4,7 @@
 //! only prefetched. A receiver that returns a message without a failure therefore records that
 //! first, and the next one subtracts it.
 //!
-//! The count is negative if retries within a process have made more attempts than deliveries.
+//! The count is negative if retries within a process have made the attempts exceed the deliveries.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +21,7 @@ const MAX_RANGE_POSITIONS: u64 = 1_000;
 /// How often a write is repeated that another process has undone, as when all of them stop at once.
 const MAX_WRITES: usize = 4;
 
-/// The number of returns of each unacknowledged message that has had any, by position in the
-/// stream.
+/// Each unacknowledged message's deliveries minus its attempts, by position in the stream.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Returns(BTreeMap<u64, i32>);
 

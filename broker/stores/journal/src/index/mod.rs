@@ -237,10 +237,11 @@ impl Index {
             Change::DeliveryState { stored, state } => self.set_state(stored, state),
             Change::PutFact(fact) => {
                 // A repair can replay a fact that it has already salvaged from the checkpoint.
-                if let Some(replaced) = self.facts.remove(&fact.key)
-                    && fact.message != Some(replaced)
+                // The fact then replaces itself, and must keep its message.
+                if let Some(old_message) = self.facts.remove(&fact.key)
+                    && fact.message != Some(old_message)
                 {
-                    self.remove(replaced, RemoveReason::Discarded);
+                    self.remove(old_message, RemoveReason::Discarded);
                 }
                 self.facts.insert(fact);
             }
