@@ -451,10 +451,10 @@ impl Consumer {
         }
     }
 
-    /// Has NATS redeliver the unacknowledged messages at once, except for the positions that the
-    /// caller has `held`. They were lost in a crash or on their way, and later messages would
-    /// overtake them until `ack_wait` ends. Does nothing if another connection may be using the
-    /// consumer, because it may have them. Such a connection has `patience` to say so.
+    /// Has NATS redeliver the unacknowledged messages at once and in order, except for the
+    /// positions that the caller has `held`. They were lost in a crash or on their way, and later
+    /// messages would overtake them until `ack_wait` ends. Does nothing if another connection may
+    /// be using the consumer, because it may have them. Such a connection has `patience` to say so.
     pub(crate) async fn reclaim(
         &self,
         held: &HashSet<u64>,
@@ -482,9 +482,14 @@ impl Consumer {
 
         // NATS cannot list the unacknowledged messages, but ignores the release of any other.
         for position in floor + 1..=last {
-            if !held.contains(&position) {
+            if held.contains(&position) {
+                continue;
+            }
+            // NATS redelivers in the order of the releases, and a message that is already released
+            // keeps its place. A release with a delay takes the message out of that order first.
+            for delay in [Some(info.config.ack_wait), None] {
                 self.connection
-                    .notify(subject(position), AckKind::Nak(None).into())
+                    .notify(subject(position), AckKind::Nak(delay).into())
                     .await?;
             }
         }

@@ -447,6 +447,46 @@ async fn single_worker_keeps_its_order_if_it_restarts_during_a_retry() {
     assert_eq!(*CALLS.lock().unwrap(), [1, 1, 2, 3]);
 }
 
+/// The first stop returns more messages than the next process prefetches. NATS puts what the second
+/// stop returns behind the rest.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn single_worker_keeps_its_order_across_two_stops_in_a_row() {
+    static CALLS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+    /// The first two calls last until a stop.
+    async fn post(number: u32, shutdown: Shutdown) -> Result<(), ListenerError> {
+        CALLS.lock().unwrap().push(number);
+        if CALLS.lock().unwrap().len() <= 2 {
+            shutdown.requested().await;
+            shutdown.check()?;
+        }
+        Ok(())
+    }
+
+    let nats = Nats::start(1, "");
+    let url = nats.url();
+    let session = connect(&url).await.unwrap();
+    for number in 1..=6 {
+        send(
+            &session,
+            "postings",
+            &Message::from_text(number.to_string()),
+        )
+        .await
+        .unwrap();
+    }
+    let listener = ListenerDef::new("postings", post).queue("postings");
+    for (calls, prefetch) in [(1, "10"), (2, "2")] {
+        let app = start(&url, [listener.clone().set("prefetch", prefetch)]).await;
+        wait_until(async || CALLS.lock().unwrap().len() == calls).await;
+        app.stop().await;
+    }
+
+    let _app = start(&url, [listener]).await;
+    wait_until(async || CALLS.lock().unwrap().len() >= 8).await;
+    assert_eq!(*CALLS.lock().unwrap(), [1, 1, 1, 2, 3, 4, 5, 6]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn graceful_stops_cost_neither_a_running_nor_a_prefetched_message_an_attempt() {
