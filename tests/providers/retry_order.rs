@@ -173,15 +173,15 @@ async fn single_worker_waits_for_an_ungrouped_message_and_reports_it(peer: &Peer
         },
     );
     or_timeout(container.ready()).await;
-    wait_until("the status reports the wait", || {
-        container.status().problem().is_some()
+    // On a busy machine, the first attempt can exceed `stall_threshold`. The status then reports a
+    // stalled handler before it reports the retry.
+    wait_until("the status names the settings that end the wait", || {
+        container
+            .status()
+            .problem()
+            .is_some_and(|it| it.contains("`concurrency`") && it.contains("non_blocking"))
     })
     .await;
-    let problem = container.status().problem().unwrap();
-    assert!(
-        problem.contains("`concurrency`") && problem.contains("non_blocking"),
-        "{problem}"
-    );
 
     wait_until("the wait has ended", || {
         container.status().handled == 2 && container.status().problem().is_none()

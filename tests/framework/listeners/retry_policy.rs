@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use corriere::core::SendOptions;
+use corriere::listener_container::HoldReason;
 use corriere::prelude::*;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_tests::log_capture::LogCapture;
@@ -118,7 +119,6 @@ async fn retry_that_holds_up_the_queue_is_logged_with_the_settings() {
 async fn expired_message_no_longer_holds_up_the_listener() {
     let fixture = Fixture::new().await;
     let configure = |settings: &mut ContainerSettings| {
-        settings.options.stall_threshold = Duration::from_millis(1);
         settings.options.redelivery.initial_delay = Some(secs(3_600));
     };
     let container = fixture.start_with(plain::DEF, configure).await;
@@ -129,7 +129,10 @@ async fn expired_message_no_longer_holds_up_the_listener() {
         .await
         .unwrap();
     wait_until("the status reports the wait", || {
-        container.status().problem().is_some()
+        container
+            .status()
+            .hold
+            .is_some_and(|hold| hold.reason == HoldReason::BlockingRetry)
     })
     .await;
     fixture.clock.advance(secs(60));
