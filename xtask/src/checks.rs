@@ -99,15 +99,17 @@ pub(crate) fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<(
 
 fn run_stage(workspace: &Workspace, stage: Stage) -> Result<()> {
     match stage {
-        Stage::FullCounts => run_tests(
-            Tier::Basic
-                .cargo_test(workspace)
-                .env("CORRIERE_FULL_COUNTS", "1"),
-        )?,
+        Stage::FullCounts => run_full_counts(workspace)?,
         Stage::Tests => run_tests(Tier::Extended.cargo_test(workspace))?,
         Stage::Doctests => run_tests(workspace.cargo_test().arg("--doc"))?,
     }
     Ok(())
+}
+
+/// Repeats `cargo test` with the full count of each costly test.
+pub(crate) fn run_full_counts(workspace: &Workspace) -> Result<()> {
+    let tests = Tier::Basic.cargo_test(workspace);
+    run_tests(tests.env("CORRIERE_FULL_COUNTS", "1"))
 }
 
 fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 
-use crate::checks::{run_each, select};
+use crate::checks::{run_each, run_full_counts, select};
 use crate::slow::{REPETITIONS, SLOW_TESTS};
 use crate::soak::SEED_VAR;
 use crate::workspace::{Workspace, check_filters, run_tests};
@@ -42,6 +42,8 @@ enum Part {
     Wine,
     /// Send in the transactions of `diesel`, `sea-orm` and `tokio-postgres`.
     Drivers,
+    /// Repeat `cargo test` with the full count of each costly test.
+    FullCounts,
     /// Run the tests that are slow or need slow peers.
     Slow,
     /// Repeat the providers' tests on the oldest and the newest PostgreSQL, on RabbitMQ 4 and on
@@ -70,6 +72,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             interop::install_slow_peers(workspace)?;
             test_separate_workspace(workspace, "drivers")
         }
+        Part::FullCounts => run_full_counts(workspace),
         Part::Slow => run_slow_tests(workspace),
         Part::Versions => {
             interop::install_peers(workspace)?;
