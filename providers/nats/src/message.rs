@@ -237,8 +237,7 @@ fn encode_headers(message: &Message) -> HeaderMap {
     headers
 }
 
-/// Returns the headers for a message that has
-/// [kept its native record](Message::keep_native_record).
+/// Returns the headers for a message on which `keep_native_record` was called.
 fn kept_headers(destination: &Destination, message: &Message) -> Option<HeaderMap> {
     let mut raw = text_headers(message.native_record()?)?;
     raw.retain(|(name, _)| ![REPLY_SUBJECT, plain::DESTINATION].contains(name));
