@@ -38,9 +38,9 @@ enum Task {
     /// Test the container, and the outbox, sagas and the console on SQLite and PostgreSQL. Needs a
     /// C compiler, PostgreSQL and psycopg2, but does not compile librdkafka.
     TestFramework(framework::Options),
-    /// Run what `cargo test` leaves out: the tests of the optional features, the server and the
-    /// macros' diagnostics, the stress tests and the doctests. Also needs C and C++ compilers,
-    /// `cmake` and OpenSSL.
+    /// Run what `cargo test` leaves out: the full counts of its costly tests, the tests of the
+    /// optional features and the server, the stress tests and the doctests. Also needs C and C++
+    /// compilers, `cmake` and OpenSSL.
     TestExtended(checks::ExtendedOptions),
     /// Check formatting, layering, dependencies, Clippy's lints and the API documentation.
     Lint(checks::LintOptions),

@@ -302,8 +302,8 @@ fn store_on_a_full_disk_can_be_drained_and_refilled() {
     }
 }
 
-/// In this case, the power fails just after a checkpoint that rewrote most of the index. Fewer
-/// than three rounds are not known to reach that point.
+/// In this case, the power fails just after a checkpoint that rewrote most of the index. The
+/// test has no short form, because fewer rounds may not reach that point.
 #[test]
 fn store_restarts_on_a_full_disk_although_the_previous_checkpoint_is_not_released() {
     Simulation::new(10_882_267_083_622_660_463).run(3);
