@@ -724,6 +724,14 @@ impl<M, O> Machine<M, O> {
         self.bytes += bytes;
     }
 
+    /// Drops the retained outputs of the running handler.
+    pub fn on_outputs_discarded(&mut self) {
+        if let Some(entry) = self.window.back_mut() {
+            entry.outputs.clear();
+            self.bytes -= take(&mut entry.output_bytes);
+        }
+    }
+
     /// Returns whether the current message has retained outputs.
     #[must_use]
     pub fn has_held_outputs(&self) -> bool {

@@ -10,6 +10,7 @@ pub use crate::client::connection::ConnectionFactoryConnectionInternals;
 pub use crate::client::connection::ConnectionInternals;
 pub use crate::client::factory::ConnectionFactoryInternals;
 pub use crate::client::session::SessionInternals;
+pub use crate::client::session::call::SessionCallInternals;
 pub use crate::client::session::capture::SessionCaptureInternals;
 pub use crate::client::session::consumer::ConsumerInternals;
 pub use crate::client::session::delivery::DeliveryInternals;

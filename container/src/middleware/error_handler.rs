@@ -40,8 +40,9 @@ pub trait ErrorHandler: Send + Sync + 'static {
     /// The error can come from payload conversion, middleware, the handler or sending the reply.
     /// Return `error.disposition()` to keep the default behaviour.
     ///
-    /// For a transacted listener, the container rolls back the transaction after this method
-    /// returns. Use a `detached()` template to send a message that must survive the rollback.
+    /// In this method, a template behaves like a
+    /// [`detached`](corriere_templates::JmsTemplate::detached) one, so its sends take effect. Sends
+    /// through the `Session` of a transacted listener are rolled back with the failed call.
     async fn on_error(&self, error: &ListenerError, invocation: &Invocation) -> Disposition;
 
     /// Called when an error occurs outside a message handler.

@@ -4,6 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::client::Call;
+use corriere_core::internal::SessionCallInternals;
 use corriere_core::panic::catch_panic;
 use corriere_core::{DiscardReason, Message, Timestamp};
 
@@ -137,12 +139,18 @@ impl<'a> Next<'a> {
     /// A panic is returned as a failure whose source is [`HandlerPanic`]. Dropping the future
     /// cancels an async handler.
     ///
+    /// If the outcome is a failure or the future is dropped, the transacted sends and the `Inbox`
+    /// of this call are rolled back. They stay rolled back even if the middleware then succeeds.
+    ///
     /// If the broker has taken the message back, the handler may be skipped. The outcome is then
     /// a failure, and the broker delivers the message again.
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {
         // Middleware may call the handler again, and each call gets a new database transaction.
         invocation.roll_back_participants();
         invocation.bypass = None;
+
+        let mut call = CallGuard::begin(invocation, !self.layers.is_empty());
+        let invocation = &mut *call.invocation;
 
         // The message may have waited for a limit, for middleware or for another handler. If the
         // broker has taken it back meanwhile, later messages may already have run elsewhere.
@@ -159,10 +167,10 @@ impl<'a> Next<'a> {
             .unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
         let Outcome::Failed(error) = &outcome else {
             invocation.has_handler_succeeded |= self.layers.is_empty();
+            call.has_succeeded = true;
             return outcome;
         };
 
-        invocation.roll_back_participants();
         if error.is_duplicate() && invocation.deliveries().len() == 1 {
             record_duplicate(invocation.listener(), invocation.message());
             invocation.bypass = Some(Bypass::Duplicate);
@@ -170,6 +178,41 @@ impl<'a> Next<'a> {
         }
 
         outcome
+    }
+}
+
+/// A running call of a layer or of the handler. Dropping the guard ends the call, and rolls back
+/// its work unless it has succeeded.
+struct CallGuard<'a> {
+    invocation: &'a mut Invocation,
+    call: Call,
+    has_succeeded: bool,
+}
+
+impl<'a> CallGuard<'a> {
+    #[inline]
+    fn begin(invocation: &'a mut Invocation, is_middleware: bool) -> Self {
+        let call = invocation.session().begin_call(is_middleware);
+        invocation.bind_to(call.id);
+        Self {
+            invocation,
+            call,
+            has_succeeded: false,
+        }
+    }
+}
+
+impl Drop for CallGuard<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        let has_failed = !self.has_succeeded;
+        self.invocation.session().end_call(&self.call, has_failed);
+        if let Some(enclosing) = self.call.enclosing {
+            self.invocation.bind_to(enclosing);
+        }
+        if has_failed {
+            self.invocation.roll_back_participants();
+        }
     }
 }
 

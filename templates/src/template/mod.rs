@@ -2,6 +2,7 @@
 
 pub(crate) mod destination;
 mod error;
+mod execution;
 mod pipelining;
 mod receive;
 mod replies;
@@ -15,6 +16,7 @@ mod typed;
 mod waiters;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use corriere_core::{
@@ -32,7 +34,7 @@ use self::replies::ReplyRouter;
 pub use self::scheduled::ScheduledMessage;
 pub use self::send::SendBuilder;
 pub use self::send_settings::SendSettings;
-use self::session_pool::{Purpose, SessionPool};
+use self::session_pool::{Purpose, SessionPool, Settlement};
 use self::settings::Settings;
 pub use self::settings::{JmsTemplateBuilder, ReceiveTimeout};
 pub use self::typed::{Carries, Queue, RepliesWith, Topic};
@@ -96,6 +98,9 @@ use crate::converter::MessageConverter;
 /// The template and the listener must use the same connection factory. A template with a different
 /// factory does not join the transaction, and reports the mismatch in the log once.
 ///
+/// The transaction belongs to one call of the middleware and the handler. In an `on_success` action
+/// or an error handler, a template therefore behaves like a detached one.
+///
 /// A task that a listener spawns joins the transaction only if you wrap the task in
 /// [`with_session`](corriere_core::with_session). A template that was injected into a transacted
 /// listener logs a warning if it is used outside the transaction.
@@ -117,8 +122,20 @@ enum Propagation {
     Join,
     /// Joins the caller's transaction. Logs a warning if the caller has no transaction.
     JoinOrWarn,
-    /// The template never joins the caller's transaction.
-    Detached,
+    /// The template joins only the transaction of its own `execute`. The number identifies the
+    /// template and its clones.
+    Detached(u64),
+}
+
+impl Propagation {
+    fn detached() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self::Detached(NEXT.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn is_detached(self) -> bool {
+        matches!(self, Self::Detached(_))
+    }
 }
 
 impl JmsTemplate {
@@ -142,10 +159,13 @@ impl JmsTemplate {
     }
 
     /// Returns a clone that never joins the caller's transaction, so its sends survive a rollback.
+    ///
+    /// The clone's own [`execute`](Self::execute) still covers the calls that its callback makes on
+    /// that same clone.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self {
-            propagation: Propagation::Detached,
+            propagation: Propagation::detached(),
             ..self.clone()
         }
     }
@@ -490,7 +510,8 @@ impl JmsTemplate {
     /// `work` gets a dedicated session, which is closed after the call.
     ///
     /// A [transacted](JmsTemplateBuilder::transacted) template commits the dedicated session if
-    /// `work` returns `Ok`. It rolls back if `work` fails or the future is dropped.
+    /// `work` returns `Ok`. It rolls back if `work` fails or the future is dropped. The template
+    /// calls inside `work` join that transaction if they use the same connection factory.
     ///
     /// ```
     /// use corriere::core::{Destination, SendOptions};
@@ -526,7 +547,17 @@ impl JmsTemplate {
             .sessions
             .lease(Purpose::Callback, self.propagation)
             .await?;
-        let outcome = work(lease.lend()).await;
+        let session = lease.lend();
+        let outcome = if lease.settlement() == Settlement::Transacted {
+            // The commit must not overtake the outputs of a listener's earlier messages.
+            Session::wait_for_earlier_messages().await?;
+            execution::scope(session.clone(), self.propagation, async {
+                work(session).await
+            })
+            .await
+        } else {
+            work(session).await
+        };
         lease.settle(outcome).await
     }
 
@@ -549,7 +580,7 @@ pub impl JmsTemplate {
     /// [`with_session`](corriere_core::with_session).
     fn for_transaction(&self) -> Self {
         match self.propagation {
-            Propagation::Detached => self.clone(),
+            Propagation::Detached(_) => self.clone(),
             Propagation::Join | Propagation::JoinOrWarn => Self {
                 propagation: Propagation::JoinOrWarn,
                 ..self.clone()

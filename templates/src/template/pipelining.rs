@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::send::transmit;
 use super::session_pool::{MAX_UNCONFIRMED_SENDS, Purpose};
-use super::{Carries, SendBuilder, TemplateError};
+use super::{Carries, SendBuilder, TemplateError, execution};
 
 /// A future for the result of an [asynchronous send](SendBuilder::send_async), like a JMS
 /// `CompletionListener`.
@@ -86,8 +86,8 @@ impl<D> SendBuilder<'_, D> {
     ///
     /// - If the template already has 1,000 unconfirmed asynchronous sends, it waits until one of
     ///   them completes.
-    /// - Inside a listener, it waits for the broker's confirmation. Otherwise, the incoming message
-    ///   could be acknowledged before the send has succeeded.
+    /// - Inside a listener or a transacted `execute`, it works like [`SendBuilder::send`].
+    ///   Otherwise, the acknowledgement or the commit could come before the send has succeeded.
     ///
     /// If the call is cancelled, the message may or may not be sent.
     ///
@@ -179,7 +179,7 @@ impl<D> SendBuilder<'_, D> {
 
     async fn submit(mut self, message: Message) -> Result<SendCompletion, TemplateError> {
         let (sender, receiver) = oneshot::channel();
-        if Session::current().is_some() {
+        if Session::current().is_some() || execution::is_running() {
             drop(sender.send(Ok(self.send_owned(message.into()).await?)));
             return Ok(SendCompletion(receiver));
         }

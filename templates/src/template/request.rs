@@ -188,7 +188,7 @@ impl<D> SendBuilder<'_, D> {
             let lease = sessions
                 .lease(
                     Purpose::Send(&destination, &mut options),
-                    Propagation::Detached,
+                    Propagation::detached(),
                 )
                 .await?;
             let outcome = transmit(lease.session(), &destination, request, &options).await;

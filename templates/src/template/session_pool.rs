@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use corriere_core::internal::{ConnectionFactoryInternals, SessionCaptureInternals};
+use corriere_core::client::is_in_hook;
+use corriere_core::internal::{
+    ConnectionFactoryInternals, SessionCallInternals, SessionCaptureInternals,
+};
 use corriere_core::provider::ProviderError;
 use corriere_core::{
     AcknowledgeMode, Connection, ConnectionFactory, Destination, JmsError, SendOptions, Session,
@@ -14,8 +17,8 @@ use corriere_core::{
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use super::Propagation;
 use super::error::TemplateError;
+use super::{Propagation, execution};
 
 /// The maximum number of sends that may await the broker's confirmation. The limit applies
 /// separately to each batch and to a template's asynchronous sends as a whole.
@@ -141,22 +144,24 @@ impl SessionPool {
         self.warn_if_outside_transaction(propagation);
 
         let is_send = matches!(purpose, Purpose::Send(..));
-        let needs_permit = match Session::current() {
-            Some(session) => {
-                let joins =
-                    propagation != Propagation::Detached && self.can_join(&session, &purpose);
-                if joins || (is_send && self.can_send_on(&session)) {
-                    return Ok(Lease {
-                        session,
-                        slot: None,
-                    });
-                }
-                // A handler is exempt from the pool size limit, because it must not wait for
-                // sessions that are held by blocked producers.
-                false
-            }
-            None => is_send,
+        let current = Session::current();
+        // A handler is exempt from the pool size limit, because it must not wait for sessions that
+        // are held by blocked producers.
+        let needs_permit = is_send && current.is_none();
+
+        let borrowed = match current {
+            Some(session) if self.can_join(&session, &purpose, propagation) => Some(session),
+            current => execution::session_for(&self.factory, propagation).or(match current {
+                Some(session) if is_send && self.can_send_on(&session) => Some(session),
+                _ => None,
+            }),
         };
+        if let Some(session) = borrowed {
+            return Ok(Lease {
+                session,
+                slot: None,
+            });
+        }
 
         match self.try_lease_idle(needs_permit) {
             Some(lease) => Ok(lease),
@@ -360,6 +365,7 @@ impl SessionPool {
         self.mode == AcknowledgeMode::Auto
             && !session.is_transacted()
             && !session.is_capturing()
+            && !session.has_call_ended()
             && session.is_open()
             && session.connection().factory().is_same(&self.factory)
     }
@@ -369,10 +375,13 @@ impl SessionPool {
     /// The session must come from this pool's connection factory. Any operation can join such a
     /// session if it is transacted. Operations other than a receive can also join a session that is
     /// collecting sends for a transactional outbox.
-    fn can_join(&self, session: &Session, purpose: &Purpose<'_>) -> bool {
+    ///
+    /// A task that has outlived its handler still joins, so that the session refuses the operation.
+    fn can_join(&self, session: &Session, purpose: &Purpose<'_>, propagation: Propagation) -> bool {
         let has_transaction = session.is_transacted()
-            || (!matches!(purpose, Purpose::Receive) && session.is_capturing());
-        if !has_transaction {
+            || (!matches!(purpose, Purpose::Receive)
+                && (session.is_capturing() || session.has_call_ended()));
+        if !has_transaction || propagation.is_detached() || is_in_hook() {
             return false;
         }
         if session.connection().factory().is_same(&self.factory) {

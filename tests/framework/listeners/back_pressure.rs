@@ -70,7 +70,11 @@ async fn reply_timeout_costs_an_attempt_only_if_the_broker_has_accepted_the_requ
 enum NoOwner {}
 
 impl SessionOwner for NoOwner {
-    fn hold(&self, _: usize, _: &mut dyn FnMut() -> Output) -> bool {
+    fn hold(&self, _: usize, _: &mut dyn FnMut() -> Option<Output>) {
+        match *self {}
+    }
+
+    fn replace_held(&self, _: &mut dyn FnMut() -> Option<Vec<Output>>) {
         match *self {}
     }
 

@@ -8,6 +8,7 @@ mod all_modes;
 mod back_pressure;
 mod batches;
 mod broker_errors;
+mod call_scope;
 mod control;
 mod deployments;
 mod error_handlers;

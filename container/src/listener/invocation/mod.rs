@@ -6,6 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::client::CallId;
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::{Delivery, Message, Session};
 use corriere_templates::MessageConverter;
@@ -164,11 +166,24 @@ impl Invocation {
         }
     }
 
+    /// Gives the deliveries and their session to `call`.
+    #[inline]
+    pub(crate) fn bind_to(&mut self, call: CallId) {
+        self.delivery.bind_to(call);
+        for delivery in &mut self.batch {
+            delivery.bind_to(call);
+        }
+    }
+
     /// Registers an action to run after the message has been processed successfully.
     ///
     /// A transacted listener runs the action after the commit. A non-transacted listener runs it
     /// after sending the reply and before acknowledging the message. If the handler, the reply or
     /// the commit fails, the action does not run.
+    ///
+    /// In the action, a template behaves like a
+    /// [`detached`](corriere_templates::JmsTemplate::detached) one. A transacted listener's
+    /// [`Session`] refuses the action's sends, because its transaction has ended.
     ///
     /// Registering an action makes the worker wait until the message's reply or commit has
     /// completed.

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
 use std::time::Duration;
 
-use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_handler};
+use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_hook};
 use corriere_core::internal::{ClockInternals, ConnectionFactoryInternals, DeliveryInternals};
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
@@ -356,7 +356,7 @@ impl<'a> Settler<'a> {
             }
             Ok::<(), ListenerError>(())
         };
-        call.error = self.run_user_code(scope, pin!(commit)).await.err();
+        call.error = self.run_user_code(scope, true, pin!(commit)).await.err();
 
         let has_committed = call.error.is_none();
         self.return_call(call).on_prepared(has_committed);
@@ -415,7 +415,8 @@ impl<'a> Settler<'a> {
         match self.session().session().commit().await {
             Ok(()) if call.invocation.has_success_actions() => {
                 let actions = self.run_success_actions(call.invocation.take_success_actions());
-                self.run_user_code(scope, pin!(actions)).await;
+                // The session's next transaction belongs to the next message.
+                self.run_user_code(scope, false, pin!(actions)).await;
             }
             Ok(()) => {}
             Err(error) => {
@@ -468,7 +469,7 @@ impl<'a> Settler<'a> {
                 is_batch,
                 handler
             ));
-            let resolve = self.run_user_code(scope, resolve);
+            let resolve = self.run_user_code(scope, is_alone, resolve);
             if is_alone {
                 resolve.await
             } else {
@@ -751,10 +752,17 @@ impl<'a> Settler<'a> {
     }
 
     /// Runs `code` with the session, the inputs and the span that the message's handler had.
-    async fn run_user_code<F: Future>(&self, scope: Scope, code: Pin<&mut F>) -> F::Output {
+    /// Templates do not join the session's transaction there. See [`run_hook`].
+    async fn run_user_code<F: Future>(
+        &self,
+        scope: Scope,
+        may_use_transaction: bool,
+        code: Pin<&mut F>,
+    ) -> F::Output {
         let inputs = self.shared.settings.send_chain.inputs(&scope.deliveries);
+        let session = scope.deliveries[0].session();
         inputs
-            .scope(run_handler(self.session().session(), code))
+            .scope(run_hook(session, may_use_transaction, code))
             .instrument(scope.span)
             .await
     }

@@ -485,13 +485,23 @@ fn activities<'a>(unsettled: impl Iterator<Item = Unsettled<&'a Job>>) -> Vec<Ac
 }
 
 impl SessionOwner for Window {
-    fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Output) -> bool {
+    fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Option<Output>) {
         let mut machine = self.lock();
-        let can_hold = machine.can_hold(bytes);
-        if can_hold {
-            machine.on_output(prepare(), bytes);
+        if machine.can_hold(bytes)
+            && let Some(output) = prepare()
+        {
+            machine.on_output(output, bytes);
         }
-        can_hold
+    }
+
+    fn replace_held(&self, replace: &mut dyn FnMut() -> Option<Vec<Output>>) {
+        let mut machine = self.lock();
+        let Some(outputs) = replace() else { return };
+        machine.on_outputs_discarded();
+        for output in outputs {
+            let bytes = output.size();
+            machine.on_output(output, bytes);
+        }
     }
 
     fn try_turn(&self, access: Access) -> bool {

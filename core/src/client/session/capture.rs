@@ -2,6 +2,7 @@
 //! outbox.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use easy_ext::ext;
 
@@ -23,6 +24,7 @@ pub impl Session {
     /// Until the guard is dropped, the session also rejects acknowledgements and commits, because
     /// the buffered sends are not durable yet.
     fn capture_sends(&self) -> SendCapture {
+        self.inner.calls.has_captured.store(true, Ordering::Release);
         self.inner.state.lock().captured = Some(Vec::new());
         SendCapture(self.clone())
     }

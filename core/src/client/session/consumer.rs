@@ -13,11 +13,13 @@ use tokio::runtime::Handle;
 
 use super::listener::{self, ListenerFailure};
 use super::receiver::{DispatchFilter, Receiver, Wait};
-use super::{AcknowledgeMode, Delivery, Session, confirm_all};
+use super::{AcknowledgeMode, CallId, Delivery, Session, confirm_all};
 use crate::client::buffer::{Buffer, CloseReason};
 use crate::client::confirm_close;
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
+use crate::internal::DeliveryInternals;
+use crate::provider::Dispatch;
 
 /// Receives messages from a destination (JMS `MessageConsumer`).
 ///
@@ -323,12 +325,22 @@ impl Consumer {
         }
         self.check_open(operation)?;
 
-        match self
-            .receiver
-            .next(self.session.inner(), auto_ack, wait, None)
-            .await
-        {
-            Ok(delivery) => Ok(delivery),
+        let session = self.session.inner();
+        let call = self.session.calling();
+        // A receive can outlast its call. The filter runs under the session's lock.
+        let is_in_time = |_: &Dispatch| !session.has_ended(call);
+        let accepts: Option<&DispatchFilter<'_>> = match self.session.is_transacted() {
+            true if call != CallId::NONE => Some(&is_in_time),
+            _ => None,
+        };
+
+        match self.receiver.next(session, auto_ack, wait, accepts).await {
+            Ok(Some(mut delivery)) => {
+                delivery.bind_to(call);
+                Ok(Some(delivery))
+            }
+            Ok(None) if accepts.is_some() => session.check_call(operation, call).map(|()| None),
+            Ok(None) => Ok(None),
             Err(CloseReason::Closed) => Ok(None),
             Err(CloseReason::Failed(error)) => Err(error.into()),
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use easy_ext::ext;
 use tokio::task::yield_now;
 
-use super::{Access, AcknowledgeMode, Session};
+use super::{Access, AcknowledgeMode, CallId, Session};
 use crate::discard::DiscardReason;
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
@@ -309,7 +309,9 @@ impl Delivery {
             // that is being redelivered.
             session.take_turn("release", Access::Follow).await?;
         }
-        session.take_turn("release", Access::Undo).await?;
+        self.session
+            .take_turn_in_call("release", Access::Undo)
+            .await?;
 
         self.record_discard(&release);
         if session.mode() == AcknowledgeMode::Transacted {
@@ -387,6 +389,12 @@ pub impl Delivery {
             ack_style: AckStyle::Pipelined,
             ..self
         }
+    }
+
+    /// Gives this handle and its session to `call`.
+    #[inline]
+    fn bind_to(&mut self, call: CallId) {
+        self.session.bind_to(call);
     }
 
     /// Returns `true` if the message has been acknowledged, committed or released.

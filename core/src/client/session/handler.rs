@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use super::Session;
+use super::{Call, CallId, Session};
+use crate::internal::{SessionCallInternals, SessionInternals};
 
 tokio::task_local! {
     static SCOPE: Scope;
@@ -21,11 +22,16 @@ struct Scope {
     session: Session,
     /// The `Handlers` ids of the outer handler calls that enclose this call.
     enclosing: Vec<u64>,
+    /// Whether the code runs after the handler and its middleware. See [`run_hook`].
+    is_hook: bool,
 }
 
 impl Scope {
-    fn new(session: Session) -> Self {
+    fn new(mut session: Session) -> Self {
+        session.bind_to(session.calling());
+        let is_in_own_hook = |scope: &Self| scope.is_hook && scope.session.is_same(&session);
         Self {
+            is_hook: SCOPE.try_with(is_in_own_hook).unwrap_or(false),
             session,
             enclosing: SCOPE
                 .try_with(|scope| scope.ids().collect())
@@ -61,6 +67,9 @@ pub(super) fn is_handling_rejection() -> bool {
 /// connection factory. To let a spawned task join a message handler's transaction, wrap the task's
 /// future with this function.
 ///
+/// The handler must await the task. Once the handler has returned, timed out or panicked, the
+/// task's sends fail instead of joining the transaction of another message.
+///
 /// Inside `future`, [`Session::close`] returns without waiting for the session's handlers. This
 /// avoids a deadlock when a handler is itself awaiting `future`. The session closes after all of
 /// its handlers have returned.
@@ -74,8 +83,73 @@ impl Session {
     #[must_use]
     #[inline]
     pub fn current() -> Option<Self> {
-        SCOPE.try_with(|scope| scope.session.clone()).ok()
+        let mut session = SCOPE.try_with(|scope| scope.session.clone()).ok()?;
+        session.bind_to(session.call);
+        Some(session)
     }
+
+    /// Returns the call on whose behalf the current task uses this handle.
+    ///
+    /// This is the later of the handle's call and the task's call. A handler can therefore use a
+    /// handle that an earlier call has stored. The worker's task has [`CallId::NONE`], which counts
+    /// as the latest, because that task only ever runs the current call.
+    #[inline]
+    pub(super) fn calling(&self) -> CallId {
+        if self.call == CallId::NONE {
+            return CallId::NONE;
+        }
+        let of_task =
+            SCOPE.try_with(|scope| scope.session.is_same(self).then_some(scope.session.call));
+        match of_task {
+            Ok(Some(call)) => call.max(self.call),
+            Ok(None) | Err(_) => self.call,
+        }
+    }
+
+    /// Gives this handle to `call`. [`CallId::NONE`] stands for the call that is running now.
+    #[inline]
+    pub(super) fn bind_to(&mut self, call: CallId) {
+        self.call = match call {
+            CallId::NONE => self.inner.calls.innermost(),
+            call => call,
+        };
+    }
+}
+
+/// Runs user code that follows the handler of `session`, such as an error handler.
+///
+/// The code counts as a handler, but [templates do not join](is_in_hook) the session's transaction.
+/// If `may_use_transaction` is set, the code is a call of its own, so it can still use that
+/// transaction through the session. No other call may then be running.
+pub async fn run_hook<F: Future>(
+    session: &Session,
+    may_use_transaction: bool,
+    future: F,
+) -> F::Output {
+    let _running = session.inner().handlers().enter();
+    let call = may_use_transaction.then(|| HookCall(session, session.begin_call(false)));
+
+    let mut scope = Scope::new(session.clone());
+    scope.is_hook = true;
+    if let Some(HookCall(_, call)) = &call {
+        scope.session.call = call.id;
+    }
+    SCOPE.scope(scope, future).await
+}
+
+/// A guard that ends the call of a hook.
+struct HookCall<'a>(&'a Session, Call);
+
+impl Drop for HookCall<'_> {
+    fn drop(&mut self) {
+        self.0.end_call(&self.1, false);
+    }
+}
+
+/// Returns whether the [current session](Session::current) is that of a [hook](run_hook).
+#[must_use]
+pub fn is_in_hook() -> bool {
+    SCOPE.try_with(|scope| scope.is_hook).unwrap_or(false)
 }
 
 /// Runs `future` as a message handler, with `session` as the current session.

@@ -5,6 +5,7 @@ mod ack_policy;
 mod adaptive_prefetch;
 mod blocked_time;
 mod browser;
+pub(crate) mod call;
 pub(crate) mod capture;
 mod close;
 mod connection;
@@ -37,6 +38,7 @@ use crate::dead_letter::Subscriber;
 use easy_ext::ext;
 use parking_lot::Mutex;
 
+use self::call::{CallRecord, Calls};
 use self::handler::{Handlers, ListenerLock};
 use self::number_set::NumberSet;
 use self::owner::TurnWaits;
@@ -55,10 +57,13 @@ pub use crate::provider::AcknowledgeMode;
 pub use ack_batch::pipeline_acks;
 pub use blocked_time::BlockedTime;
 pub use browser::QueueBrowser;
+pub use call::{Call, CallId};
 pub use capture::SendCapture;
 pub use consumer::{Consumer, Messages};
 pub use delivery::{Delivery, Release};
-pub use handler::{HandlerGuard, run_blocking_handler, run_handler, with_session};
+pub use handler::{
+    HandlerGuard, is_in_hook, run_blocking_handler, run_handler, run_hook, with_session,
+};
 pub use listener::ListenerFailure;
 pub use loss::LossWatch;
 pub use owner::{
@@ -103,6 +108,8 @@ pub use xa::XaSession;
 #[derive(Clone, Debug)]
 pub struct Session {
     inner: Arc<SessionInner>,
+    /// The call of a listener that has received this handle.
+    call: CallId,
 }
 
 #[derive(Debug)]
@@ -116,6 +123,7 @@ pub(super) struct SessionInner {
     /// batched acks when it suspends or completes.
     is_listener_running: AtomicBool,
     handlers: Handlers,
+    calls: Calls,
     listener_lock: Arc<ListenerLock>,
     owner: OnceLock<Weak<dyn SessionOwner>>,
     /// The deduplication keys of the latest handler call. They are outside `state`, because a send
@@ -156,6 +164,7 @@ struct SessionState {
     /// The highest sequence number that the anonymous producer has submitted.
     last_sequence: u64,
     turn_waits: TurnWaits,
+    call_record: Option<Box<CallRecord>>,
 }
 
 impl Session {
@@ -167,6 +176,7 @@ impl Session {
                 mode,
                 phase: AtomicU8::new(OPEN),
                 handlers: Handlers::default(),
+                calls: Calls::default(),
                 redelivery_requests: AtomicU64::new(0),
                 is_listener_running: AtomicBool::new(false),
                 listener_lock: Arc::default(),
@@ -174,12 +184,14 @@ impl Session {
                 input_keys: Mutex::default(),
                 state: Mutex::default(),
             }),
+            call: CallId::NONE,
         }
     }
 
     pub(super) fn from_inner(inner: &Arc<SessionInner>) -> Self {
         Self {
             inner: Arc::clone(inner),
+            call: CallId::NONE,
         }
     }
 
@@ -313,7 +325,7 @@ impl Session {
     /// Returns [`JmsError::IllegalState`] if the session is closed.
     pub async fn requeue(&self) -> Result<(), JmsError> {
         self.inner.check_usable("requeue")?;
-        self.inner.take_turn("requeue", Access::Undo).await?;
+        self.take_turn_in_call("requeue", Access::Undo).await?;
         let cause = Cause {
             kind: CauseKind::Resource,
             ..Cause::failure("the session requeued the message")
@@ -339,11 +351,12 @@ impl Session {
         // `take_turn` submits the sends that the session's owner has held back. If the broker
         // rejects such a send, the transaction becomes rollback-only, and the commit below reports
         // the failure.
-        if let Err(error) = self.inner.take_turn("commit", Access::Use).await
+        if let Err(error) = self.take_turn_in_call("commit", Access::Use).await
             && self.inner.state.lock().rollback_only.is_none()
         {
             return Err(error);
         }
+        self.inner.check_call("commit", self.calling())?;
 
         if !self.inner.state.lock().delayed.is_empty() {
             return Box::pin(self.inner.commit_with_delayed()).await;
@@ -360,7 +373,7 @@ impl Session {
     /// Returns [`JmsError::IllegalState`] if the session is closed or not transacted.
     pub async fn rollback(&self) -> Result<(), JmsError> {
         self.inner.check_transacted("rollback")?;
-        self.inner.take_turn("rollback", Access::Undo).await?;
+        self.take_turn_in_call("rollback", Access::Undo).await?;
         let cause = Cause::failure("the transaction was rolled back");
         self.inner.rollback(cause).await
     }
@@ -434,7 +447,8 @@ pub impl Session {
     ) -> impl Future<Output = Result<MessageId, JmsError>> {
         // This is not an `async fn`, because the generated state machine would have to store the
         // message.
-        self.inner.send(None, destination, message.into(), options)
+        self.inner
+            .send(self.calling(), None, destination, message.into(), options)
     }
 
     /// Returns the number of times that this session has requested redelivery, including rollbacks.

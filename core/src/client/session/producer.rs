@@ -195,6 +195,7 @@ impl Producer {
         self.session
             .inner()
             .send(
+                self.session.calling(),
                 Some(&self.identity),
                 destination,
                 Arc::new(message.clone()),

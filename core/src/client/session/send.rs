@@ -17,7 +17,7 @@ use super::super::SendOptions;
 use super::blocked_time::PendingSend;
 use super::handler::{is_handling_rejection, is_in_handler};
 use super::producer::{ProducerIdentity, set_send_headers};
-use super::{Access, AcknowledgeMode, Session, SessionInner, SessionState};
+use super::{Access, AcknowledgeMode, CallId, Output, Session, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, ProducerId, TransactionId};
@@ -129,10 +129,11 @@ impl SessionInner {
         is_eligible.then(|| factory.producer_window_bytes())
     }
 
-    /// Sends `message` through `producer`. Uses one of the session's internal producers if
-    /// `producer` is `None`.
+    /// Sends `message` through `producer`, on behalf of `call`. Uses one of the session's internal
+    /// producers if `producer` is `None`.
     pub(super) async fn send(
         &self,
+        call: CallId,
         producer: Option<&Arc<ProducerIdentity>>,
         destination: &Destination,
         mut message: Arc<Message>,
@@ -144,19 +145,20 @@ impl SessionInner {
             // Only a send through an internal producer can be held. The application could close its
             // own producer before the held send is submitted.
             if producer.is_none()
-                && let Some(id) = self.try_hold(&*owner, destination, &mut message, options)
+                && let Some(id) = self.try_hold(&*owner, call, destination, &mut message, options)
             {
                 consume_budget().await;
                 return Ok(id);
             }
 
+            self.check_call("send", call)?;
             self.take_turn("send", Access::Use).await?;
         } else if is_in_handler() {
             Session::wait_for_earlier_messages().await?;
         }
 
         let (id, receipt, completion) =
-            self.submit_send(producer, destination, message, options)?;
+            self.submit_send(call, producer, destination, message, options)?;
         let _pending = PendingSend::begin();
 
         match completion {
@@ -225,6 +227,7 @@ impl SessionInner {
     /// order.
     fn submit_send(
         &self,
+        call: CallId,
         producer: Option<&Arc<ProducerIdentity>>,
         destination: &Destination,
         mut message: Arc<Message>,
@@ -235,6 +238,7 @@ impl SessionInner {
         // Check while holding the lock. If the session closed first, this send could begin a
         // transaction that would never be completed.
         self.check_usable("send")?;
+        self.check_call("send", call)?;
         if state.xa_branches.is_some() && state.transaction.is_none() {
             let reason =
                 "the XA session is not associated with a branch; call `start` first".to_owned();
@@ -304,6 +308,12 @@ impl SessionInner {
             None
         };
         let mut timeout = self.timeout_of(options);
+        if transaction.is_some()
+            && let Some(record) = &mut state.call_record
+        {
+            record.on_send(Output::of_send(&message, timeout));
+        }
+
         let completion = match window_size {
             Some(_) if identity.window.try_reserve(message.size()) => {
                 timeout = Some(SendMessage::NO_TIMEOUT);

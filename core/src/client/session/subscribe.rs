@@ -262,7 +262,7 @@ impl Session {
         inner.check_open(operation)?;
         if self.is_transacted() && inner.handlers.is_current() {
             // The messages that this consumer receives join the handler's transaction.
-            inner.take_turn(operation, Access::Use).await?;
+            self.take_turn_in_call(operation, Access::Use).await?;
         }
 
         if options.selector.is_some() {

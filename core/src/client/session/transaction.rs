@@ -75,6 +75,9 @@ impl SessionInner {
                 reason,
             });
         }
+        if let Some(record) = &mut state.call_record {
+            record.on_transaction_ended();
+        }
         if state.transaction.is_none() && state.unsettled.is_empty() {
             return Ok(Submission::Nothing);
         }
@@ -166,6 +169,9 @@ impl SessionInner {
         cause: Cause,
     ) -> Vec<Receipt> {
         state.delayed.clear();
+        if let Some(record) = &mut state.call_record {
+            record.on_transaction_ended();
+        }
 
         // The session stays associated with an XA branch until `XaSession::end`, which then rolls
         // it back.

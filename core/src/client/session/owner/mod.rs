@@ -32,8 +32,13 @@ use crate::provider::{AckKind, Cause, Command, ConsumerProblem, Dispatch, Provid
 pub trait SessionOwner: Send + Sync {
     /// Offers the owner a transacted send whose size is `bytes`.
     ///
-    /// If the owner decides to hold the send, it calls `prepare` once and returns `true`.
-    fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Output) -> bool;
+    /// If the owner can hold the send, it calls `prepare` once, and keeps the output that `prepare`
+    /// returns. The running call cannot be settled meanwhile.
+    fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Option<Output>);
+
+    /// Calls `replace` once. If that returns outputs, the owner holds them instead of the sends
+    /// that it has held for the running call.
+    fn replace_held(&self, replace: &mut dyn FnMut() -> Option<Vec<Output>>);
 
     /// Grants `access` immediately if the owner has nothing to wait for and nothing to submit
     /// first.
@@ -471,7 +476,7 @@ impl OwnedSession {
     /// Runs user code that handles the rejection of an earlier message.
     ///
     /// Another handler may be running at the same time. The user code cannot settle messages, and
-    /// its transacted sends are discarded as if they had been rolled back.
+    /// the session discards its transacted sends as if they had been rolled back.
     pub async fn handle_rejection<F: Future>(&self, future: F) -> F::Output {
         handling_rejection(future).await
     }
@@ -537,7 +542,7 @@ impl Session {
             return Ok(());
         }
         Self::wait_for_earlier_messages().await?;
-        self.inner.take_turn("send", Access::Use).await
+        self.take_turn_in_call("send", Access::Use).await
     }
 
     /// Waits until all messages that precede the calling handler's message are settled.

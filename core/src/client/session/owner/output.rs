@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Rejected, Rejection, RunTransaction, SessionOwner};
 use crate::client::session::producer::set_send_headers;
 use crate::client::session::send::SendGuard;
-use crate::client::session::{AcknowledgeMode, SendOptions, SessionInner, SessionState};
+use crate::client::session::{AcknowledgeMode, CallId, SendOptions, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::discard::DiscardReason;
 use crate::error::JmsError;
@@ -28,6 +28,34 @@ pub struct Output {
 }
 
 impl Output {
+    pub(in crate::client::session) fn of_send(
+        message: &Arc<Message>,
+        timeout: Option<Duration>,
+    ) -> Self {
+        Self {
+            message: Arc::clone(message),
+            timeout,
+            is_reply: false,
+            needs_session: false,
+        }
+    }
+
+    /// Returns a copy of a send whose transaction was rolled back. The copy keeps the id that the
+    /// application has seen.
+    pub(in crate::client::session) fn repeat(&self) -> Self {
+        let mut message = Message::clone(&self.message);
+        // The original may have come from one of the application's own producers. Without an id,
+        // the copy gets one from the session's producer.
+        let headers = message.headers_mut();
+        headers.preserved_id = headers.jms_message_id().map(Into::into);
+        headers.message_id = None;
+        Self {
+            needs_session: needs_scheduler(&message),
+            message: Arc::new(message),
+            ..*self
+        }
+    }
+
     /// Returns the size of the message in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
@@ -191,6 +219,7 @@ impl SessionInner {
     pub(in crate::client::session) fn try_hold(
         &self,
         owner: &dyn SessionOwner,
+        call: CallId,
         destination: &Destination,
         message: &mut Arc<Message>,
         options: &SendOptions,
@@ -206,20 +235,17 @@ impl SessionInner {
 
         let mut held_id = None;
         owner.hold(message.size(), &mut || {
-            held_id = Some(self.set_output_headers(
-                &mut self.state.lock(),
-                destination,
-                message,
-                options,
-            ));
-            let message = Arc::clone(message);
-            let timeout = self.timeout_of(options);
-            Output {
-                message,
-                timeout,
-                is_reply: false,
-                needs_session: false,
+            if self.has_ended(call) {
+                return None;
             }
+            let state = &mut *self.state.lock();
+            held_id = Some(self.set_output_headers(state, destination, message, options));
+
+            let timeout = self.timeout_of(options);
+            if let Some(record) = &mut state.call_record {
+                record.on_send(Output::of_send(message, timeout));
+            }
+            Some(Output::of_send(message, timeout))
         });
         held_id
     }
