@@ -22,6 +22,7 @@ use crate::dead_letter;
 use crate::destination::Destination;
 use crate::internal::{MessageInternals, PropertiesInternals};
 use crate::message::{Body, GROUP_ID, Message, Value};
+use crate::schedule::{JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, Schedule};
 
 /// The name of the message property that holds an outbox row's key.
 ///
@@ -91,13 +92,51 @@ pub fn keep(message: &mut Message) {
     }
 }
 
+/// Turns a received message that the application sends to `target` into a new message, with
+/// writable properties. Does nothing to any other message.
+///
+/// The message loses the instructions that the first broker has acted on. Otherwise, it could be
+/// dropped as its own duplicate, or replace an unrelated message. Bridges and acceptors pass a
+/// message on instead of sending a new one, so a session does not call this function.
+#[inline]
+pub fn make_new_if_forwarded(message: &mut Message, target: &Destination) {
+    if message.has_received_properties() {
+        make_new(message, target);
+    }
+}
+
+fn make_new(message: &mut Message, target: &Destination) {
+    renew_if_forwarded(message, target);
+
+    let schedule = if message.take_still_scheduled() {
+        Schedule::of(message).ok().flatten()
+    } else {
+        None
+    };
+    dead_letter::remove_send_instructions(message);
+    // ActiveMQ ignores the schedule of a message that already has a job id.
+    for name in [JOB_ID, ORIGINAL_JOB_ID, NEXT_TIME] {
+        message.properties_mut_unchecked().remove(name);
+    }
+    if let Some(schedule) = schedule {
+        schedule.apply_to(message);
+    }
+
+    message.adopt_properties();
+}
+
+/// Lets a copy from a list of scheduled messages keep its schedule when the application sends it.
+pub fn keep_schedule(listed: &mut Message) {
+    listed.mark_still_scheduled();
+}
+
 /// Removes the previous sender's [`MESSAGE_KEY`] from a received message that is being forwarded to
 /// `target`.
 ///
 /// A dead letter that returns to its source keeps the key, because it is still the same message
 /// that failed in the source.
 #[inline]
-pub fn renew_if_forwarded(message: &mut Message, target: &Destination) {
+pub(crate) fn renew_if_forwarded(message: &mut Message, target: &Destination) {
     if !message.has_received_properties() || message.properties().get(MESSAGE_KEY).is_none() {
         return;
     }

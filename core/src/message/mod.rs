@@ -145,6 +145,8 @@ pub struct Message {
     properties_are_read_only: bool,
     /// Whether the next send only returns the message to the queue that it was read from.
     is_returning: bool,
+    /// Whether this is a copy from a list of scheduled messages, whose schedule is still to come.
+    is_still_scheduled: bool,
     /// Whether the message must wait for its retry in the broker instead of a database. See
     /// [`keep_in_broker`].
     must_stay_in_broker: bool,
@@ -184,6 +186,7 @@ impl Message {
             body_is_read_only: false,
             properties_are_read_only: false,
             is_returning: false,
+            is_still_scheduled: false,
             must_stay_in_broker: false,
         }
     }
@@ -353,6 +356,16 @@ impl Message {
     #[inline]
     pub(crate) fn take_returning(&mut self) -> bool {
         std::mem::take(&mut self.is_returning)
+    }
+
+    /// Marks a copy from a list of scheduled messages.
+    pub(crate) fn mark_still_scheduled(&mut self) {
+        self.is_still_scheduled = true;
+    }
+
+    /// Removes the mark of [`Self::mark_still_scheduled`], and returns whether it was set.
+    pub(crate) fn take_still_scheduled(&mut self) -> bool {
+        std::mem::take(&mut self.is_still_scheduled)
     }
 
     /// Forgets how the message was received, because it is being sent again.

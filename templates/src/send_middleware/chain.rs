@@ -4,7 +4,6 @@ use std::any::type_name;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use corriere_core::internal::MessageInternals;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::{Delivery, Destination, Message, identity};
 use tracing::Span;
@@ -87,7 +86,7 @@ impl SendChain {
     }
 
     /// Passes `message` through the middleware, and returns the span of its send. Call this once
-    /// per message.
+    /// per message. A received message first [becomes a new one](identity::make_new_if_forwarded).
     ///
     /// # Errors
     /// Fails if a middleware rejects the message or panics. After an error, the caller must not
@@ -100,6 +99,7 @@ impl SendChain {
         if let Some(observer) = self.observer.get() {
             observer.on_send(destination);
         }
+        identity::make_new_if_forwarded(message, destination);
 
         let mut outgoing = Outgoing {
             destination,
@@ -121,10 +121,7 @@ impl SendChain {
             inputs: inputs.messages(),
             ..outgoing
         };
-        // Remove the previous sender's message key before the message becomes writable. After that
-        // point, an inherited key could not be told apart from a key that the application has set.
-        identity::renew_if_forwarded(outgoing.message, destination);
-        make_writable(outgoing.message);
+        make_body_writable(outgoing.message);
 
         for layer in &*self.layers {
             let reason = match catch_panic_sync(|| layer.middleware.on_send(&mut outgoing)) {
@@ -158,14 +155,10 @@ fn reject(
 
 /// Lets middleware change a forwarded message. In JMS, a received message is read-only until it is
 /// cleared.
-fn make_writable(message: &mut Message) {
+fn make_body_writable(message: &mut Message) {
     if message.body_mut().is_err() {
         let body = message.body().clone();
         message.clear_body();
         *message.body_mut().expect("a cleared body is writable") = body;
     }
-
-    let properties = std::mem::take(message.properties_mut_unchecked());
-    message.clear_properties();
-    *message.properties_mut_unchecked() = properties;
 }

@@ -88,6 +88,17 @@ pub enum TemplateError {
          `reply_destination` on the template if replies must go to a specific queue"
     )]
     ReplyToOnRequest,
+    /// The builder of a batch has one `duplicate_id` or `replace_key` for several messages. Nothing
+    /// was sent.
+    #[error(
+        "a batch cannot have a `{setting}`, because the broker would keep only one of its \
+         messages; send each message with its own `{setting}`"
+    )]
+    #[non_exhaustive]
+    OneIdForBatch {
+        /// The name of the builder's method.
+        setting: &'static str,
+    },
     /// A non-transacted batch send failed. Some of the messages may have been sent.
     #[error("only {} of {} messages in the batch were confirmed: {source}", .confirmed.iter().flatten().count(), .confirmed.len())]
     #[non_exhaustive]

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use corriere_core::internal::JmsErrorInternals;
+use corriere_core::message::{DUPLICATE_ID, REPLACE_KEY};
 use corriere_core::{JmsError, Message, MessageId, Session};
 use serde::Serialize;
 use tokio::sync::oneshot;
@@ -34,8 +35,9 @@ impl<D> SendBuilder<'_, D> {
     /// partly sent.
     ///
     /// # Errors
-    /// Returns [`TemplateError::Batch`] if a send fails outside a transaction. See also
-    /// [`JmsTemplate::send`](super::JmsTemplate::send).
+    /// Returns [`TemplateError::Batch`] if a send fails outside a transaction. Returns
+    /// [`TemplateError::OneIdForBatch`] if the builder has a `duplicate_id` or a `replace_key` for
+    /// several messages. See also [`JmsTemplate::send`](super::JmsTemplate::send).
     pub async fn send_batch(self, messages: &[Message]) -> Result<Vec<MessageId>, TemplateError> {
         self.batch(messages.to_vec()).await
     }
@@ -128,6 +130,17 @@ impl<D> SendBuilder<'_, D> {
     }
 
     async fn batch(mut self, messages: Vec<Message>) -> Result<Vec<MessageId>, TemplateError> {
+        for (property, setting) in [(DUPLICATE_ID, "duplicate_id"), (REPLACE_KEY, "replace_key")] {
+            let is_set = self
+                .settings
+                .properties
+                .iter()
+                .any(|(name, _)| name == property);
+            if is_set && messages.len() > 1 {
+                return Err(TemplateError::OneIdForBatch { setting });
+            }
+        }
+
         let (destination, options) = self.resolve()?;
         let mut options = options.with_synchronous(true);
         let messages: Vec<_> = messages

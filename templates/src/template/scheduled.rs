@@ -8,7 +8,7 @@ use corriere_core::schedule::{
 };
 use corriere_core::{
     Body, DeliveryMode, Destination, JmsError, Message, Priority, Schedule, SendOptions, Session,
-    Timestamp,
+    Timestamp, identity,
 };
 use easy_ext::ext;
 
@@ -25,7 +25,7 @@ pub struct ScheduledMessage {
     pub schedule: Schedule,
     /// The time of the next delivery. ActiveMQ does not report this time.
     pub next_delivery: Option<Timestamp>,
-    /// A copy of the message's body and properties.
+    /// A copy of the message's body and properties. Sending the copy starts its schedule again.
     pub message: Message,
 }
 
@@ -214,11 +214,13 @@ pub impl JmsTemplate {
                     .property::<i64>(NEXT_TIME)?
                     .map(|time| Timestamp(time.unsigned_abs()));
                 let schedule = Schedule::of(&reply)?.unwrap_or_default();
+                let mut message = reply.into_message();
+                identity::keep_schedule(&mut message);
                 list.push(ScheduledMessage {
                     id,
                     schedule,
                     next_delivery,
-                    message: reply.message().clone(),
+                    message,
                 });
             }
         }

@@ -13,7 +13,9 @@ use std::time::Duration;
 use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
 use corriere_core::internal::SessionInternals;
-use corriere_core::{Body, Clock, Destination, JmsError, Message, MessageId, SendOptions, Session};
+use corriere_core::{
+    Body, Clock, Destination, JmsError, Message, MessageId, SendOptions, Session, identity,
+};
 use easy_ext::ext;
 use serde::Serialize;
 use tracing::Span;
@@ -121,6 +123,9 @@ impl<'a, D> SendBuilder<'a, D> {
 
     /// Sends a copy of `message` and returns the assigned message id.
     ///
+    /// The copy of a received message is a new message. It loses the original's `duplicate_id`,
+    /// `replace_key` and schedule, and the builder's settings apply to it.
+    ///
     /// # Errors
     /// See [`JmsTemplate::send`]. Also fails if the destination cannot be resolved.
     pub async fn send(mut self, message: &Message) -> Result<MessageId, TemplateError> {
@@ -184,6 +189,8 @@ impl<'a, D> SendBuilder<'a, D> {
         mut shared: Arc<Message>,
     ) -> Result<Prepared, TemplateError> {
         let message = Arc::make_mut(&mut shared);
+        // The send chain would do this too, but only after the builder's settings.
+        identity::make_new_if_forwarded(message, destination);
         self.settings.apply_to(
             message,
             self.template.connection_factory(),

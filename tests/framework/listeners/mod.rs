@@ -14,6 +14,7 @@ mod deployments;
 mod error_handlers;
 mod failure_log;
 mod failures;
+mod forwarding;
 mod header_names;
 mod holds;
 mod in_progress;

@@ -1,0 +1,86 @@
+//! A received message that the application sends again is a new message.
+
+use corriere::prelude::*;
+use corriere::testing::RunningTestApp;
+use corriere_core::message::DUPLICATE_ID;
+
+use crate::listeners::support::{queue, text_of};
+
+fn pending(app: &RunningTestApp, name: &str) -> u64 {
+    let counts = app.broker().counts(&queue(name));
+    counts.map_or(0, |counts| counts.pending)
+}
+
+#[corriere::test]
+async fn message_with_a_duplicate_id_can_be_sent_back_to_its_queue(app: TestApp) {
+    let app = app.listeners([]).start().await;
+    let orders = || app.template().to("orders");
+    let first = orders().duplicate_id("7").convert_and_send("order");
+    first.await.unwrap();
+
+    let received = app.take_message("orders").await;
+    orders().delay(secs(5)).send(&received).await.unwrap();
+    app.assert_empty("orders").advance(secs(5));
+    let delayed = app.take_message("orders").await;
+    assert_eq!(text_of(&delayed), "order");
+
+    // The builder's settings apply, so a relay can deduplicate its own sends.
+    for _ in 0..2 {
+        orders().duplicate_id("8").send(&delayed).await.unwrap();
+    }
+    let relayed = app.take_message("orders").await;
+    assert_eq!(relayed.properties().get(DUPLICATE_ID), Some(&"8".into()));
+    assert_eq!(relayed.properties().get("scheduledJobId"), None);
+    app.assert_empty("orders");
+}
+
+#[corriere::test]
+async fn returned_inputs_neither_duplicate_nor_replace_each_other(app: TestApp) {
+    let listeners = ["a", "b"].map(|name| {
+        ListenerDef::new(name, async |message: Message| message)
+            .queue(name)
+            .set("send_to", "audit")
+    });
+    let app = app.listeners(listeners).start().await;
+    for name in ["a", "b"] {
+        let send = || app.template().to(name);
+        send().duplicate_id("7").convert_and_send(&1).await.unwrap();
+        send().replace_key("7").convert_and_send(&2).await.unwrap();
+    }
+    assert_eq!(pending(app.idle().await, "audit"), 4);
+}
+
+#[corriere::test]
+async fn listed_scheduled_message_keeps_only_its_schedule(app: TestApp) {
+    let app = app.listeners([]).start().await;
+    let template = app.template();
+    let reminder = template.to("reminders").delay(secs(60)).duplicate_id("7");
+    let id = reminder.convert_and_send("call").await.unwrap();
+    let listed = template.scheduled("reminders").await.unwrap().remove(0);
+    assert!(template.cancel_scheduled("reminders", id).await.unwrap());
+
+    let again = template.to("reminders").send(&listed.message);
+    again.await.unwrap();
+    app.assert_empty("reminders").advance(secs(60));
+    let fired = app.take_message("reminders").await;
+
+    template.to("reminders").send(&fired).await.unwrap();
+    assert_eq!(pending(&app, "reminders"), 1);
+}
+
+#[corriere::test]
+async fn batch_with_one_id_for_all_its_messages_is_refused(app: TestApp) {
+    let app = app.listeners([]).start().await;
+    let orders = || app.template().to("orders");
+    for (setting, send) in [
+        ("duplicate_id", orders().duplicate_id("7")),
+        ("replace_key", orders().replace_key("7")),
+    ] {
+        let error = send.convert_and_send_batch(&[1, 2]).await.unwrap_err();
+        assert!(error.to_string().contains(setting), "{error}");
+    }
+    app.assert_empty("orders");
+
+    let single = orders().duplicate_id("7").convert_and_send_batch(&[1]);
+    single.await.unwrap();
+}
