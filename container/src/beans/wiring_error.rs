@@ -90,7 +90,7 @@ pub enum WiringError {
         found: &'static str,
     },
     /// Several beans have the same name.
-    #[error("{} beans are named `{name}`: {}; {}", owners.len(), listed(owners), rename(owners))]
+    #[error("{} beans are named `{name}`: {}; {}", owners.len(), listed(owners), rename(name, owners))]
     DuplicateName {
         /// The duplicate name.
         name: String,
@@ -318,12 +318,20 @@ fn remedy(type_name: &str, bean_types: &[&str], wrapped: Option<&str>) -> String
     format!("add `[beans.NAME]` with {}", types.join(" or "))
 }
 
-fn rename(owners: &[BeanOwner]) -> &'static str {
+fn rename(name: &str, owners: &[BeanOwner]) -> &'static str {
+    let may_be_default_factory = |owner: &BeanOwner| match owner {
+        BeanOwner::Configuration(location) => location.key() == "connection_factories.default",
+        BeanOwner::Program { .. } => name == "default",
+        BeanOwner::NamedAfterType { .. } | BeanOwner::Listener { .. } => false,
+    };
     let named_after_type = owners
         .iter()
         .any(|owner| matches!(owner, BeanOwner::NamedAfterType { .. }));
     if named_after_type {
         "rename one of them (in code, use `.named_bean(\"…\", value)`)"
+    } else if owners.iter().any(may_be_default_factory) {
+        "unless you define a connection factory, Corriere adds one named `default` for the \
+         embedded broker or the queues in PostgreSQL, so rename the other bean"
     } else {
         "rename one of them"
     }

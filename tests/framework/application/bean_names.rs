@@ -144,6 +144,12 @@ async fn startup_fails_if_two_beans_have_the_same_name() {
              (config.toml:3:1); rename one of them",
         ),
         (
+            with_config("[templates.default]\n"),
+            "2 beans are named `default`: `connection_factories.default` and `templates.default` \
+             (config.toml:3:1); unless you define a connection factory, Corriere adds one named \
+             `default` for the embedded broker or the queues in PostgreSQL, so rename the other bean",
+        ),
+        (
             with_config("")
                 .named_bean("one", 1_u8)
                 .named_bean("one", 2_u16),

@@ -87,7 +87,10 @@ async fn other_outcomes_have_one_line_that_names_the_listener() {
 #[tokio::test]
 async fn startup_logs_the_retry_schedule() {
     for (config, expected) in [
-        ("", "7 attempts, 1s apart, while later messages wait"),
+        (
+            "",
+            "7 attempts, 1s apart, while later messages wait; in a group, 1s to 4m 3s apart",
+        ),
         ("concurrency = '2-8'", "7 attempts, 1s to 4m 3s apart"),
         ("redelivery = 'patient'", "33 attempts, 10s to 1h apart"),
         ("redelivery.maximum_redeliveries = 0", "1 attempt"),

@@ -144,9 +144,15 @@ pub(crate) fn describe_schedule(settings: &ContainerSettings, is_saga: bool) -> 
 
     if policy.maximum_redeliveries != Some(0) {
         // A saga's failed message holds back only its instance, as if that were a group.
-        text += &describe_delays(&policy.for_message(is_saga));
+        let delays = describe_delays(&policy.for_message(is_saga));
+        text += &delays;
         if policy.blocks_consumer(CauseKind::Failure, is_saga) {
             text += ", while later messages wait";
+        }
+
+        let delays_in_group = describe_delays(&policy.for_message(true));
+        if delays_in_group != delays {
+            text += &format!("; in a group, {delays_in_group}");
         }
     }
 
