@@ -352,8 +352,8 @@ pub enum Step {
         /// Whether the message is alone, so that the error handler may use the session.
         is_alone: bool,
     },
-    /// Wait for this long, or until the listener is paused or stopping. Call
-    /// [`Machine::on_backed_off`].
+    /// Wait for this long, and call [`Machine::on_backed_off`]. If the message can still return to
+    /// the broker, a pause or a stop ends the wait.
     BackOff(Duration, Box<JmsError>),
     /// Tell the broker about the failure, and call [`Machine::on_released`].
     Release(Box<Release>),
@@ -1226,11 +1226,22 @@ impl<M, O> Machine<M, O> {
             && !resolution.is_suspended
             && self.window.get(1).is_some_and(|next| !next.is_current());
 
+        let Failure {
+            disposition,
+            is_partial_send,
+            ..
+        } = resolution.failure;
+        let should_resend = if resolution.is_settled && !self.is_transacted() {
+            // The handler has acknowledged its message, so no redelivery can repeat the reply.
+            disposition != Disposition::Discard && !is_partial_send
+        } else {
+            has_work_to_keep && disposition == (Disposition::Redeliver { delay: None })
+        };
+
         if let Stage::Failed(Some(rejection)) = &oldest.stage
             && rejection.error.is_full()
             && self.can_resend(rejection)
-            && resolution.failure.disposition == (Disposition::Redeliver { delay: None })
-            && has_work_to_keep
+            && should_resend
         {
             self.retry_delay = (self.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
             self.window[0].stage = Stage::BackingOff(Box::new(rejection.error.clone()));

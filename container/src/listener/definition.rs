@@ -64,7 +64,7 @@ pub struct ListenerDef {
     /// Whether the handler has a [`Batch`](super::Batch) argument.
     #[doc(hidden)]
     pub batch: bool,
-    /// Whether the handler has an argument through which it can acknowledge its message.
+    /// Whether each handler method has an argument through which it can acknowledge its message.
     #[doc(hidden)]
     pub can_acknowledge: bool,
     /// The `#[jms_handler]` methods that are selected by their payload type.

@@ -12,8 +12,7 @@ use corriere_core::client::OwnedSession;
 use corriere_core::internal::{ConnectionFactoryInternals, DeliveryInternals};
 use futures_util::future::join_all;
 
-use super::settle::outcome_log;
-use super::settle::report::notify;
+use super::settle::report::{notify, report_abandoned};
 use super::state::Shared;
 use super::state::window::Activity;
 use super::{AbandonedInvocation, ContainerState, DeliveryOutcome, DeliveryReport, StopReport};
@@ -157,7 +156,7 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
         // An aborted worker normally gives up its unsettled messages itself. It cannot do that
         // while its handler blocks the thread, so do it here.
         let jobs = window.abandon();
-        outcome_log::log_abandoned(shared.listener.id, &jobs);
+        report_abandoned(shared, &jobs);
         for activity in window.take_abandoned() {
             let shared = Arc::clone(shared);
             let session = window.session.clone();

@@ -171,7 +171,7 @@ impl ContainerSettings {
         } else if is_manual && !listener.can_acknowledge {
             Some((
                 "a listener with `ack = \"manual\"` whose handler cannot acknowledge",
-                "a `Delivery` argument, or another `ack` mode",
+                "a `Delivery` argument in each handler method, or another `ack` mode",
             ))
         } else if self.options.no_local && self.subscription.is_shared() {
             Some(("`shared` with `no_local`", "only one of these settings"))

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::internal::SessionInternals;
+use corriere_core::internal::{DeliveryInternals, SessionInternals};
 use corriere_core::{Message, identity};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -71,20 +71,20 @@ impl IdempotentConsumer {
         let guard = self.locks.lock(keys?).await;
 
         let mut new_keys = HashSet::new();
-        let mut new_deliveries = Vec::new();
+        let mut new_messages = Vec::new();
         for (key, delivery) in guard.keys.iter().zip(invocation.deliveries()) {
-            if !self.store.contains(listener, key).await? && new_keys.insert(key.clone()) {
-                new_deliveries.push(delivery.clone());
+            if !self.store.contains(listener, key).await? && new_keys.insert(key) {
+                new_messages.push((key.clone(), delivery.clone()));
             } else {
                 record_duplicate(listener, delivery);
             }
         }
-        if new_deliveries.is_empty() {
+        if new_messages.is_empty() {
             invocation.bypass = Some(Bypass::Duplicate);
             return Ok(Outcome::DONE);
         }
 
-        invocation.set_deliveries(new_deliveries);
+        invocation.set_deliveries(new_messages.iter().map(|(_, it)| it.clone()).collect());
         invocation.session().set_input_keys(guard.keys.clone());
         let redelivery_requests = invocation.session().redelivery_requests();
         let outcome = next.run(invocation).await;
@@ -105,9 +105,17 @@ impl IdempotentConsumer {
                     return;
                 }
 
-                for key in new_keys {
+                for (key, delivery) in new_messages {
+                    // With a stored key, the retry of a dead letter would be skipped.
+                    if delivery.was_released() {
+                        continue;
+                    }
                     if let Err(error) = store.insert(listener, &key).await {
                         tracing::warn!(listener, key, %error, "cannot store the idempotency key; a duplicate of this message may be processed again");
+                        // Each further key of a batch could take a whole timeout.
+                        if error.is_outage() {
+                            break;
+                        }
                     }
                 }
                 drop(guard);

@@ -1,23 +1,37 @@
 //! Storage for the keys of an idempotent consumer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_core::{Clock, Timestamp};
 use hashlink::LruCache;
 use parking_lot::Mutex;
 
 use crate::beans::Upcast;
-use crate::listener::ListenerError;
+use crate::internal::ListenerErrorInternals;
+use crate::listener::{Disposition, ListenerError};
+
+/// The longest time that one call to a key store may take.
+const MAX_CALL_TIME: Duration = Duration::from_secs(30);
+const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The number of failures in a row that degrade the listener's health.
+const FAILURES_TO_DEGRADE: u32 = 3;
+/// How long the latest failure affects health. An idle listener cannot see the store recover.
+const FAILURE_LIFETIME: Duration = Duration::from_mins(1);
 
 /// Stores the keys of the messages that `idempotent` listeners have processed, for deduplication.
 ///
-/// Each listener id has its own set of keys.
+/// Each listener id has its own set of keys. A call fails if it takes longer than the listener's
+/// `timeout`, or longer than 30 s. Three failures in a row degrade the listener's health.
 #[async_trait]
 pub trait KeyStore: Send + Sync + 'static {
     /// Returns whether `listener` has processed a message with this key.
     ///
     /// # Errors
-    /// If this method returns an error, the delivery fails and the handler is not called.
+    /// If this method returns an error, the handler is not called. The message is tried again after
+    /// a second, without using up an attempt. An error with another disposition than a plain
+    /// redelivery keeps that disposition.
     async fn contains(&self, listener: &str, key: &str) -> Result<bool, ListenerError>;
 
     /// Records that `listener` has processed a message with this key.
@@ -31,6 +45,120 @@ pub trait KeyStore: Send + Sync + 'static {
 impl<T: KeyStore> Upcast<dyn KeyStore> for T {
     fn upcast(this: Arc<Self>) -> Arc<dyn KeyStore> {
         this
+    }
+}
+
+/// A listener's key store, with a time limit and a record of its failures.
+pub(crate) struct WatchedKeyStore {
+    store: Arc<dyn KeyStore>,
+    /// The name of the store's bean.
+    name: String,
+    time_limit: Duration,
+    clock: Clock,
+    // A store can answer lookups while it refuses writes, so each method has its own record.
+    lookups: Mutex<Option<Failures>>,
+    inserts: Mutex<Option<Failures>>,
+}
+
+/// The failures of one method since its last success.
+struct Failures {
+    count: u32,
+    last_error: String,
+    /// The steady time of the last failure.
+    last_at: Timestamp,
+}
+
+impl WatchedKeyStore {
+    /// Wraps the bean `name` for a listener with this `timeout`.
+    pub(crate) fn new(
+        store: Arc<dyn KeyStore>,
+        name: &str,
+        timeout: Option<Duration>,
+        clock: Clock,
+    ) -> Self {
+        Self {
+            store,
+            name: name.to_owned(),
+            time_limit: timeout.map_or(MAX_CALL_TIME, |timeout| timeout.min(MAX_CALL_TIME)),
+            clock,
+            lookups: Mutex::default(),
+            inserts: Mutex::default(),
+        }
+    }
+
+    /// Returns a description of the store's repeated failures, if it has any.
+    pub(crate) fn problem(&self) -> Option<String> {
+        [&self.lookups, &self.inserts]
+            .into_iter()
+            .find_map(|failures| {
+                let failures = failures.lock();
+                let Failures {
+                    count,
+                    last_error,
+                    last_at,
+                } = failures.as_ref()?;
+                let is_recent = self.clock.steady().since(*last_at) < FAILURE_LIFETIME;
+                (*count >= FAILURES_TO_DEGRADE && is_recent).then(|| {
+                    format!(
+                        "the key store `{}` has failed {count} times in a row: {last_error}",
+                        self.name
+                    )
+                })
+            })
+    }
+
+    /// Runs `call`. A failure that does not blame the message becomes an outage.
+    async fn watch<T>(
+        &self,
+        failures: &Mutex<Option<Failures>>,
+        call: impl Future<Output = Result<T, ListenerError>>,
+    ) -> Result<T, ListenerError> {
+        let Self {
+            name, time_limit, ..
+        } = self;
+        let error = match tokio::time::timeout(*time_limit, call).await {
+            Ok(Ok(answer)) => {
+                *failures.lock() = None;
+                return Ok(answer);
+            }
+            Ok(Err(error)) => error,
+            Err(_) => {
+                format!("the key store `{name}` has not answered within {time_limit:?}").into()
+            }
+        };
+        if matches!(
+            error.disposition(),
+            Disposition::DeadLetter | Disposition::Discard
+        ) {
+            return Err(error);
+        }
+
+        let last_error = error.chain();
+        let mut failures = failures.lock();
+        *failures = Some(Failures {
+            count: failures.as_ref().map_or(1, |it| it.count.saturating_add(1)),
+            last_error,
+            last_at: self.clock.steady(),
+        });
+        match error.disposition() {
+            Disposition::Redeliver { delay: None } => {
+                Err(ListenerError::postpone(OUTAGE_RETRY_DELAY, error).into_outage())
+            }
+            _ => Err(error),
+        }
+    }
+}
+
+#[async_trait]
+impl KeyStore for WatchedKeyStore {
+    async fn contains(&self, listener: &str, key: &str) -> Result<bool, ListenerError> {
+        self.watch(&self.lookups, self.store.contains(listener, key))
+            .await
+    }
+
+    async fn insert(&self, listener: &str, key: &str) -> Result<(), ListenerError> {
+        self.watch(&self.inserts, self.store.insert(listener, key))
+            .await
     }
 }
 

@@ -23,6 +23,7 @@ pub(crate) use error_handler::DEFAULT_ERROR_HANDLER;
 pub use error_handler::ErrorHandler;
 pub(crate) use fetch_schemas::FetchSchemas;
 pub(crate) use idempotent::IdempotentConsumer;
+pub(crate) use key_store::WatchedKeyStore;
 pub use key_store::{KeyStore, MemoryKeyStore};
 pub(crate) use layer::ApplicationMiddleware;
 pub use layer::{HandlerPanic, Middleware, Next, Pause};

@@ -138,6 +138,10 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
         None => (quote!(None), quote!(None), TokenStream::new(), &[][..]),
     };
     let blocking = functions.iter().any(|function| function.blocking);
+    let can_acknowledge = functions.iter().map(|function| {
+        let extractors = function.extractors();
+        quote!((false #(|| #private::Probe::<#extractors>::CAN_ACKNOWLEDGE)*))
+    });
     quote! {
         #private::ListenerDef {
             id: #id,
@@ -148,7 +152,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
             replies: #(#private::Returns::<#returned>::REPLIES)||*,
             blocking: #blocking,
             batch: false #(|| #private::Probe::<#extractors>::IS_BATCH)*,
-            can_acknowledge: false #(|| #private::Probe::<#extractors>::CAN_ACKNOWLEDGE)*,
+            can_acknowledge: true #(&& #can_acknowledge)*,
             routes: &[#(#routes),*],
             saga: ::core::option::Option::#saga,
             details: ::core::option::Option::#input,

@@ -389,7 +389,8 @@ impl JmsTemplate {
     /// The message is acknowledged only if the conversion succeeds. Otherwise the message returns
     /// to its queue. Once it exceeds the redelivery limit, it moves to the dead-letter queue.
     /// Outside a transaction, the first conversion failure does not increment the message's
-    /// delivery count.
+    /// delivery count. If the template has joined a transaction, that transaction can no longer
+    /// commit. To skip such messages instead, use [`JmsTemplate::receive`].
     ///
     /// ```
     /// use corriere::prelude::*;

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use corriere_core::internal::{ConsumerInternals, SelectorInternals};
+use corriere_core::internal::{ConsumerInternals, SelectorInternals, SessionCallInternals};
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{
     Consumer, ConsumerOptions, Delivery, JmsError, Message, QueueBrowser, Release, Selector,
@@ -232,16 +232,20 @@ async fn acknowledge(delivery: &Delivery) -> Result<(), JmsError> {
 }
 
 /// Requeues a message whose conversion failed, and returns the conversion error. If the template
-/// has joined a transaction, the message is not requeued, because the handler decides whether to
-/// roll back.
+/// has joined a transaction, the rollback of that transaction requeues the message.
 async fn release_unconverted(
     lease: &Lease<'_>,
     delivery: &Delivery,
     error: ConversionError,
 ) -> TemplateError {
     let kind = match lease.settlement() {
-        // The handler decides whether its transaction commits or rolls back.
-        Settlement::Joined => return error.into(),
+        Settlement::Joined => {
+            // A commit would acknowledge a message that nobody has seen.
+            lease.session().set_rollback_only(&format!(
+                "`receive_and_convert` failed: {error}; use `receive` to skip such messages"
+            ));
+            return error.into();
+        }
         _ if matches!(error, ConversionError::Unavailable { .. }) => CauseKind::Resource,
         Settlement::Transacted => CauseKind::Failure,
         Settlement::Auto => CauseKind::Conversion,

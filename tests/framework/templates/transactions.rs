@@ -247,32 +247,6 @@ async fn message_that_fails_conversion_is_redelivered_when_the_handler_rolls_bac
 }
 
 #[tokio::test]
-async fn failed_receive_and_convert_does_not_roll_back_the_handlers_transaction() {
-    let fixture = Fixture::start();
-    let template = fixture.template();
-    template.convert_and_send("an order").await.unwrap();
-    template
-        .to("stock")
-        .send(&Message::from_text("many"))
-        .await
-        .unwrap();
-    let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
-    listener
-        .handle(async |_| {
-            template.convert_and_send_to("audit", "seen").await.unwrap();
-            template
-                .receive_and_convert_from::<u32>("stock")
-                .await
-                .unwrap_err();
-            Ok::<_, String>(())
-        })
-        .await;
-    assert_eq!(fixture.stats("audit").enqueued, 1);
-    assert_eq!(fixture.stats("orders").acknowledged, 1);
-    assert_eq!(fixture.stats("stock").acknowledged, 1);
-}
-
-#[tokio::test]
 async fn transacted_template_commits_all_messages_sent_in_an_execute_callback_atomically() {
     let fixture = Fixture::start();
     let template = fixture.builder().transacted(true).build().unwrap();

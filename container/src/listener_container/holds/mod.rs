@@ -104,7 +104,8 @@ pub(super) fn status(shared: &Shared) -> ContainerStatus {
     }
     status.stuck = status
         .stuck
-        .or_else(|| shared.chain().stored_retries.as_ref()?.problem());
+        .or_else(|| shared.chain().stored_retries.as_ref()?.problem())
+        .or_else(|| shared.chain().key_store.as_ref()?.problem());
 
     let holds = holds(shared, &status, &windows);
     status.hold = holds

@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use corriere_core::client::{Output, OwnedSession};
-use corriere_core::internal::{ConnectionFactoryInternals, MessageInternals, PropertiesInternals};
+use corriere_core::internal::{
+    ConnectionFactoryInternals, DeliveryInternals, MessageInternals, PropertiesInternals,
+};
 use corriere_core::message::GROUP_ID;
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::Capability;
@@ -118,6 +120,7 @@ pub(crate) fn prepare(
                 observation,
                 id,
                 rejection: None,
+                is_input_settled: delivery.is_settled(),
             },
         ))),
         Ok((id, None)) => {

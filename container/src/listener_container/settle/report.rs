@@ -23,6 +23,9 @@ use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
 pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
     outcome_log::log(shared.listener.id, &job, report);
     if let Some(call) = job.call.take() {
+        if !matches!(report, Report::Handled(_)) {
+            report_lost_reply(shared, &job, &call);
+        }
         end_call(*call, report);
     }
 
@@ -83,6 +86,30 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
     }
 }
 
+/// Reports the messages that an aborted worker has left without an outcome.
+pub(crate) fn report_abandoned(shared: &Shared, jobs: &[Job]) {
+    outcome_log::log_abandoned(shared.listener.id, jobs);
+    for job in jobs {
+        if let Some(call) = &job.call {
+            report_lost_reply(shared, job, call);
+        }
+    }
+}
+
+/// Reports the unsent reply of `call` if no redelivery will repeat it.
+fn report_lost_reply(shared: &Shared, job: &Job, call: &Call) {
+    if !call.reply.as_ref().is_some_and(|it| it.is_input_settled) {
+        return;
+    }
+    DiscardReason::SendFailed.count(1);
+    tracing::error!(
+        listener = shared.listener.id,
+        message_id = job.delivery.headers().jms_message_id(),
+        "the broker has not accepted the reply to a message that the handler had already \
+         acknowledged, so the reply is lost; let the listener acknowledge the message instead"
+    );
+}
+
 #[cfg(feature = "metrics")]
 #[inline]
 fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
@@ -107,6 +134,7 @@ fn end_call(call: Call, report: &Report) {
         observation,
         id,
         rejection,
+        ..
     }) = call.reply
     else {
         return;

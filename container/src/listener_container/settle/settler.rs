@@ -24,7 +24,7 @@ use futures_util::future::{Either, select, try_join_all};
 use parking_lot::MutexGuard;
 use tracing::{Instrument, Span};
 
-use super::{outcome_log, report};
+use super::report;
 use crate::listener::{BoxFuture, ListenerError};
 use crate::listener_container::ContainerState;
 use crate::listener_container::failure::{self, ReplyError};
@@ -610,9 +610,10 @@ impl<'a> Settler<'a> {
         let listener = self.shared.listener.id;
         let error = error.to_string();
         tracing::warn!(listener, error, ?delay, "an output does not fit; retrying");
+        let can_return = self.with_oldest(|job| !job.delivery.is_settled()) == Some(true);
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
-            () = self.shared.lifecycle.wait_for_suspension(Duration::ZERO) => {}
+            () = self.shared.lifecycle.wait_for_suspension(Duration::ZERO), if can_return => {}
         }
         self.window.lock().on_backed_off();
     }
@@ -809,7 +810,7 @@ impl Drop for Settler<'_> {
     fn drop(&mut self) {
         // The window is empty unless the worker has been aborted or has panicked.
         let jobs = self.window.abandon();
-        outcome_log::log_abandoned(self.shared.listener.id, &jobs);
+        report::report_abandoned(self.shared, &jobs);
         self.shared.workers.pool().set_window(self.worker, None);
     }
 }

@@ -15,7 +15,7 @@ use crate::listener_container::retries::stored::StoredRetries;
 use crate::middleware::{
     ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, FetchSchemas,
     IdempotentConsumer, KeyStore, MemoryKeyStore, Middleware, Pause, RateLimit, RateLimited,
-    Timeout,
+    Timeout, WatchedKeyStore,
 };
 
 /// The beans, middleware and error handler that a container uses when it calls the listener's
@@ -28,6 +28,8 @@ pub(crate) struct Chain {
     pub(crate) error_handler: Option<Bean<dyn ErrorHandler>>,
     pub(crate) rate_limited: Arc<RateLimited>,
     pub(crate) stored_retries: Option<Arc<StoredRetries>>,
+    /// The application's store for `idempotent`, if the listener names one.
+    pub(crate) key_store: Option<Arc<WatchedKeyStore>>,
     /// The fair lock at which the workers queue for the `rate_limit`. Its holder goes next.
     pub(crate) rate_limit_turn: Mutex<()>,
     /// The fair lock that makes messages reach the middleware in the order in which the workers
@@ -88,9 +90,15 @@ impl Chain {
         for name in options.middleware.iter().flat_map(|names| &names.value) {
             layers.push(beans.named::<dyn Middleware>(name)?.into_arc());
         }
+        let mut key_store = None;
         if let Some(idempotent) = &options.idempotent {
-            let store = match &idempotent.store {
-                Some(name) => beans.named::<dyn KeyStore>(&name.value)?.into_arc(),
+            let store: Arc<dyn KeyStore> = match &idempotent.store {
+                Some(name) => {
+                    let store = beans.named::<dyn KeyStore>(&name.value)?.into_arc();
+                    let watched =
+                        WatchedKeyStore::new(store, &name.value, options.timeout, clock.clone());
+                    key_store.insert(Arc::new(watched)).clone()
+                }
                 None => Arc::new(MemoryKeyStore::new(idempotent.capacity as usize)),
             };
             layers.push(Arc::new(IdempotentConsumer::new(
@@ -127,6 +135,7 @@ impl Chain {
             error_handler,
             rate_limited,
             stored_retries,
+            key_store,
             rate_limit_turn: Mutex::default(),
             arrival_order,
         })

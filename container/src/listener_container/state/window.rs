@@ -127,6 +127,8 @@ pub(crate) struct SentReply {
     pub(crate) id: MessageId,
     /// The broker's latest error.
     pub(crate) rejection: Option<JmsError>,
+    /// Whether the handler has settled the incoming message before it returned the reply.
+    pub(crate) is_input_settled: bool,
 }
 
 /// A message that a worker is handling or settling.

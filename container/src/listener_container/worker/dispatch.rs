@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::client::{LossWatch, Output};
-use corriere_core::internal::DestinationInternals;
+use corriere_core::internal::{DeliveryInternals, DestinationInternals};
 use corriere_core::{Delivery, Message};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
@@ -113,7 +113,7 @@ pub(crate) async fn handle(
     settler: &Settler<'_>,
     shutdown: &Shutdown,
     admitted: &mut Admitted,
-    delivery: Delivery,
+    mut delivery: Delivery,
     batch: Gathered,
 ) -> bool {
     let permit = admitted.permit.take();
@@ -132,6 +132,12 @@ pub(crate) async fn handle(
     // it.
     let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
     let shutdown = shutdown.watching(can_return.then(|| watch.clone()));
+
+    let may_skip_manual_handler =
+        shared.settings.acknowledge == AckMode::Manual && !chain.layers.is_empty();
+    if may_skip_manual_handler {
+        delivery = delivery.with_own_message();
+    }
 
     let mut invocation = Invocation::new(
         shared.listener.id,
@@ -214,6 +220,9 @@ pub(crate) async fn handle(
             .handler_acks
             .on_success(shared.listener.id, invocation.deliveries());
     }
+    if may_skip_manual_handler {
+        acknowledge_if_skipped(&mut invocation);
+    }
     outcome_log::note_call(&settler.window, &invocation);
 
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
@@ -257,6 +266,19 @@ pub(crate) async fn handle(
     }
 
     should_yield
+}
+
+/// Acknowledges the message of a `manual` listener after a success, if middleware has succeeded in
+/// place of the handler and nobody has kept the `Delivery`.
+///
+/// Nothing else could acknowledge that message, so it would occupy the prefetch window for ever.
+fn acknowledge_if_skipped(invocation: &mut Invocation) {
+    if invocation.has_handler_succeeded || invocation.delivery().has_clones() {
+        return;
+    }
+    let delivery = invocation.delivery().clone();
+    // If the session has ended, the broker redelivers the message.
+    invocation.on_success(async move { _ = delivery.acknowledge().await });
 }
 
 /// Holds the `shared_concurrency` permit of a blocking handler that keeps running after its

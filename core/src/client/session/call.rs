@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::handler::is_handling_rejection;
 use super::{Access, AcknowledgeMode, Output, Session, SessionInner, SessionState};
 use crate::error::JmsError;
+use crate::id::SubscriptionId;
 use crate::provider::Command;
 
 /// The size up to which the session keeps a message's sends, so that it can repeat them.
@@ -87,6 +88,8 @@ pub(super) struct CallRecord {
     /// The first of those sends, up to [`MAX_REPEATABLE_BYTES`].
     sends: Vec<Output>,
     send_bytes: usize,
+    /// The subscription and the number of each delivery that the calls have released.
+    pub(super) released: Vec<(SubscriptionId, u64)>,
 }
 
 impl CallRecord {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use easy_ext::ext;
 use tokio::task::yield_now;
 
-use super::{Access, AcknowledgeMode, CallId, Session};
+use super::{Access, AcknowledgeMode, CallId, Session, confirm_all};
 use crate::discard::DiscardReason;
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
@@ -193,7 +193,9 @@ impl Delivery {
     /// mode:
     ///
     /// - `Client`: acknowledges all messages that the session has received, like
-    ///   [`Session::acknowledge`]. In a listener container, only this message is acknowledged.
+    ///   [`Session::acknowledge`]. In a listener container, only this message is acknowledged. If
+    ///   the handler has opened a consumer of its own, a delivery of that consumer acknowledges all
+    ///   messages of that consumer.
     /// - `Individual`: acknowledges only this message.
     /// - `Auto`, `DupsOk`: acknowledges only this message. The ack may be batched and sent later.
     /// - `Transacted`: does nothing. Messages are acknowledged on commit.
@@ -219,7 +221,12 @@ impl Delivery {
         match self.ack_style {
             AckStyle::Pipelined => self.acknowledge_pipelined().await,
             AckStyle::Session if session.mode() == AcknowledgeMode::Client => {
-                self.session.acknowledge().await
+                if session.owner().is_none() {
+                    return self.session.acknowledge().await;
+                }
+                // The session also has the listener's own message, which may still fail.
+                session.take_turn("acknowledge", Access::Use).await?;
+                confirm_all(session.acknowledge_consumer(self.subscription)).await
             }
             AckStyle::Session | AckStyle::Individual => {
                 session.take_turn("acknowledge", Access::Use).await?;
@@ -313,7 +320,7 @@ impl Delivery {
             .take_turn_in_call("release", Access::Undo)
             .await?;
 
-        self.record_discard(&release);
+        self.record_release(&release);
         if session.mode() == AcknowledgeMode::Transacted {
             session
                 .rollback_and_release(self.subscription, self.number, release.into())
@@ -334,9 +341,14 @@ impl Delivery {
         self.settle(self.ack_kind()).await
     }
 
-    fn record_discard(&self, release: &Release) {
+    fn record_release(&self, release: &Release) {
+        if self.is_settled() {
+            return;
+        }
+        if let Some(record) = &mut self.session.inner().state.lock().call_record {
+            record.released.push(self.position());
+        }
         if matches!(release, Release::Discard)
-            && !self.is_settled()
             && let Some(destination) = &self.headers().destination
         {
             DiscardReason::Application.record(destination, 1);
@@ -391,10 +403,32 @@ pub impl Delivery {
         }
     }
 
+    /// Returns a handle with a copy of the message, so that [`Self::has_clones`] sees only the
+    /// clones that are made from now on.
+    fn with_own_message(self) -> Self {
+        Self {
+            message: Arc::new(Message::clone(&self.message)),
+            ..self
+        }
+    }
+
+    /// Returns whether another handle shares the message with this handle.
+    fn has_clones(&self) -> bool {
+        Arc::strong_count(&self.message) > 1
+    }
+
     /// Gives this handle and its session to `call`.
     #[inline]
     fn bind_to(&mut self, call: CallId) {
         self.session.bind_to(call);
+    }
+
+    /// Returns whether the application has released the message that a listener with middleware is
+    /// handling.
+    fn was_released(&self) -> bool {
+        let state = self.session.inner().state.lock();
+        let record = state.call_record.as_ref();
+        record.is_some_and(|record| record.released.contains(&self.position()))
     }
 
     /// Returns `true` if the message has been acknowledged, committed or released.

@@ -1,0 +1,115 @@
+//! An idempotent listener whose key store fails or hangs.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+
+use corriere::middleware::{KeyStore, async_trait};
+use corriere::prelude::*;
+use corriere::testing::RunningTestApp;
+
+use crate::listeners::support::{Log, wait_until};
+
+#[derive(Clone, Copy, PartialEq)]
+enum Fault {
+    None,
+    LookupFails,
+    LookupHangs,
+    KeyIsInvalid,
+    InsertFails,
+    InsertHangs,
+}
+
+#[derive(Clone)]
+struct Store(Arc<Mutex<Fault>>);
+
+impl Store {
+    fn fault(&self) -> Fault {
+        *self.0.lock().unwrap()
+    }
+}
+
+#[async_trait]
+impl KeyStore for Store {
+    async fn contains(&self, _: &str, _: &str) -> Result<bool, ListenerError> {
+        match self.fault() {
+            Fault::LookupFails => Err("connection refused".into()),
+            Fault::LookupHangs => pending().await,
+            Fault::KeyIsInvalid => Err(ListenerError::dead_letter("the key is too long")),
+            Fault::None | Fault::InsertFails | Fault::InsertHangs => Ok(false),
+        }
+    }
+
+    async fn insert(&self, _: &str, _: &str) -> Result<(), ListenerError> {
+        match self.fault() {
+            Fault::InsertFails => Err("connection refused".into()),
+            Fault::InsertHangs => pending().await,
+            _ => Ok(()),
+        }
+    }
+}
+
+#[jms_listener(
+    queue = "in",
+    timeout = "20ms",
+    idempotent(store = "keys"),
+    redelivery(maximum_redeliveries = 0)
+)]
+async fn stores_keys(text: String, log: Bean<Log>) {
+    log.add(text);
+}
+
+async fn start(fault: Fault) -> (RunningTestApp, Store) {
+    let store = Store(Arc::new(Mutex::new(fault)));
+    let keys = store.clone();
+    let app = TestApp::new().listeners([stores_keys::DEF]);
+    let app = app.customize(move |app| app.key_store("keys", keys.clone()));
+    (app.bean(Log::default()).start().await, store)
+}
+
+fn problem(app: &RunningTestApp) -> String {
+    let container = app.application().listener_registry().get("stores_keys");
+    container.unwrap().status().problem().unwrap_or_default()
+}
+
+#[tokio::test]
+async fn failing_lookup_costs_no_attempt_and_degrades_health() {
+    for fault in [Fault::LookupFails, Fault::LookupHangs] {
+        let (app, store) = start(fault).await;
+        app.send("in", "order").await;
+        for _ in 0..3 {
+            app.idle().await.assert_empty("DLQ.in").advance(secs(1));
+        }
+        assert!(problem(&app).contains("key store `keys`"));
+
+        *store.0.lock().unwrap() = Fault::None;
+        wait_until("the listener has recovered", || {
+            app.advance(secs(1));
+            problem(&app).is_empty()
+        })
+        .await;
+        let log: Bean<Log> = app.bean_by_type();
+        assert_eq!(log.wait_for(1).await, ["order"]);
+    }
+}
+
+#[tokio::test]
+async fn failing_insert_holds_up_no_message_and_degrades_health() {
+    for fault in [Fault::InsertFails, Fault::InsertHangs] {
+        let (app, _) = start(fault).await;
+        for text in ["a", "b", "c"] {
+            app.send("in", text).await;
+        }
+        app.idle().await.assert_empty("in").assert_empty("DLQ.in");
+        assert!(problem(&app).contains("key store `keys`"));
+    }
+}
+
+#[tokio::test]
+async fn disposition_of_the_stores_error_applies() {
+    let (app, _) = start(Fault::KeyIsInvalid).await;
+    for text in ["a", "b", "c"] {
+        app.send("in", text).await;
+    }
+    assert_eq!(app.idle().await.dead_letters("in").await.len(), 3);
+    assert_eq!(problem(&app), "");
+}
