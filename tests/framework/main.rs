@@ -11,6 +11,18 @@
 )]
 
 mod listeners;
+mod pairs;
 mod schema;
 mod send_only;
 mod templates;
+
+/// The further argument of the handlers in [`pairs`]. This binary has no `Inbox`.
+type Extra = corriere::core::Headers;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_pair_of_features_loses_a_send_or_an_input() {
+    let builder = corriere::Application::without_config().set("broker.name", "pairs");
+    let table = pairs::Table::start(builder, false).await;
+    table.run(8, async || {}).await;
+    table.app.stop().await;
+}
