@@ -589,3 +589,31 @@ fn xml_and_msgpack_converters_reject_malicious_input() {
     let entity = r#"<!DOCTYPE Line [<!ENTITY e "x">]><Line><sku>&e;</sku><price>1</price></Line>"#;
     assert!(xml.decode::<Line>(&Message::from_text(entity)).is_err());
 }
+
+#[test]
+fn type_id_of_a_struct_with_a_flattened_field_is_checked() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Sale {
+        #[serde(flatten)]
+        line: Line,
+    }
+    #[derive(Debug, Serialize)]
+    struct Refund {
+        #[serde(flatten)]
+        line: Line,
+    }
+    let mut ids = TypeIds::default();
+    ids.mappings.insert("Sale".into(), "com.acme.Sale".into());
+    let converter: &dyn MessageConverter =
+        &TypeIdConverter::new(std::sync::Arc::new(JsonConverter::new()), ids);
+    let line = || Line {
+        sku: "tea".into(),
+        price: 2.5,
+    };
+
+    let sale = converter.encode(&Sale { line: line() }).unwrap();
+    converter.decode::<Sale>(&sale).unwrap();
+    let refund = converter.encode(&Refund { line: line() }).unwrap();
+    let error = converter.decode::<Sale>(&refund).unwrap_err();
+    assert!(matches!(error, ConversionError::Type { .. }), "{error}");
+}

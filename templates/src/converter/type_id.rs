@@ -142,7 +142,7 @@ impl MessageConverter for TypeIdConverter {
                 probe,
             )));
         });
-        match (found, name.and_then(|name| self.ids.mappings.get(name))) {
+        match (found, name.and_then(|name| self.ids.mappings.get(&*name))) {
             (Some(found), Some(expected)) if found != expected => Err(ConversionError::Type {
                 message: Box::new(message.into()),
                 found: found.to_owned(),

@@ -6,6 +6,7 @@
 //! struct goes by the name in its Rust declaration.
 
 use std::any::type_name;
+use std::borrow::Cow;
 use std::cell::Cell;
 use std::fmt::Display;
 
@@ -34,20 +35,20 @@ impl de::Error for Stop {
 pub fn serialized_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
     match shape_of(value) {
         Shape::Named(name) => Some(name),
-        Shape::Flattened | Shape::Unnamed => None,
+        Shape::Flattened(_) | Shape::Unnamed => None,
     }
 }
 
 /// Returns the name of `T` if `value` is a struct with a flattened field.
 pub(super) fn flattened_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
-    (shape_of(value) == Shape::Flattened).then(declared_name::<T>)
+    matches!(shape_of(value), Shape::Flattened(_)).then(declared_name::<T>)
 }
 
 fn shape_of<T: Serialize + ?Sized>(value: &T) -> Shape {
     let shape = Cell::new(Shape::Unnamed);
     // The probe aborts at the first call, so the value is not traversed.
     let _ = value.serialize(Probe(&shape));
-    shape.get()
+    shape.into_inner()
 }
 
 /// Returns the name in the declaration of `T`, looking through references and wrappers such as
@@ -64,12 +65,13 @@ fn declared_name<T: ?Sized>() -> &'static str {
 
 /// Calls `visit` with a stub deserializer (`Probe`), and returns the first serde type name that the
 /// stub sees, if any.
-pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<&'static str> {
+pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<Cow<'static, str>> {
     let shape = Cell::new(Shape::Unnamed);
     visit(Probe(&shape));
-    match shape.get() {
-        Shape::Named(name) => Some(name),
-        Shape::Flattened | Shape::Unnamed => None,
+    match shape.into_inner() {
+        Shape::Named(name) => Some(name.into()),
+        Shape::Flattened(name) => name.map(Cow::Owned),
+        Shape::Unnamed => None,
     }
 }
 
@@ -77,19 +79,18 @@ pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<&'stati
 pub(super) fn target_name<T: DeserializeOwned>() -> Option<&'static str> {
     let shape = Cell::new(Shape::Unnamed);
     drop(T::deserialize(Probe(&shape)));
-    match shape.get() {
+    match shape.into_inner() {
         Shape::Named(name) => Some(name),
-        Shape::Flattened => Some(declared_name::<T>()),
+        Shape::Flattened(_) => Some(declared_name::<T>()),
         Shape::Unnamed => None,
     }
 }
 
 /// What a probe has seen.
-#[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Named(&'static str),
-    /// A struct with a `#[serde(flatten)]` field.
-    Flattened,
+    /// A struct with a `#[serde(flatten)]` field. Only a deserializer learns its declared name.
+    Flattened(Option<String>),
     Unnamed,
 }
 
@@ -151,7 +152,7 @@ impl Serializer for Probe<'_> {
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, Stop> {
         // A real map knows its length, whereas a struct with a flattened field does not.
         if len.is_none() {
-            self.0.set(Shape::Flattened);
+            self.0.set(Shape::Flattened(None));
         }
         Err(Stop)
     }
@@ -285,11 +286,9 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
         // The visitor of a real map expects "a map". The visitor of a struct with a flattened field
         // expects "struct NAME".
-        if (&visitor as &dyn de::Expected)
-            .to_string()
-            .starts_with("struct ")
-        {
-            self.0.set(Shape::Flattened);
+        let expected = (&visitor as &dyn de::Expected).to_string();
+        if let Some(name) = expected.strip_prefix("struct ") {
+            self.0.set(Shape::Flattened(Some(name.to_owned())));
         }
         Err(Stop)
     }
