@@ -1,10 +1,17 @@
 //! Test scenarios for handlers that take an `Inbox` argument.
 
+use std::sync::Arc;
+
+use corriere::ApplicationBuilder;
+use corriere::core::{Cause, Release, Session, with_session};
 use corriere::prelude::*;
 use corriere_core::identity::MESSAGE_KEY;
+use corriere_tests::application_helpers::DeadLettersOf;
+use corriere_tests::client_helpers::wait_until;
 use sqlx::Executor;
+use tokio::sync::{Mutex, Notify};
 
-use crate::outbox::support::{Fixture, add_effect};
+use crate::outbox::support::{Fixture, add_effect, broker, builder};
 
 pub(crate) async fn record(id: i64, mut inbox: Inbox) -> sqlx::Result<()> {
     add_effect(&mut inbox, id).await
@@ -188,4 +195,79 @@ async fn handler_forwards_its_own_message_with_a_delay(app: TestApp) {
     app.send("in", &7).await;
     app.idle().await.advance(secs(60));
     assert_eq!(app.take_one::<i64>("out").await, 7);
+}
+
+/// Releases the row 2 as a dead letter, unless the row comes by itself.
+async fn import(ids: Batch<i64>, mut inbox: Inbox) -> anyhow::Result<()> {
+    for (id, delivery) in ids.iter().zip(ids.deliveries()) {
+        if *id == 2 && ids.len() > 1 {
+            let cause = Cause::failure("bad row");
+            delivery.release(Release::DeadLetter { cause }).await?;
+        } else {
+            add_effect(&mut inbox, *id).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn retry_released_row(builder: ApplicationBuilder) {
+    let listener = ListenerDef::new("import", import).queue("orders");
+    let builder = builder.add_listener(listener.set("batch.size", 3).set("batch.linger", "1m"));
+    let fixture = Fixture::new(builder.start().await.unwrap(), broker()).await;
+    let orders = fixture.template.to("orders").property(MESSAGE_KEY, "7");
+    orders.convert_and_send_batch(&[1, 2, 3]).await.unwrap();
+    fixture.wait_for_count("effects", 2).await;
+    let container = fixture.app.listener_registry().get("import").unwrap();
+    wait_until("the batch is settled", || container.status().handled > 0).await;
+    assert_eq!(container.status().handled, 3, "the batch runs once");
+
+    let retried = fixture.app.service().dead("import").retry().await;
+    println!("{:?}", retried.unwrap());
+    assert_eq!(fixture.effects().await, [1, 2, 3]);
+    fixture.wait_for_count("corriere_inbox", 3).await;
+    fixture.app.stop().await;
+}
+
+pub(crate) async fn released_row_of_a_batch_gets_no_key(url: &str) {
+    retry_released_row(builder(&broker(), url)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn released_row_of_a_batch_stays_out_of_the_commit_on_postgres_queues() {
+    let builder = Application::without_config().listeners([]);
+    retry_released_row(builder.set("data_sources.db.url", super::postgres_url())).await;
+}
+
+pub(crate) async fn leftover_task_cannot_send_with_the_inbox_of_a_later_call(url: &str) {
+    let gate = Arc::new(Notify::new());
+    let task = Arc::new(Mutex::new(None));
+    let handler = async move |id: i64, session: Session, template: Bean<JmsTemplate>, _: Inbox| {
+        if id == 1 {
+            let send = async move {
+                gate.notified().await;
+                let detached = template.detached();
+                detached.convert_and_send_to("out", &0).await.unwrap();
+                template.convert_and_send_to("out", &1).await
+            };
+            *task.lock().await = Some(tokio::spawn(with_session(session, send)));
+            return None;
+        }
+        gate.notify_one();
+        let sent = task.lock().await.take()?.await.unwrap();
+        Some(i64::from(
+            sent.is_err_and(|it| it.to_string().contains("call has ended")),
+        ))
+    };
+    let listener = ListenerDef::new("spawns", handler).queue("orders");
+    let listener = listener.set("send_to", "refusals");
+    let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
+    let orders = fixture.template.to("orders");
+    orders.convert_and_send_batch(&[1, 2]).await.unwrap();
+    fixture.wait_until_consumed("orders").await;
+    fixture.wait_for_count("corriere_outbox", 0).await;
+
+    assert_eq!(fixture.drain("refusals").await, [1]);
+    assert_eq!(fixture.drain("out").await, [0]);
+    fixture.app.stop().await;
 }

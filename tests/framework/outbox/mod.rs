@@ -25,6 +25,7 @@ mod subscriptions;
 mod support;
 mod takeovers;
 mod test_kit;
+mod write_lock;
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
@@ -58,6 +59,8 @@ on_each_database! {
     inbox::duplicates_are_skipped_until_the_key_expires,
     inbox::messages_that_share_only_their_key_are_all_handled,
     inbox::batch_skips_only_its_duplicates,
+    inbox::released_row_of_a_batch_gets_no_key,
+    inbox::leftover_task_cannot_send_with_the_inbox_of_a_later_call,
     crashes::each_order_has_one_effect_after_a_kill_at_any_step,
 }
 

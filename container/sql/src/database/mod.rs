@@ -21,6 +21,7 @@ mod handler_transaction;
 mod leases;
 mod service_store;
 mod startup;
+mod write_lock;
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -45,6 +46,8 @@ use self::handler_transaction::HandlerShares;
 pub(crate) use self::handler_transaction::HandlerTransaction;
 use self::leases::HeldLeases;
 pub(crate) use self::leases::LEASE_ROWS;
+pub(crate) use self::write_lock::HeldWriteLock;
+use self::write_lock::WriteLock;
 
 /// How long a statement waits for a busy connection before the pool opens another connection.
 const WAIT_BEFORE_CONNECTING: Duration = Duration::from_millis(100);
@@ -68,6 +71,7 @@ struct DatabaseInner {
     lease: Duration,
     leases: HeldLeases,
     handler_shares: HandlerShares,
+    write_lock: Arc<WriteLock>,
     /// The token whose cancellation ends the background tasks.
     closed: CancellationToken,
 }
@@ -95,6 +99,7 @@ impl Database {
             lease,
             leases: HeldLeases::default(),
             handler_shares: HandlerShares::default(),
+            write_lock: Arc::default(),
             closed: closed.clone(),
         };
 

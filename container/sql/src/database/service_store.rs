@@ -79,6 +79,7 @@ impl ServiceStore for Database {
         let update = "UPDATE corriere_service SET version = version + 1, content = ?, expires_at = {now} + ? \
                       WHERE kind = ? AND name = ?";
         let lifetime = lifetime.map_or(FOREVER_MILLIS, millis);
+        self.check_can_write()?;
 
         if !self
             .write_entry(update, content, lifetime, kind, name)
@@ -116,6 +117,7 @@ impl ServiceStore for Database {
     }
 
     async fn remove(&self, kind: EntryKind, name: &str) -> Result<()> {
+        self.check_can_write()?;
         let delete = "DELETE FROM corriere_service WHERE kind = ? AND name = ?";
         let execute = || {
             self.execute(
@@ -138,6 +140,15 @@ impl ServiceStore for Database {
 }
 
 impl Database {
+    fn check_can_write(&self) -> Result<()> {
+        anyhow::ensure!(
+            self.caller_with_write_lock().is_none(),
+            "the calling handler's `Inbox` or saga has SQLite's only write lock; make the call \
+             from a spawned task that the handler does not await"
+        );
+        Ok(())
+    }
+
     /// Runs `statement` with the parameters `content`, `number`, `kind` and `name`. Returns whether
     /// it has written a row.
     async fn write_entry(

@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 
 use corriere_container::listener::Invocation;
 use corriere_core::client::BlockedTime;
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::{ConnectionId, Delivery};
 use corriere_database::{Dialect, Namespace};
 use corriere_templates::requests;
@@ -86,6 +87,8 @@ pub(crate) struct KeyLock {
     /// Whether the commit stores no keys, because deleting the `claimed` rows already keeps
     /// duplicates out.
     is_keyless: bool,
+    /// The keys of the messages that the handler has released. The commit does not store them.
+    released_keys: Vec<String>,
 }
 
 enum Attempt<DB: Driver> {
@@ -119,6 +122,7 @@ impl KeyLock {
             token: ConnectionId::unique(),
             claimed,
             is_keyless: false,
+            released_keys: Vec::new(),
         })
     }
 
@@ -130,6 +134,34 @@ impl KeyLock {
             && deliveries
                 .iter()
                 .all(|delivery| keys::has_only_one_row(delivery));
+    }
+
+    /// Leaves the `deliveries` that the handler has released out of the commit. With a stored key,
+    /// the retry of such a dead letter would be skipped as a duplicate.
+    pub(crate) fn omit_released(&mut self, outbox: &Outbox, deliveries: &[Delivery]) {
+        if !deliveries.iter().any(Delivery::was_released) {
+            return;
+        }
+        let (released, kept): (Vec<_>, Vec<_>) =
+            deliveries.iter().cloned().partition(Delivery::was_released);
+
+        self.released_keys = if kept.is_empty() {
+            self.keys.clone()
+        } else {
+            released
+                .iter()
+                .filter_map(|it| keys::inbox_key(it))
+                .collect()
+        };
+        // The released messages have already left their queues.
+        if let Some(queues) = &outbox.route().queues
+            && self
+                .claimed
+                .as_ref()
+                .is_some_and(|claimed| !claimed.is_lost())
+        {
+            self.claimed = queues.claimed(&kept);
+        }
     }
 
     /// Makes the commit leave the messages in their queues.
@@ -318,6 +350,14 @@ impl KeyLock {
         &self,
         connection: &mut DB::Connection,
     ) -> Result<(), InboxError> {
+        self.record_all::<DB>(connection).await?;
+        Ok(self.delete::<DB>(connection, &self.released_keys).await?)
+    }
+
+    async fn record_all<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+    ) -> Result<(), InboxError> {
         if self.namespace.dialect() == Dialect::Postgres {
             let script = AssertSqlSafe(self.record_script()).into_sql_str();
             return DB::execute_script(connection, script)
@@ -384,7 +424,7 @@ impl KeyLock {
         &self,
         mut transaction: HandlerTransaction<DB>,
     ) -> Result<(), InboxError> {
-        if self.namespace.dialect() != Dialect::Postgres {
+        if self.namespace.dialect() != Dialect::Postgres || !self.released_keys.is_empty() {
             self.record::<DB>(&mut transaction).await?;
             return self.commit(transaction).await;
         }
@@ -452,8 +492,16 @@ impl KeyLock {
         &self,
         connection: &mut DB::Connection,
     ) -> sqlx::Result<()> {
+        self.delete::<DB>(connection, &self.keys).await
+    }
+
+    async fn delete<DB: Driver>(
+        &self,
+        connection: &mut DB::Connection,
+        keys: &[String],
+    ) -> sqlx::Result<()> {
         let delete = "DELETE FROM corriere_inbox WHERE listener = ? AND message_key = ?";
-        for key in &self.keys {
+        for key in keys {
             DB::execute(
                 connection,
                 self.namespace.sql(delete),

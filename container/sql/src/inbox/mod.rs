@@ -122,6 +122,8 @@ pub enum InboxError {
 /// The transaction of an [`Inbox`], as its [`UnitOfWork`] holds it. Dropping the handle rolls the
 /// transaction back.
 pub(crate) trait InboxTransaction: Debug + Send + Sync {
+    fn key_lock(&mut self) -> &mut KeyLock;
+
     /// Writes the handler's `sends` and commits.
     fn commit(
         self: Box<Self>,
@@ -174,6 +176,10 @@ struct OpenTransaction<DB: Driver> {
 }
 
 impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
+    fn key_lock(&mut self) -> &mut KeyLock {
+        &mut self.lock
+    }
+
     fn commit(
         self: Box<Self>,
         sends: Vec<Arc<Message>>,

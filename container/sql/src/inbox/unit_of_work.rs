@@ -16,7 +16,7 @@ use corriere_database::{is_read_only, is_shutdown};
 use parking_lot::Mutex;
 
 use super::{Inbox, InboxError, InboxTransaction};
-use crate::database::Driver;
+use crate::database::{Driver, HeldWriteLock};
 use crate::outbox::Outbox;
 
 /// The disposition for errors that are not the message's fault, such as a database outage. The
@@ -41,6 +41,7 @@ pub(crate) struct UnitOfWork {
     /// the handler has released a message, so the transaction must not commit.
     redelivery_requests: u64,
     begun_at: Instant,
+    _write_lock: Option<HeldWriteLock>,
 }
 
 /// Holds the unit of work as a `Participant` of the handler call. The slot is empty after a commit
@@ -73,6 +74,7 @@ impl UnitOfWork {
             transaction: None,
             begun_at: Instant::now(),
             sends: session.capture_sends(),
+            _write_lock: outbox.database().note_write_lock(session),
             outbox,
             redelivery_requests: session.redelivery_requests(),
         }
@@ -144,6 +146,7 @@ impl Participant for Slot {
             outbox,
             redelivery_requests,
             begun_at,
+            _write_lock: _,
         }) = self.0.take()
         else {
             return Ok(());
@@ -151,7 +154,7 @@ impl Participant for Slot {
         drop(inbox);
 
         // Middleware may have cancelled a saga's method and still returned `Ok`.
-        let Some(transaction) = transaction else {
+        let Some(mut transaction) = transaction else {
             return Ok(());
         };
         // A handler can release a message back to the broker and still return `Ok`. The transaction
@@ -161,6 +164,9 @@ impl Participant for Slot {
                 "the handler released a message, so its inbox transaction was rolled back",
             ));
         }
+
+        let lock = transaction.key_lock();
+        lock.omit_released(&outbox, invocation.deliveries());
 
         let sends = sends.finish();
         let has_sends = !sends.is_empty();

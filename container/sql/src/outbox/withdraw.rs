@@ -3,15 +3,12 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use corriere_core::internal::{
-    ConnectionFactoryInternals, MessageInternals, PropertiesInternals, SessionCaptureInternals,
-};
+use corriere_core::internal::{ConnectionFactoryInternals, MessageInternals, PropertiesInternals};
 use corriere_core::provider::Capability;
 use corriere_core::{
     Body, ConnectionFactory, Destination, Message, Schedule, SendOptions, Session, Timestamp,
 };
-use corriere_database::Dialect;
-use corriere_templates::outboxes::{self, Listing, RunningOutbox, Withdrawal};
+use corriere_templates::outboxes::{Listing, RunningOutbox, Withdrawal};
 
 use super::relay::Relay;
 use super::row::WITHDRAWAL;
@@ -50,27 +47,32 @@ impl RunningOutbox for Relay {
 }
 
 impl Relay {
-    /// Returns the session of the calling handler, if the handler's transaction holds SQLite's
-    /// write lock.
-    ///
-    /// In that case, only the handler's transaction can delete a row, so the deletion is deferred
-    /// to its commit. Returns `None` if the broker has a scheduler. The row may then already be on
-    /// its way to the broker, so the deletion cannot wait for the commit.
-    fn session_with_write_lock(&self) -> Option<Session> {
-        let session = Session::current()?;
-        let is_writer = self.database.dialect() == Dialect::Sqlite
-            && session.is_capturing()
-            && session.connection().factory().is_same(&self.route.factory)
-            && outboxes::publishing_to(&self.route.factory).len() == 1;
-        let has_scheduler = session
-            .connection()
-            .capabilities()
-            .has(Capability::Scheduling);
-        if is_writer && !has_scheduler {
-            Some(session)
-        } else {
-            None
+    /// Makes the commit of the handler on `session` delete the row with `key`. That handler has
+    /// SQLite's write lock, so nobody else can delete the row.
+    async fn delete_with_commit(
+        &self,
+        session: &Session,
+        destination: &Destination,
+        key: &str,
+    ) -> Result<(), Box<dyn StdError + Send + Sync>> {
+        // A relay needs the write lock to begin a batch. If a batch has already begun, the row may
+        // be on its way to the broker's scheduler. Without a scheduler, the row stays here.
+        let capabilities = session.connection().capabilities();
+        if capabilities.has(Capability::Scheduling) && self.tables.current_lease().await?.is_some()
+        {
+            let reason = "the relay may be publishing the message, and cannot finish while the \
+                          calling handler has SQLite's only write lock; let the handler try again";
+            return Err(reason.into());
         }
+
+        let mut withdrawal = Message::new(Body::Empty);
+        withdrawal
+            .properties_mut_unchecked()
+            .set_unchecked(WITHDRAWAL.as_str(), key.into());
+        session
+            .send(destination, &withdrawal, &SendOptions::default())
+            .await?;
+        Ok(())
     }
 
     async fn delete_scheduled(
@@ -89,14 +91,8 @@ impl Relay {
                 .decode()
                 .is_some_and(|it| matches!(Schedule::of(&it), Ok(Some(_))))
             {
-                if let Some(session) = self.session_with_write_lock() {
-                    let mut withdrawal = Message::new(Body::Empty);
-                    withdrawal
-                        .properties_mut_unchecked()
-                        .set_unchecked(WITHDRAWAL.as_str(), key.as_str().into());
-                    session
-                        .send(destination, &withdrawal, &SendOptions::default())
-                        .await?;
+                if let Some(session) = self.database.caller_with_write_lock() {
+                    self.delete_with_commit(&session, destination, &key).await?;
                     return Ok(true);
                 }
                 is_deleted |= self.tables.delete(row).await?;

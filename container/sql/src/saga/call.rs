@@ -24,7 +24,7 @@ use tracing::{Instrument, Span, info_span};
 use super::admission::{Admission, SagaRole, SagaRoute, admit};
 use super::context::{SagaContext, SagaListener, SagaTarget};
 use super::state::{check_version, read_state, write_state};
-use crate::inbox::{InboxError, InboxTransaction, UnitOfWork, begin_error};
+use crate::inbox::{InboxError, InboxTransaction, KeyLock, UnitOfWork, begin_error};
 use crate::outbox::Outbox;
 use corriere_container::beans::BeanRequest;
 use corriere_container::internal::{InvocationParticipantInternals, ListenerErrorInternals};
@@ -516,6 +516,10 @@ struct CountedStep {
 }
 
 impl InboxTransaction for CountedStep {
+    fn key_lock(&mut self) -> &mut KeyLock {
+        self.step.key_lock()
+    }
+
     fn commit(
         self: Box<Self>,
         sends: Vec<Arc<Message>>,

@@ -112,6 +112,10 @@ impl SagaStep {
 }
 
 impl InboxTransaction for SagaStep {
+    fn key_lock(&mut self) -> &mut KeyLock {
+        &mut self.lock
+    }
+
     fn commit(
         self: Box<Self>,
         sends: Vec<Arc<Message>>,
