@@ -17,8 +17,13 @@ mod docs;
 mod faults;
 mod jobs;
 mod outbox;
+mod pairs;
+mod pairs_with_inbox;
 mod protobuf;
 mod responders;
 mod sagas;
 mod schema_registry;
 mod send_middleware;
+
+/// The further argument of the handlers in [`pairs`].
+type Extra = corriere::prelude::Inbox;

@@ -23,6 +23,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "rollback_stays_fast_when_many_unrelated_sends_are_blocked",
     "scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages",
     "transaction_of_100k_messages_is_atomic",
+    // The whole table of pairs, with an inbox.
+    "pairs_with_inbox::",
     // Further states of a service whose alerts CI tests.
     "backlog_behind_a_shared_rate_limit_is_silent",
     "lost_broker_fires_in_every_role",
