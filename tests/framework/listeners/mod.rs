@@ -12,6 +12,7 @@ mod call_scope;
 mod control;
 mod deployments;
 mod error_handlers;
+mod extension_points;
 mod failure_log;
 mod failures;
 mod forwarding;

@@ -3,6 +3,7 @@
 mod cancellation;
 mod concurrency;
 mod conversion;
+mod defaults;
 mod expiry;
 mod operations;
 mod pipelining;
