@@ -1233,7 +1233,7 @@ impl<M, O> Machine<M, O> {
         } = resolution.failure;
         let should_resend = if resolution.is_settled && !self.is_transacted() {
             // The handler has acknowledged its message, so no redelivery can repeat the reply.
-            disposition != Disposition::Discard && !is_partial_send
+            !is_partial_send
         } else {
             has_work_to_keep && disposition == (Disposition::Redeliver { delay: None })
         };

@@ -9,7 +9,7 @@ use corriere_core::{Message, identity};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::key_store::KeyStore;
+use super::key_store::{KeyStore, KeyStoreTimeout};
 use super::layer::{Middleware, Next, record_duplicate};
 use crate::listener::{Bypass, Invocation, ListenerError, OrListenerError, Outcome};
 
@@ -90,8 +90,9 @@ impl IdempotentConsumer {
         let outcome = next.run(invocation).await;
 
         // A handler can roll back or release its message and still return `Ok`.
-        let was_released = invocation.session().redelivery_requests() != redelivery_requests;
-        if !was_released && !matches!(outcome, Outcome::Failed(_)) {
+        let has_requested_redelivery =
+            invocation.session().redelivery_requests() != redelivery_requests;
+        if !has_requested_redelivery && !matches!(outcome, Outcome::Failed(_)) {
             // Store the keys only after success, because the reply or the commit can still fail. If
             // the keys were stored now, the redelivery after such a failure would be skipped as a
             // duplicate, and the handler's sends would be lost.
@@ -113,7 +114,7 @@ impl IdempotentConsumer {
                     if let Err(error) = store.insert(listener, &key).await {
                         tracing::warn!(listener, key, %error, "cannot store the idempotency key; a duplicate of this message may be processed again");
                         // Each further key of a batch could take a whole timeout.
-                        if error.is_outage() {
+                        if error.source().is::<KeyStoreTimeout>() {
                             break;
                         }
                     }

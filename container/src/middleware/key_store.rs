@@ -22,15 +22,15 @@ const FAILURE_LIFETIME: Duration = Duration::from_mins(1);
 
 /// Stores the keys of the messages that `idempotent` listeners have processed, for deduplication.
 ///
-/// Each listener id has its own set of keys. A call fails if it takes longer than the listener's
-/// `timeout`, or longer than 30 s. Three failures in a row degrade the listener's health.
+/// Each listener id has its own set of keys. The time limit of a call is the listener's `timeout`,
+/// and at most 30 s. Three failures in a row degrade the listener's health.
 #[async_trait]
 pub trait KeyStore: Send + Sync + 'static {
     /// Returns whether `listener` has processed a message with this key.
     ///
     /// # Errors
     /// If this method returns an error, the handler is not called. The message is tried again after
-    /// a second, without using up an attempt. An error with another disposition than a plain
+    /// a second, without using up an attempt. An error with a disposition other than a plain
     /// redelivery keeps that disposition.
     async fn contains(&self, listener: &str, key: &str) -> Result<bool, ListenerError>;
 
@@ -47,6 +47,10 @@ impl<T: KeyStore> Upcast<dyn KeyStore> for T {
         this
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the key store has not answered within {0:?}")]
+pub(super) struct KeyStoreTimeout(Duration);
 
 /// A listener's key store, with a time limit and a record of its failures.
 pub(crate) struct WatchedKeyStore {
@@ -113,25 +117,21 @@ impl WatchedKeyStore {
         failures: &Mutex<Option<Failures>>,
         call: impl Future<Output = Result<T, ListenerError>>,
     ) -> Result<T, ListenerError> {
-        let Self {
-            name, time_limit, ..
-        } = self;
-        let error = match tokio::time::timeout(*time_limit, call).await {
+        let error = match tokio::time::timeout(self.time_limit, call).await {
             Ok(Ok(answer)) => {
                 *failures.lock() = None;
                 return Ok(answer);
             }
             Ok(Err(error)) => error,
-            Err(_) => {
-                format!("the key store `{name}` has not answered within {time_limit:?}").into()
-            }
+            Err(_) => KeyStoreTimeout(self.time_limit).into(),
         };
-        if matches!(
-            error.disposition(),
-            Disposition::DeadLetter | Disposition::Discard
-        ) {
-            return Err(error);
-        }
+        let error = match error.disposition() {
+            Disposition::DeadLetter | Disposition::Discard => return Err(error),
+            Disposition::Redeliver { delay: None } => {
+                ListenerError::postpone(OUTAGE_RETRY_DELAY, error).into_outage()
+            }
+            _ => error,
+        };
 
         let last_error = error.chain();
         let mut failures = failures.lock();
@@ -140,12 +140,7 @@ impl WatchedKeyStore {
             last_error,
             last_at: self.clock.steady(),
         });
-        match error.disposition() {
-            Disposition::Redeliver { delay: None } => {
-                Err(ListenerError::postpone(OUTAGE_RETRY_DELAY, error).into_outage())
-            }
-            _ => Err(error),
-        }
+        Err(error)
     }
 }
 

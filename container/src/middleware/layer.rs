@@ -1,10 +1,12 @@
 //! The middleware trait.
 
 use std::fmt;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::client::Call;
+use corriere_core::client::CallToken;
 use corriere_core::internal::SessionCallInternals;
 use corriere_core::panic::catch_panic;
 use corriere_core::{DiscardReason, Message, Timestamp};
@@ -139,8 +141,8 @@ impl<'a> Next<'a> {
     /// A panic is returned as a failure whose source is [`HandlerPanic`]. Dropping the future
     /// cancels an async handler.
     ///
-    /// If the outcome is a failure or the future is dropped, the transacted sends and the `Inbox`
-    /// of this call are rolled back. They stay rolled back even if the middleware then succeeds.
+    /// If the outcome is a failure or the future is dropped, the transacted sends, the `Inbox` and
+    /// the `on_success` actions of this call are discarded, even if the middleware then succeeds.
     ///
     /// If the broker has taken the message back, the handler may be skipped. The outcome is then
     /// a failure, and the broker delivers the message again.
@@ -158,13 +160,19 @@ impl<'a> Next<'a> {
             return Outcome::Failed(ListenerError::message_lost());
         }
 
-        let result = catch_panic(|| match self.layers.split_first() {
-            Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
-            None => self.listener.invoke(invocation),
-        });
-        let outcome = result
+        let result = {
+            let inner_session = call.token.enclosing.map(|_| invocation.session().clone());
+            let mut code = pin!(catch_panic(|| match self.layers.split_first() {
+                Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
+                None => self.listener.invoke(invocation),
+            }));
+            poll_fn(|context| match &inner_session {
+                Some(session) => session.poll_call(&call.token, || code.as_mut().poll(context)),
+                None => code.as_mut().poll(context),
+            })
             .await
-            .unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
+        };
+        let outcome = result.unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
         let Outcome::Failed(error) = &outcome else {
             invocation.has_handler_succeeded |= self.layers.is_empty();
             call.has_succeeded = true;
@@ -185,19 +193,24 @@ impl<'a> Next<'a> {
 /// its work unless it has succeeded.
 struct CallGuard<'a> {
     invocation: &'a mut Invocation,
-    call: Call,
+    token: CallToken,
+    /// The number of `on_success` actions that the enclosing calls have registered.
+    earlier_actions: usize,
+    held_key_locks: bool,
     has_succeeded: bool,
 }
 
 impl<'a> CallGuard<'a> {
     #[inline]
     fn begin(invocation: &'a mut Invocation, is_middleware: bool) -> Self {
-        let call = invocation.session().begin_call(is_middleware);
-        invocation.bind_to(call.id);
+        let token = invocation.session().begin_call(is_middleware);
+        invocation.bind_to(token.id);
         Self {
-            invocation,
-            call,
+            token,
+            earlier_actions: invocation.success_actions().len(),
+            held_key_locks: invocation.holds_key_locks,
             has_succeeded: false,
+            invocation,
         }
     }
 }
@@ -205,13 +218,18 @@ impl<'a> CallGuard<'a> {
 impl Drop for CallGuard<'_> {
     #[inline]
     fn drop(&mut self) {
+        let invocation = &mut *self.invocation;
         let has_failed = !self.has_succeeded;
-        self.invocation.session().end_call(&self.call, has_failed);
-        if let Some(enclosing) = self.call.enclosing {
-            self.invocation.bind_to(enclosing);
+        invocation.session().end_call(&self.token, has_failed);
+        if let Some(enclosing) = self.token.enclosing {
+            invocation.bind_to(enclosing);
         }
+
         if has_failed {
-            self.invocation.roll_back_participants();
+            invocation.roll_back_participants();
+            invocation.success_actions().truncate(self.earlier_actions);
+            // The locks belong to the action that would have stored the keys.
+            invocation.holds_key_locks = self.held_key_locks;
         }
     }
 }

@@ -27,9 +27,9 @@ pub use session::{
     Rejection, RunTransaction, SendCapture, Sending, SessionOwner,
 };
 pub use session::{
-    AcknowledgeMode, Call, CallId, Consumer, ConsumerOptions, Delivery, ListenerFailure, Messages,
-    Producer, QueueBrowser, Release, SendOptions, Session, XaSession, is_in_hook, pipeline_acks,
-    run_blocking_handler, run_handler, run_hook, set_send_headers, with_session,
+    AcknowledgeMode, CallId, CallToken, Consumer, ConsumerOptions, Delivery, HookAccess,
+    ListenerFailure, Messages, Producer, QueueBrowser, Release, SendOptions, Session, XaSession,
+    pipeline_acks, run_blocking_handler, run_handler, run_hook, set_send_headers, with_session,
 };
 pub use slow_consumer::SlowConsumer;
 pub use temporary::TemporaryDestination;

@@ -238,6 +238,14 @@ impl dyn MessageConverter {
     }
 
     fn decode_erased<T: DeserializeOwned>(&self, message: &Message) -> Result<T, ConversionError> {
+        // As in `encode`, only this method knows the name of a struct with a flattened field.
+        if let Some(ids) = self.type_ids()
+            && let Some(name) = type_name::flattened_target_name::<T>()
+            && ids.mappings.contains_key(name)
+        {
+            ids.check(message, Some(name))?;
+        }
+
         let mut value = None;
         self.read(message, &mut |deserializer| {
             value = Some(erased_serde::deserialize(deserializer)?);

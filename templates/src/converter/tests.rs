@@ -602,6 +602,9 @@ fn type_id_of_a_struct_with_a_flattened_field_is_checked() {
         #[serde(flatten)]
         line: Line,
     }
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(transparent)]
+    struct Wrapped(Sale);
     let mut ids = TypeIds::default();
     ids.mappings.insert("Sale".into(), "com.acme.Sale".into());
     let converter: &dyn MessageConverter =
@@ -613,6 +616,8 @@ fn type_id_of_a_struct_with_a_flattened_field_is_checked() {
 
     let sale = converter.encode(&Sale { line: line() }).unwrap();
     converter.decode::<Sale>(&sale).unwrap();
+    let wrapped = converter.encode(&Wrapped(Sale { line: line() })).unwrap();
+    converter.decode::<Wrapped>(&wrapped).unwrap();
     let refund = converter.encode(&Refund { line: line() }).unwrap();
     let error = converter.decode::<Sale>(&refund).unwrap_err();
     assert!(matches!(error, ConversionError::Type { .. }), "{error}");

@@ -67,6 +67,25 @@ impl TypeIds {
         Ok(found)
     }
 
+    /// Fails if the type id of `message` is not allowed, or is not the one that is mapped to the
+    /// type `name`.
+    pub(super) fn check(
+        &self,
+        message: &Message,
+        name: Option<&str>,
+    ) -> Result<(), ConversionError> {
+        let found = self.check_allowed(message)?;
+        match (found, name.and_then(|name| self.mappings.get(name))) {
+            (Some(found), Some(expected)) if found != expected => Err(ConversionError::Type {
+                message: Box::new(message.into()),
+                found: found.to_owned(),
+                expected: expected.clone(),
+                target: None,
+            }),
+            _ => Ok(()),
+        }
+    }
+
     fn allows(&self, id: Option<&str>) -> bool {
         let Some(allowed) = &self.allowed else {
             return true;
@@ -135,22 +154,13 @@ impl MessageConverter for TypeIdConverter {
     }
 
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
-        let found = self.ids.check_allowed(message)?;
-
         let name = deserialized_name(|probe| {
             drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(
                 probe,
             )));
         });
-        match (found, name.and_then(|name| self.ids.mappings.get(&*name))) {
-            (Some(found), Some(expected)) if found != expected => Err(ConversionError::Type {
-                message: Box::new(message.into()),
-                found: found.to_owned(),
-                expected: expected.clone(),
-                target: None,
-            }),
-            _ => self.inner.read(message, visit),
-        }
+        self.ids.check(message, name)?;
+        self.inner.read(message, visit)
     }
 
     fn matches_content_type(&self, message: &Message) -> bool {

@@ -6,7 +6,6 @@
 //! struct goes by the name in its Rust declaration.
 
 use std::any::type_name;
-use std::borrow::Cow;
 use std::cell::Cell;
 use std::fmt::Display;
 
@@ -35,20 +34,20 @@ impl de::Error for Stop {
 pub fn serialized_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
     match shape_of(value) {
         Shape::Named(name) => Some(name),
-        Shape::Flattened(_) | Shape::Unnamed => None,
+        Shape::Flattened | Shape::Unnamed => None,
     }
 }
 
 /// Returns the name of `T` if `value` is a struct with a flattened field.
 pub(super) fn flattened_name<T: Serialize + ?Sized>(value: &T) -> Option<&'static str> {
-    matches!(shape_of(value), Shape::Flattened(_)).then(declared_name::<T>)
+    (shape_of(value) == Shape::Flattened).then(declared_name::<T>)
 }
 
 fn shape_of<T: Serialize + ?Sized>(value: &T) -> Shape {
     let shape = Cell::new(Shape::Unnamed);
     // The probe aborts at the first call, so the value is not traversed.
     let _ = value.serialize(Probe(&shape));
-    shape.into_inner()
+    shape.get()
 }
 
 /// Returns the name in the declaration of `T`, looking through references and wrappers such as
@@ -65,13 +64,12 @@ fn declared_name<T: ?Sized>() -> &'static str {
 
 /// Calls `visit` with a stub deserializer (`Probe`), and returns the first serde type name that the
 /// stub sees, if any.
-pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<Cow<'static, str>> {
+pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<&'static str> {
     let shape = Cell::new(Shape::Unnamed);
     visit(Probe(&shape));
-    match shape.into_inner() {
-        Shape::Named(name) => Some(name.into()),
-        Shape::Flattened(name) => name.map(Cow::Owned),
-        Shape::Unnamed => None,
+    match shape.get() {
+        Shape::Named(name) => Some(name),
+        Shape::Flattened | Shape::Unnamed => None,
     }
 }
 
@@ -79,18 +77,26 @@ pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<Cow<'st
 pub(super) fn target_name<T: DeserializeOwned>() -> Option<&'static str> {
     let shape = Cell::new(Shape::Unnamed);
     drop(T::deserialize(Probe(&shape)));
-    match shape.into_inner() {
+    match shape.get() {
         Shape::Named(name) => Some(name),
-        Shape::Flattened(_) => Some(declared_name::<T>()),
+        Shape::Flattened => Some(declared_name::<T>()),
         Shape::Unnamed => None,
     }
 }
 
+/// Returns the name of `T` if it is deserialised as a struct with a flattened field.
+pub(super) fn flattened_target_name<T: DeserializeOwned>() -> Option<&'static str> {
+    let shape = Cell::new(Shape::Unnamed);
+    drop(T::deserialize(Probe(&shape)));
+    (shape.get() == Shape::Flattened).then(declared_name::<T>)
+}
+
 /// What a probe has seen.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Shape {
     Named(&'static str),
-    /// A struct with a `#[serde(flatten)]` field. Only a deserializer learns its declared name.
-    Flattened(Option<String>),
+    /// A struct with a `#[serde(flatten)]` field.
+    Flattened,
     Unnamed,
 }
 
@@ -152,7 +158,7 @@ impl Serializer for Probe<'_> {
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, Stop> {
         // A real map knows its length, whereas a struct with a flattened field does not.
         if len.is_none() {
-            self.0.set(Shape::Flattened(None));
+            self.0.set(Shape::Flattened);
         }
         Err(Stop)
     }
@@ -286,9 +292,11 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
         // The visitor of a real map expects "a map". The visitor of a struct with a flattened field
         // expects "struct NAME".
-        let expected = (&visitor as &dyn de::Expected).to_string();
-        if let Some(name) = expected.strip_prefix("struct ") {
-            self.0.set(Shape::Flattened(Some(name.to_owned())));
+        if (&visitor as &dyn de::Expected)
+            .to_string()
+            .starts_with("struct ")
+        {
+            self.0.set(Shape::Flattened);
         }
         Err(Stop)
     }

@@ -3,13 +3,13 @@
 //! The session of an `execute` does not become the task's current session. Inside a handler, the
 //! other templates must still find the handler's transaction.
 
-use corriere_core::internal::ConnectionFactoryInternals;
+use corriere_core::internal::{ConnectionFactoryInternals, SessionCallInternals};
 use corriere_core::{ConnectionFactory, Session};
 
-use super::Propagation;
+use super::{Propagation, TemplateError};
 
 tokio::task_local! {
-    /// The enclosing calls of `execute` that have begun a transaction, outermost first.
+    /// The enclosing calls of `execute` on transacted templates, outermost first.
     static EXECUTIONS: Vec<Execution>;
 }
 
@@ -20,18 +20,36 @@ struct Execution {
     propagation: Propagation,
 }
 
-/// Runs the `callback` of an `execute` that has begun a transaction on `session`.
-pub(super) fn scope<F: Future>(
+/// Runs the `callback` of an `execute` whose transaction is that of `session`.
+pub(super) async fn run<T, R: Future<Output = Result<T, TemplateError>>>(
     session: Session,
     propagation: Propagation,
-    callback: F,
-) -> impl Future<Output = F::Output> {
+    callback: impl FnOnce(Session) -> R,
+) -> Result<T, TemplateError> {
     let mut executions = EXECUTIONS.try_with(Vec::clone).unwrap_or_default();
     executions.push(Execution {
-        session,
+        session: session.clone(),
         propagation,
     });
-    EXECUTIONS.scope(executions, callback)
+
+    let mut unfinished = Unfinished(session.is_transacted().then(|| session.clone()));
+    let value = EXECUTIONS
+        .scope(executions, async { callback(session).await })
+        .await?;
+    unfinished.0 = None;
+    Ok(value)
+}
+
+/// A guard that keeps a transaction from committing half of a callback's work. The transaction may
+/// belong to a caller that ignores the callback's failure.
+struct Unfinished(Option<Session>);
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        if let Some(session) = &self.0 {
+            session.set_rollback_only("the callback of an `execute` has failed or was dropped");
+        }
+    }
 }
 
 /// Returns whether the caller runs inside the transaction of an `execute`.

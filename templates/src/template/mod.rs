@@ -512,7 +512,12 @@ impl JmsTemplate {
     ///
     /// A [transacted](JmsTemplateBuilder::transacted) template commits the dedicated session if
     /// `work` returns `Ok`. It rolls back if `work` fails or the future is dropped. The template
-    /// calls inside `work` join that transaction if they use the same connection factory.
+    /// calls inside `work` join that transaction if they use the same connection factory. There are
+    /// two exceptions. A [detached](Self::detached) template joins only its own `execute`. Inside a
+    /// handler with a transaction, the other templates join the handler's transaction instead.
+    ///
+    /// If a transacted template has joined a transaction and `work` fails or is dropped, that whole
+    /// transaction can no longer commit.
     ///
     /// ```
     /// use corriere::core::{Destination, SendOptions};
@@ -549,13 +554,13 @@ impl JmsTemplate {
             .lease(Purpose::Callback, self.propagation)
             .await?;
         let session = lease.lend();
-        let outcome = if lease.settlement() == Settlement::Transacted {
+        if lease.settlement() == Settlement::Transacted {
             // The commit must not overtake the outputs of a listener's earlier messages.
             Session::wait_for_earlier_messages().await?;
-            execution::scope(session.clone(), self.propagation, async {
-                work(session).await
-            })
-            .await
+        }
+
+        let outcome = if self.sessions.is_transacted() {
+            execution::run(session, self.propagation, work).await
         } else {
             work(session).await
         };

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use corriere_core::client::is_in_hook;
 use corriere_core::internal::{
-    ConnectionFactoryInternals, SessionCallInternals, SessionCaptureInternals,
+    ConnectionFactoryInternals, JmsErrorInternals, SessionCallInternals, SessionCaptureInternals,
 };
 use corriere_core::provider::ProviderError;
 use corriere_core::{
@@ -95,7 +94,7 @@ pub(super) struct Lease<'a> {
 /// Determines when the sends and receives of a template call take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Settlement {
-    /// Sends and receives take effect when the enclosing handler's transaction commits.
+    /// Sends and receives take effect with the transaction of the enclosing handler or `execute`.
     Joined,
     /// Sends and receives take effect when the template call commits its own transaction.
     Transacted,
@@ -134,8 +133,8 @@ impl SessionPool {
         &self.factory
     }
 
-    /// Leases the caller's transacted session if the template can join it, or else a pooled
-    /// session.
+    /// Leases the session of the enclosing handler or `execute` if the template can join it, or
+    /// else a pooled session.
     pub(super) async fn lease(
         &self,
         purpose: Purpose<'_>,
@@ -143,31 +142,53 @@ impl SessionPool {
     ) -> Result<Lease<'_>, TemplateError> {
         self.warn_if_outside_transaction(propagation);
 
-        let is_send = matches!(purpose, Purpose::Send(..));
         let current = Session::current();
         // A handler is exempt from the pool size limit, because it must not wait for sessions that
         // are held by blocked producers.
-        let needs_permit = is_send && current.is_none();
+        let needs_permit = matches!(purpose, Purpose::Send(..)) && current.is_none();
 
-        let borrowed = match current {
-            Some(session) if self.can_join(&session, &purpose, propagation) => Some(session),
-            current => execution::session_for(&self.factory, propagation).or(match current {
-                Some(session) if is_send && self.can_send_on(&session) => Some(session),
-                _ => None,
-            }),
-        };
-        if let Some(session) = borrowed {
+        if let Some(session) = self.session_to_borrow(current, &purpose, propagation)? {
             return Ok(Lease {
                 session,
                 slot: None,
             });
         }
-
         match self.try_lease_idle(needs_permit) {
             Some(lease) => Ok(lease),
             // Boxing the slow path keeps the future of every send small.
             None => Box::pin(self.lease_pooled(purpose, needs_permit)).await,
         }
+    }
+
+    /// Returns the `current` session or that of an enclosing `execute`, if the call must use it.
+    #[inline]
+    fn session_to_borrow(
+        &self,
+        current: Option<Session>,
+        purpose: &Purpose<'_>,
+        propagation: Propagation,
+    ) -> Result<Option<Session>, JmsError> {
+        if let Some(session) = &current
+            && self.can_join(session, purpose, propagation)
+        {
+            return Ok(current);
+        }
+
+        if let Some(session) = execution::session_for(&self.factory, propagation) {
+            if matches!(purpose, Purpose::Receive) && !session.is_transacted() {
+                let reason = "`execute` has joined an `Inbox`, which cannot roll back a receive; \
+                              set `ack = \"transacted\"` on the listener";
+                return Err(JmsError::illegal_state("receive", reason.to_owned()));
+            }
+            return Ok(Some(session));
+        }
+
+        let is_send = matches!(purpose, Purpose::Send(..));
+        Ok(current.filter(|session| is_send && self.can_send_on(session)))
+    }
+
+    pub(super) fn is_transacted(&self) -> bool {
+        self.mode == AcknowledgeMode::Transacted
     }
 
     /// Leases an idle session from the pool. Returns `None` if no session is immediately available.
@@ -365,7 +386,7 @@ impl SessionPool {
         self.mode == AcknowledgeMode::Auto
             && !session.is_transacted()
             && !session.is_capturing()
-            && !session.has_call_ended()
+            && !session.refuses_caller()
             && session.is_open()
             && session.connection().factory().is_same(&self.factory)
     }
@@ -380,8 +401,8 @@ impl SessionPool {
     fn can_join(&self, session: &Session, purpose: &Purpose<'_>, propagation: Propagation) -> bool {
         let has_transaction = session.is_transacted()
             || (!matches!(purpose, Purpose::Receive)
-                && (session.is_capturing() || session.has_call_ended()));
-        if !has_transaction || propagation.is_detached() || is_in_hook() {
+                && (session.is_capturing() || session.refuses_caller()));
+        if !has_transaction || propagation.is_detached() || session.is_in_hook() {
             return false;
         }
         if session.connection().factory().is_same(&self.factory) {

@@ -135,6 +135,21 @@ async fn session_refuses_a_send_from_on_success_and_rolls_back_that_of_an_error_
 }
 
 #[corriere::test]
+async fn task_of_a_hook_sends_like_the_hook(app: TestApp) {
+    let app = run_hooks(app, |template, _| {
+        Box::pin(async move {
+            let session = Session::current().unwrap();
+            let send = send_late(template, session.clone());
+            let task = tokio::spawn(async move { with_session(session, send).await });
+            task.await.unwrap()
+        })
+    });
+    let app = app.await;
+    assert_eq!(log(&app).wait_for(2).await, ["ok", "ok"]);
+    assert_eq!(drain(app.idle().await, "out").await, ["late", "late"]);
+}
+
+#[corriere::test]
 async fn execute_in_a_hook_covers_its_own_callback(app: TestApp) {
     let app = app.config("templates.jms_template.transacted = true");
     let app = run_hooks(app, |template, _| {
@@ -190,6 +205,20 @@ async fn execute_rolls_back_each_kind_of_template_call(app: TestApp) {
 }
 
 #[corriere::test]
+async fn execute_cannot_commit_the_work_of_a_failed_inner_execute(app: TestApp) {
+    let app = app.config("templates.jms_template.transacted = true");
+    let app = app.listeners([]).start().await;
+    let template: &JmsTemplate = &app.bean("jms_template");
+    let outer = template.execute(async |_| {
+        _ = send_in_execute(template, template, "failed").await;
+        Ok(())
+    });
+    let error = outer.await.unwrap_err().to_string();
+    assert!(error.contains("`execute` has failed"), "{error}");
+    app.assert_empty("out");
+}
+
+#[corriere::test]
 async fn detached_execute_in_a_handler_covers_only_its_own_template(app: TestApp) {
     let handler = async |_: String, template: Bean<JmsTemplate>| {
         let detached = template.detached();
@@ -206,37 +235,68 @@ async fn detached_execute_in_a_handler_covers_only_its_own_template(app: TestApp
     assert_eq!(drain(app.idle().await, "out").await, ["kept"]);
 }
 
-/// The reply of the first message is rejected while the second handler waits for the error handler.
+#[corriere::test]
+async fn execute_does_not_overtake_the_replies_of_earlier_messages(app: TestApp) {
+    let handler = async |text: String, template: Bean<JmsTemplate>| {
+        if text == "first" {
+            return Ok(Some(text));
+        }
+        // A task of its own does not wait for the listener's earlier messages by itself.
+        let send = async |session| {
+            let task = tokio::spawn(async move { send_raw(&session, &text).await });
+            Ok(task.await.unwrap()?)
+        };
+        template.detached().execute(send).await.map(|()| None)
+    };
+    let listener = ListenerDef::new("replies", handler)
+        .queue("in")
+        .set("ack", "transacted")
+        .set("send_to", "out")
+        .set("prefetch", 10)
+        .set("auto_start", false);
+    let app = app.config("templates.jms_template.transacted = true");
+    let app = app.listeners([listener]).start().await;
+    for text in ["first", "second"] {
+        app.send("in", text).await;
+    }
+    let container = app.application().listener_registry().get("replies");
+    container.unwrap().restart().await.unwrap();
+    assert_eq!(drain(app.idle().await, "out").await, ["first", "second"]);
+}
+
+/// A reply is rejected while the next handler waits for the error handler.
 #[corriere::test]
 async fn error_handler_sends_while_another_handler_runs(app: TestApp) {
     let handler = async |text: String, log: Bean<Log>| {
-        if text == "first" {
+        if text != "waits" {
             return Some(text);
         }
-        log.wait_for(1).await;
+        log.add("handler runs");
+        log.wait_for(2).await;
         None
     };
     let listener = ListenerDef::new("replies", handler)
         .queue("in")
         .set("ack", "transacted")
         .set("send_to", "replies")
-        .set("prefetch", 10)
-        .set("auto_start", false);
-    let notify = Hook(|template, _| {
-        async move { outcome(template.convert_and_send_to("out", "notice").await) }.boxed()
-    });
+        .set("prefetch", 10);
+    let app = app.config("broker.policies.replies = { queue = 'replies', max_messages = 1 }");
     let app = app.listeners([listener]).bean(Log::default());
-    let app = app.customize(move |app| app.error_handler(Hook(notify.0)));
+    let app = app.customize(|app| app.error_handler(Hook(send_late)));
     let app = app.start().await;
-    for text in ["first", "second"] {
+
+    // A handler may use twice the limit, so the third reply is blocked.
+    for text in ["fits", "fits", "blocked", "waits"] {
         app.send("in", text).await;
     }
-    app.fail_next_send("replies");
-    let container = app.application().listener_registry().get("replies");
-    container.unwrap().restart().await.unwrap();
-
-    assert_eq!(log(&app).wait_for(1).await, ["ok"]);
-    assert_eq!(drain(app.idle().await, "out").await, ["notice"]);
+    log(&app).wait_for(1).await;
+    wait_until("the error handler has sent", || {
+        app.advance(secs(30));
+        log(&app).all().len() > 1
+    })
+    .await;
+    assert_eq!(log(&app).all(), ["handler runs", "ok"]);
+    assert_eq!(drain(app.idle().await, "out").await, ["late"]);
 }
 
 /// The first call leaves a task behind, which runs `code` during the second call.
@@ -333,7 +393,7 @@ async fn handler_can_keep_a_session_for_its_later_calls(app: TestApp) {
     assert_eq!(drain(app.idle().await, "out").await, ["first", "second"]);
 }
 
-/// Sends before and after the handler, which it cancels when the handler writes to the log.
+/// Sends before, during and after the handler. Cancels a handler that has written to the log.
 struct Cancel;
 
 #[async_trait]
@@ -343,9 +403,16 @@ impl Middleware for Cancel {
         let template = invocation.bean::<JmsTemplate>().unwrap();
         let id = template.convert_and_send_to("out", "before").await.unwrap();
         let lines = log.all().len();
+        let meanwhile = async {
+            log.wait_for(lines + 1).await;
+            template
+                .convert_and_send_to("out", "meanwhile")
+                .await
+                .unwrap();
+        };
         tokio::select! {
             _ = next.run(invocation) => {}
-            _ = log.wait_for(lines + 1) => {}
+            () = meanwhile => {}
         }
         log.add(id.to_string());
         template.convert_and_send_to("out", "after").await.unwrap();
@@ -370,7 +437,7 @@ async fn middleware_that_cancels_the_handler_keeps_only_its_own_sends(app: TestA
     let before = app.take_message("out").await;
     assert_eq!(text_of(&before), "before");
     assert_eq!(before.headers().jms_message_id(), log(&app).all().pop());
-    assert_eq!(drain(app.idle().await, "out").await, ["after"]);
+    assert_eq!(drain(app.idle().await, "out").await, ["meanwhile", "after"]);
 }
 
 #[corriere::test]
@@ -391,4 +458,84 @@ async fn middleware_cannot_commit_what_a_failed_handler_has_received(app: TestAp
     app.idle().await.assert_empty("out").advance(secs(1));
     assert_eq!(app.dead_letters("in").await.len(), 1);
     assert_eq!(drain(&app, "stock").await, ["item"]);
+}
+
+/// Sends more than the session can repeat, and then hides the handler's failure.
+struct SendsMuch;
+
+#[async_trait]
+impl Middleware for SendsMuch {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        let text = "x".repeat(3 << 20);
+        send_raw(invocation.session(), &text).await.unwrap();
+        _ = next.run(invocation).await;
+        Outcome::DONE
+    }
+}
+
+#[corriere::test]
+async fn commit_fails_if_the_sends_before_a_hidden_failure_cannot_be_repeated(app: TestApp) {
+    let handler = async |session: Session| {
+        send_raw(&session, "failed").await?;
+        Err::<(), _>(ListenerError::redeliver("on purpose"))
+    };
+    let listener = ListenerDef::new("fails", handler).queue("in");
+    let app = app.listeners([listener.clone().set("ack", "transacted")]);
+    let app = app.customize(|app| app.middleware(SendsMuch)).start().await;
+    app.send("in", "order").await;
+
+    let stats = app.settled(listener).await;
+    assert!(stats.failures()[0].contains("2 MiB"), "{stats}");
+    app.assert_empty("out");
+}
+
+/// Calls the inner layers again after a failure.
+struct Retry;
+
+#[async_trait]
+impl Middleware for Retry {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        match next.run(invocation).await {
+            Outcome::Failed(_) => next.run(invocation).await,
+            outcome => outcome,
+        }
+    }
+}
+
+#[corriere::test]
+async fn failed_call_loses_its_success_actions(app: TestApp) {
+    let handler = async |log: Bean<Log>| {
+        log.add("called");
+        match log.all().len() {
+            1 => Err(ListenerError::redeliver("on purpose")),
+            _ => Ok(()),
+        }
+    };
+    let app = app.listeners([ListenerDef::new("fails_once", handler).queue("in")]);
+    let app = app.customize(|app| app.middleware(Retry).middleware(Hook(send_late)));
+    let app = app.bean(Log::default()).start().await;
+    app.send("in", "order").await;
+    assert_eq!(drain(app.idle().await, "out").await, ["late"]);
+}
+
+#[corriere::test]
+async fn failed_call_cannot_commit_what_it_has_received_from_an_older_consumer(app: TestApp) {
+    let kept = Arc::new(tokio::sync::OnceCell::new());
+    let handler = async move |text: String, session: Session| {
+        let open = async || session.create_consumer(&queue("stock")).await;
+        let consumer = kept.get_or_try_init(open).await?;
+        match text.as_str() {
+            "opens" => Ok(()),
+            _ => Err(ListenerError::redeliver(outcome(consumer.receive().await))),
+        }
+    };
+    let listener = ListenerDef::new("receives", handler).queue("in");
+    let app = app.listeners([listener.clone().set("ack", "transacted")]);
+    let app = app.customize(|app| app.middleware(Cancel));
+    let app = app.bean(Log::default()).start().await;
+    for (destination, text) in [("stock", "item"), ("in", "opens"), ("in", "receives")] {
+        app.send(destination, text).await;
+    }
+    let stats = app.settled(listener).await;
+    assert!(stats.failures()[0].contains("had received"), "{stats}");
 }

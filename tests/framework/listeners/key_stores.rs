@@ -7,7 +7,7 @@ use corriere::middleware::{KeyStore, async_trait};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 
-use crate::listeners::support::{Log, wait_until};
+use crate::listeners::support::Log;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
@@ -79,16 +79,14 @@ async fn failing_lookup_costs_no_attempt_and_degrades_health() {
         for _ in 0..3 {
             app.idle().await.assert_empty("DLQ.in").advance(secs(1));
         }
+        app.idle().await;
         assert!(problem(&app).contains("key store `keys`"));
 
         *store.0.lock().unwrap() = Fault::None;
-        wait_until("the listener has recovered", || {
-            app.advance(secs(1));
-            problem(&app).is_empty()
-        })
-        .await;
+        app.advance(secs(1));
         let log: Bean<Log> = app.bean_by_type();
         assert_eq!(log.wait_for(1).await, ["order"]);
+        assert_eq!(problem(&app), "");
     }
 }
 
@@ -112,4 +110,42 @@ async fn disposition_of_the_stores_error_applies() {
     }
     assert_eq!(app.idle().await.dead_letters("in").await.len(), 3);
     assert_eq!(problem(&app), "");
+}
+
+/// Cannot store the key `a`.
+struct Picky(Arc<Log>);
+
+#[async_trait]
+impl KeyStore for Picky {
+    async fn contains(&self, _: &str, _: &str) -> Result<bool, ListenerError> {
+        Ok(false)
+    }
+
+    async fn insert(&self, _: &str, key: &str) -> Result<(), ListenerError> {
+        if key == "a" {
+            return Err("connection reset".into());
+        }
+        self.0.add(key);
+        Ok(())
+    }
+}
+
+#[corriere::test]
+async fn failed_insert_does_not_cost_the_other_keys_of_its_batch(app: TestApp) {
+    let listener = ListenerDef::new("batches", async |_: Batch<String>| {})
+        .queue("in")
+        .set("batch.size", 2)
+        .set("batch.linger", "1h")
+        .set("idempotent.key", "JMSCorrelationID")
+        .set("idempotent.store", "keys");
+    let stored = Arc::new(Log::default());
+    let own = Arc::clone(&stored);
+    let app = app.customize(move |app| app.key_store("keys", Picky(Arc::clone(&own))));
+    let app = app.listeners([listener]).start().await;
+    for key in ["a", "b"] {
+        let send = app.template().to("in").correlation_id(key);
+        send.convert_and_send(key).await.unwrap();
+    }
+    app.idle().await;
+    assert_eq!(stored.all(), ["b"]);
 }

@@ -115,7 +115,9 @@ async fn acknowledges(text: String, delivery: Delivery) -> Result<String, Listen
 /// Returns when the reply to an acknowledged message waits for its full queue.
 async fn block_reply(app: TestApp) -> RunningTestApp {
     let full = "broker.policies.out = { queue = 'out', max_messages = 1, full_policy = 'fail' }";
+    let discard = |_: &ListenerError, _: &Invocation| Disposition::Discard;
     let app = app.config(full).listeners([acknowledges::DEF]);
+    let app = app.customize(move |app| app.error_handler(discard));
     let app = app.start().await;
     app.send("out", "old").await;
     app.send("in", "reply").await;

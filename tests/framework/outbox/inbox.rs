@@ -221,8 +221,7 @@ async fn retry_released_row(builder: ApplicationBuilder) {
     wait_until("the batch is settled", || container.status().handled > 0).await;
     assert_eq!(container.status().handled, 3, "the batch runs once");
 
-    let retried = fixture.app.service().dead("import").retry().await;
-    println!("{:?}", retried.unwrap());
+    fixture.app.service().dead("import").retry().await.unwrap();
     assert_eq!(fixture.effects().await, [1, 2, 3]);
     fixture.wait_for_count("corriere_inbox", 3).await;
     fixture.app.stop().await;
@@ -270,4 +269,25 @@ pub(crate) async fn leftover_task_cannot_send_with_the_inbox_of_a_later_call(url
     assert_eq!(fixture.drain("refusals").await, [1]);
     assert_eq!(fixture.drain("out").await, [0]);
     fixture.app.stop().await;
+}
+
+#[corriere::test]
+async fn execute_that_has_joined_an_inbox_refuses_to_receive(app: TestApp) {
+    async fn reserve(_: Inbox, template: Bean<JmsTemplate>) -> Result<(), TemplateError> {
+        let receive = async |_| template.from("stock").receive().await.map(drop);
+        template.execute(receive).await
+    }
+    let listener = ListenerDef::new("reserve", reserve).queue("in");
+    let app = app
+        .config("data_sources.db.url = 'sqlite:unused'")
+        .set("templates.jms_template.transacted", true)
+        .listeners(listener.clone())
+        .start()
+        .await;
+    app.send("stock", &1).await;
+    app.send("in", &7).await;
+
+    let stats = app.settled(listener).await;
+    assert!(stats.failures()[0].contains("cannot roll back a receive"));
+    assert_eq!(app.take_one::<i64>("stock").await, 1);
 }

@@ -13,7 +13,12 @@ use crate::outbox::support::Fixture;
 async fn start(listener: ListenerDef, directory: &tempfile::TempDir) -> Fixture {
     let url = format!("sqlite:{}/test.db", directory.path().display());
     let listener = listener.queue("in").set("send_to", "out");
-    Fixture::start_with(&url, |builder| builder.add_listener(listener)).await
+    Fixture::start_with(&url, |builder| {
+        builder
+            .set("data_sources.db.lease", "10m")
+            .add_listener(listener)
+    })
+    .await
 }
 
 /// Sends `text` to the listener, and returns its reply.
@@ -57,7 +62,7 @@ async fn handler_cancels_a_reminder_that_is_still_in_the_outbox() {
     );
 
     let busy_relay = "UPDATE corriere_outbox_lease \
-                      SET holder = 'other', expires_at = unixepoch() * 1000 + 9000";
+                      SET holder = 'other', expires_at = unixepoch() * 1000 + 590000";
     let id = schedule(busy_relay).await;
     let refusal = call(&fixture, &id).await;
     assert!(refusal.contains("write lock"), "{refusal}");

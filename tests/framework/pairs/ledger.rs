@@ -10,7 +10,7 @@ use corriere::prelude::*;
 use corriere_container::listener::AckMode;
 use tokio::sync::{Notify, oneshot};
 
-use super::{Case, INPUTS};
+use super::{Case, Ending, INPUTS};
 
 /// The ledger of each listener.
 #[derive(Clone, Default)]
@@ -71,8 +71,22 @@ struct Record {
     exhausted: BTreeSet<u32>,
     failed_deliveries: BTreeSet<(u32, u32)>,
     has_call_to_stop: bool,
+    /// Whether the case is over. A thread that the machine has delayed then does nothing more.
+    is_closed: bool,
+    /// The sends of leftovers that have begun and not ended.
+    running_sends: usize,
     /// For each waiting leftover, the gate that releases it, and the signal that it has ended.
     leftovers: Vec<(oneshot::Sender<()>, oneshot::Receiver<()>)>,
+}
+
+/// A guard that counts in `Record::running_sends`.
+struct RunningSend<'a>(&'a Ledger);
+
+impl Drop for RunningSend<'_> {
+    fn drop(&mut self) {
+        self.0.record().running_sends -= 1;
+        self.0.changed.notify_waiters();
+    }
 }
 
 pub(super) struct Ledger {
@@ -142,7 +156,12 @@ impl Ledger {
     /// Sends a note. Only a leftover, which may have outlived its call, may be refused.
     pub(super) async fn send_with(&self, template: &JmsTemplate, call: Call, is_leftover: bool) {
         let number = {
-            let notes = &mut self.record().notes;
+            let record = &mut *self.record();
+            if record.is_closed && is_leftover {
+                return;
+            }
+            record.running_sends += usize::from(is_leftover);
+            let notes = &mut record.notes;
             notes.push(Note {
                 call,
                 is_accepted: None,
@@ -150,6 +169,7 @@ impl Ledger {
             });
             notes.len() - 1
         };
+        let _running = is_leftover.then(|| RunningSend(self));
         let sent = template
             .convert_and_send_to(&*self.note_queue, &number)
             .await;
@@ -201,7 +221,10 @@ impl Ledger {
     pub(super) fn leftover(self: &Arc<Self>, call: Call) -> impl Future<Output = ()> + use<> {
         let (gate, released) = oneshot::channel();
         let (signal, ended) = oneshot::channel();
-        self.record().leftovers.push((gate, ended));
+        let mut record = self.record();
+        if !record.is_closed {
+            record.leftovers.push((gate, ended));
+        }
 
         let ledger = Arc::clone(self);
         async move {
@@ -218,6 +241,14 @@ impl Ledger {
             drop(gate);
             _ = ended.await;
         }
+    }
+
+    /// Waits for the leftovers, and keeps any later leftover from sending.
+    pub(super) async fn close(&self) {
+        self.release_leftovers().await;
+        self.record().is_closed = true;
+        self.release_leftovers().await;
+        self.wait_until(|record| record.running_sends == 0).await;
     }
 
     /// Returns the broken rules, given the contents of the case's queues.
@@ -251,6 +282,10 @@ impl Ledger {
             let is_kept = waiting.contains(&input) || dead.contains(&input);
             if !is_kept && !record.handled.contains(&input) {
                 violations.push(format!("input {input} has vanished"));
+            }
+            // A timeout can still fail a call that has dealt with its input.
+            if waiting.contains(&input) && self.case.ending != Ending::Timeout {
+                violations.push(format!("input {input} was not settled"));
             }
         }
         violations

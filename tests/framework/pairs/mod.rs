@@ -67,7 +67,7 @@ struct Case {
 }
 
 /// Returns the whole table if `is_whole` is set. Otherwise, returns every case of a transacted
-/// listener, and enough of the others to cover each pair.
+/// listener without `idempotent`, and enough of the others to cover each pair.
 fn cases(is_whole: bool) -> Vec<Case> {
     let places = [
         Place::Handler,
@@ -175,7 +175,9 @@ impl Table {
         let registry = self.app.listener_registry();
         let container = match registry.register(listener(&name, case)).await {
             Ok(()) => registry.get(&name).unwrap(),
-            Err(_) if self.is_refused(case) => return Vec::new(),
+            Err(error) if self.is_refused(case) && error.to_string().contains("manual") => {
+                return Vec::new();
+            }
             Err(error) => return vec![format!("{case:?}: {error}")],
         };
 
@@ -186,7 +188,7 @@ impl Table {
                 container.restart().await.unwrap();
             }
             ledger.wait_for_last_calls().await;
-            ledger.release_leftovers().await;
+            ledger.close().await;
         };
         let has_stalled = timeout(HANG_TIMEOUT, calls).await.is_err();
         container.stop().await;

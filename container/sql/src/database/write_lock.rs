@@ -48,6 +48,6 @@ impl Database {
     pub(crate) fn caller_with_write_lock(&self) -> Option<Session> {
         let session = Session::current()?;
         let is_holder = self.0.write_lock.lock().as_ref()?.is_same(&session);
-        (is_holder && !session.has_call_ended()).then_some(session)
+        (is_holder && !session.refuses_caller()).then_some(session)
     }
 }

@@ -196,6 +196,11 @@ impl Invocation {
         !self.success_actions.0.get_mut().is_empty()
     }
 
+    #[inline]
+    pub(crate) fn success_actions(&mut self) -> &mut Vec<BoxFuture<'static, ()>> {
+        self.success_actions.0.get_mut()
+    }
+
     pub(crate) fn take_success_actions(&mut self) -> Vec<BoxFuture<'static, ()>> {
         std::mem::take(self.success_actions.0.get_mut())
     }

@@ -106,7 +106,7 @@ fn report_lost_reply(shared: &Shared, job: &Job, call: &Call) {
         listener = shared.listener.id,
         message_id = job.delivery.headers().jms_message_id(),
         "the broker has not accepted the reply to a message that the handler had already \
-         acknowledged, so the reply is lost; let the listener acknowledge the message instead"
+         acknowledged or released, so the reply is lost"
     );
 }
 

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Context;
 use std::time::Duration;
 
-use corriere_core::client::{Output, OwnedSession, Rejected, Rejection, run_hook};
+use corriere_core::client::{HookAccess, Output, OwnedSession, Rejected, Rejection, run_hook};
 use corriere_core::internal::{ClockInternals, ConnectionFactoryInternals, DeliveryInternals};
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
@@ -356,7 +356,10 @@ impl<'a> Settler<'a> {
             }
             Ok::<(), ListenerError>(())
         };
-        call.error = self.run_user_code(scope, true, pin!(commit)).await.err();
+        call.error = self
+            .run_user_code(scope, HookAccess::OwnTransaction, pin!(commit))
+            .await
+            .err();
 
         let has_committed = call.error.is_none();
         self.return_call(call).on_prepared(has_committed);
@@ -416,7 +419,8 @@ impl<'a> Settler<'a> {
             Ok(()) if call.invocation.has_success_actions() => {
                 let actions = self.run_success_actions(call.invocation.take_success_actions());
                 // The session's next transaction belongs to the next message.
-                self.run_user_code(scope, false, pin!(actions)).await;
+                self.run_user_code(scope, HookAccess::None, pin!(actions))
+                    .await;
             }
             Ok(()) => {}
             Err(error) => {
@@ -455,6 +459,10 @@ impl<'a> Settler<'a> {
             return;
         };
 
+        // The reply to an acknowledged message is retried whatever the error handler would say.
+        let is_full = rejection.as_ref().is_some_and(|it| it.error.is_full());
+        let is_waiting_reply = is_full && delivery.is_settled();
+
         let error = match rejection.map(|rejection| (rejection.what, rejection.error)) {
             Some((Rejected::Reply, error)) => ReplyError(error).into(),
             Some((Rejected::Send | Rejected::Commit, error)) => error.into(),
@@ -462,17 +470,22 @@ impl<'a> Settler<'a> {
         };
 
         let (mut failure, refusal) = {
-            let handler = self.chain.error_handler.as_deref();
+            let handler = if is_waiting_reply {
+                None
+            } else {
+                self.chain.error_handler.as_deref()
+            };
             let resolve = pin!(failure::resolve(
                 error,
                 &mut call.invocation,
                 is_batch,
                 handler
             ));
-            let resolve = self.run_user_code(scope, is_alone, resolve);
             if is_alone {
-                resolve.await
+                self.run_user_code(scope, HookAccess::OwnTransaction, resolve)
+                    .await
             } else {
+                let resolve = self.run_user_code(scope, HookAccess::None, resolve);
                 self.session().handle_rejection(resolve).await
             }
         };
@@ -757,13 +770,13 @@ impl<'a> Settler<'a> {
     async fn run_user_code<F: Future>(
         &self,
         scope: Scope,
-        may_use_transaction: bool,
+        access: HookAccess,
         code: Pin<&mut F>,
     ) -> F::Output {
         let inputs = self.shared.settings.send_chain.inputs(&scope.deliveries);
         let session = scope.deliveries[0].session();
         inputs
-            .scope(run_hook(session, may_use_transaction, code))
+            .scope(run_hook(session, access, code))
             .instrument(scope.span)
             .await
     }

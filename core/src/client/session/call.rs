@@ -4,10 +4,13 @@
 //! started it. Each [`Session`] handle therefore remembers its call. Once that call has ended,
 //! [`SessionInner::check_call`] refuses the operations that would change a transaction.
 //!
-//! Calls nest: each layer of middleware is a call, and the handler is the innermost call. Middleware
-//! can hide the failure of an inner call, so an inner call that fails is rolled back to a
-//! *savepoint*. Brokers have no savepoints. The session rolls back the whole transaction instead,
-//! and repeats the sends that came before the failed call.
+//! Calls nest: each layer of middleware is a call, and the handler is the innermost call.
+//! Middleware can hide the failure of an inner call, so the sends of a failed inner call must be
+//! undone. Brokers have no savepoints. The session rolls back the whole transaction instead, and
+//! repeats the sends of the other calls.
+//!
+//! A *hook* is user code that runs after the outermost call: an `on_success` action or an error
+//! handler. Templates do not join the session's transaction there.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -15,7 +18,7 @@ use easy_ext::ext;
 use parking_lot::Mutex;
 
 use super::handler::is_handling_rejection;
-use super::{Access, AcknowledgeMode, Output, Session, SessionInner, SessionState};
+use super::{Access, AcknowledgeMode, Output, Session, SessionInner};
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
 use crate::provider::Command;
@@ -23,33 +26,46 @@ use crate::provider::Command;
 /// The size up to which the session keeps a message's sends, so that it can repeat them.
 const MAX_REPEATABLE_BYTES: usize = 2 * 1024 * 1024;
 
-/// The number of a call on its session. A later call has a higher number.
+/// The number of a call on its session. A later call has a higher number. Calls have even numbers,
+/// and the hooks of a call have the next odd number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(u64);
 
 impl CallId {
     /// Stands for no particular call. The worker's own handles have this id, and so do the handles
     /// of a session outside a listener.
-    pub(super) const NONE: Self = Self(u64::MAX);
+    pub(super) const NONE: Self = Self(u64::MAX - 1);
+
+    pub(super) fn of_hook(self) -> Self {
+        Self(self.0 | 1)
+    }
+
+    fn is_hook(self) -> bool {
+        self == self.of_hook()
+    }
 }
 
 /// A call that has begun. Pass it to `end_call`.
 #[derive(Debug)]
-pub struct Call {
+pub struct CallToken {
     /// The id of this call.
     pub id: CallId,
     /// The call that has made this call, or `None` if this is a message's outermost call.
     pub enclosing: Option<CallId>,
-    savepoint: Option<Savepoint>,
+    /// Whether the transaction was already rollback-only when this inner call began.
+    was_rollback_only: bool,
 }
 
 /// The running calls of a session. Only the worker's task begins and ends calls.
 #[derive(Debug)]
 pub(super) struct Calls {
     last: AtomicU64,
-    innermost: AtomicU64,
-    /// The running calls around the innermost call. No other lock is taken under this lock.
-    enclosing: Mutex<Vec<CallId>>,
+    outermost: AtomicU64,
+    /// The running calls inside the outermost call. No other lock is taken under this lock.
+    inner: Mutex<Vec<CallId>>,
+    /// The call whose code the worker's task is polling. This is not always the innermost call,
+    /// because middleware can do other work while the handler waits.
+    polled: AtomicU64,
     /// Whether a call has had an `Inbox`, whose transaction collects the session's sends.
     pub(super) has_captured: AtomicBool,
 }
@@ -58,8 +74,9 @@ impl Default for Calls {
     fn default() -> Self {
         Self {
             last: AtomicU64::new(0),
-            innermost: AtomicU64::new(CallId::NONE.0),
-            enclosing: Mutex::default(),
+            outermost: AtomicU64::new(CallId::NONE.0),
+            inner: Mutex::default(),
+            polled: AtomicU64::new(CallId::NONE.0),
             has_captured: AtomicBool::new(false),
         }
     }
@@ -67,13 +84,20 @@ impl Default for Calls {
 
 impl Calls {
     #[inline]
-    pub(super) fn innermost(&self) -> CallId {
-        CallId(self.innermost.load(Ordering::Acquire))
+    pub(super) fn polled(&self) -> CallId {
+        CallId(self.polled.load(Ordering::Relaxed))
     }
 
+    /// Lets `call` run while no other call runs, or ends that call if `call` is `NONE`.
+    #[inline]
+    pub(super) fn set_outermost(&self, call: CallId) {
+        self.outermost.store(call.0, Ordering::Release);
+        self.polled.store(call.0, Ordering::Relaxed);
+    }
+
+    #[inline]
     fn is_running(&self, call: CallId) -> bool {
-        let enclosing = self.enclosing.lock();
-        self.innermost() == call || enclosing.contains(&call)
+        self.outermost.load(Ordering::Acquire) == call.0 || self.inner.lock().contains(&call)
     }
 }
 
@@ -81,106 +105,109 @@ impl Calls {
 /// record.
 #[derive(Debug, Default)]
 pub(super) struct CallRecord {
-    /// How many transactions the calls have committed or rolled back themselves.
-    ended_transactions: u64,
-    /// The number of sends in the open transaction.
-    send_count: usize,
-    /// The first of those sends, up to [`MAX_REPEATABLE_BYTES`].
-    sends: Vec<Output>,
-    send_bytes: usize,
+    pub(super) transaction: TransactionRecord,
     /// The subscription and the number of each delivery that the calls have released.
     pub(super) released: Vec<(SubscriptionId, u64)>,
 }
 
-impl CallRecord {
-    pub(super) fn on_send(&mut self, send: Output) {
-        if self.sends.len() == self.send_count
-            && self.send_bytes + send.size() <= MAX_REPEATABLE_BYTES
-        {
+/// What each call has added to the open transaction.
+#[derive(Debug, Default)]
+pub(super) struct TransactionRecord {
+    /// The sends, up to [`MAX_REPEATABLE_BYTES`].
+    sends: Vec<(CallId, Output)>,
+    send_bytes: usize,
+    /// The calls with a send that has not fit into `sends`.
+    large_senders: Vec<CallId>,
+    /// The latest call that has received a message.
+    last_receiver: Option<CallId>,
+}
+
+impl TransactionRecord {
+    pub(super) fn on_send(&mut self, call: CallId, send: Output) {
+        if self.send_bytes + send.size() <= MAX_REPEATABLE_BYTES {
             self.send_bytes += send.size();
-            self.sends.push(send);
+            self.sends.push((call, send));
+        } else if !self.large_senders.contains(&call) {
+            self.large_senders.push(call);
         }
-        self.send_count += 1;
     }
 
-    pub(super) fn on_transaction_ended(&mut self) {
-        self.ended_transactions += 1;
-        self.keep_sends(0);
-    }
-
-    fn keep_sends(&mut self, count: usize) {
-        self.send_count = count;
-        self.sends.truncate(count);
-        self.send_bytes = self.sends.iter().map(Output::size).sum();
-    }
-}
-
-/// The state of the transaction when an inner call began.
-#[derive(Debug)]
-struct Savepoint {
-    ended_transactions: u64,
-    send_count: usize,
-    newest_consumer: Option<u64>,
-    is_rollback_only: bool,
-}
-
-impl Savepoint {
-    fn of(state: &SessionState) -> Option<Self> {
-        let record = state.call_record.as_ref()?;
-        Some(Self {
-            ended_transactions: record.ended_transactions,
-            send_count: record.send_count,
-            newest_consumer: state.unsettled.bounds().map(|(_, newest)| newest),
-            is_rollback_only: state.rollback_only.is_some(),
-        })
+    pub(super) fn on_receive(&mut self, call: CallId) {
+        self.last_receiver = self.last_receiver.max(Some(call));
     }
 }
 
 /// The methods of [`Session`] that only Corriere's own crates call.
 #[ext(SessionCallInternals)]
 pub impl Session {
-    /// Begins a call inside the running call, if there is one. `has_inner_calls` must be `true` if
-    /// the new call is middleware.
+    /// Begins a call inside the running call, if there is one. `is_middleware` says whether the new
+    /// call can make inner calls.
     #[inline]
-    fn begin_call(&self, has_inner_calls: bool) -> Call {
+    fn begin_call(&self, is_middleware: bool) -> CallToken {
         let calls = &self.inner.calls;
-        let id = CallId(calls.last.load(Ordering::Relaxed) + 1);
+        let id = CallId(calls.last.load(Ordering::Relaxed) + 2);
         calls.last.store(id.0, Ordering::Relaxed);
 
-        if calls.innermost() != CallId::NONE {
-            return self.inner.begin_inner_call(id);
+        if calls.polled() != CallId::NONE {
+            calls.inner.lock().push(id);
+            return CallToken {
+                id,
+                enclosing: Some(calls.polled()),
+                was_rollback_only: self.inner.state.lock().rollback_only.is_some(),
+            };
         }
-        if has_inner_calls {
-            self.inner.state.lock().call_record = Some(Box::default());
+
+        if is_middleware {
+            self.inner.state.lock().call_record = Some(CallRecord::default());
         }
-        calls.innermost.store(id.0, Ordering::Release);
-        Call {
+        calls.set_outermost(id);
+        CallToken {
             id,
             enclosing: None,
-            savepoint: None,
+            was_rollback_only: false,
         }
     }
 
-    /// Ends the innermost `call`. If it is an inner call that has failed, its transacted sends are
-    /// discarded.
+    /// Runs `poll`, which polls the code of the inner `call` and must not panic.
+    fn poll_call<T>(&self, call: &CallToken, poll: impl FnOnce() -> T) -> T {
+        let polled = &self.inner.calls.polled;
+        let enclosing = polled.load(Ordering::Relaxed);
+        polled.store(call.id.0, Ordering::Relaxed);
+        let result = poll();
+        polled.store(enclosing, Ordering::Relaxed);
+        result
+    }
+
+    /// Ends `call`. If it is an inner call that has failed, its transacted sends are discarded.
     #[inline]
-    fn end_call(&self, call: &Call, has_failed: bool) {
-        if call.enclosing.is_some() {
-            return self.inner.end_inner_call(call, has_failed);
+    fn end_call(&self, call: &CallToken, has_failed: bool) {
+        if call.enclosing.is_none() {
+            return self.inner.calls.set_outermost(CallId::NONE);
         }
-        let innermost = &self.inner.calls.innermost;
-        innermost.store(CallId::NONE.0, Ordering::Release);
+
+        self.inner.calls.inner.lock().retain(|it| *it != call.id);
+        if has_failed
+            && self.is_transacted()
+            && let Some(owner) = self.inner.owner()
+        {
+            owner.replace_held(&mut || self.inner.undo(call));
+        }
     }
 
     /// Returns whether the session refuses the caller's sends, because the caller's call has ended.
-    fn has_call_ended(&self) -> bool {
-        self.inner.has_ended(self.calling())
+    fn refuses_caller(&self) -> bool {
+        self.inner.refuses_call(self.calling())
+    }
+
+    /// Returns whether the caller uses this session on behalf of a hook.
+    fn is_in_hook(&self) -> bool {
+        self.calling().is_hook()
     }
 
     /// Keeps the open transaction from committing. The failed commit reports `reason`.
     fn set_rollback_only(&self, reason: &str) {
         let mut state = self.inner.state.lock();
-        if !self.inner.has_ended(self.calling()) {
+        if !self.inner.refuses_call(self.calling()) {
             state.rollback_only.get_or_insert_with(|| reason.into());
         }
     }
@@ -206,19 +233,19 @@ impl SessionInner {
     /// A send must ask under the lock that adds it to a transaction. The worker takes that lock
     /// between two calls, so the send cannot slip into the next call.
     #[inline]
-    pub(super) fn has_ended(&self, call: CallId) -> bool {
+    pub(super) fn refuses_call(&self, call: CallId) -> bool {
         call != CallId::NONE
             && (self.mode == AcknowledgeMode::Transacted
                 || self.calls.has_captured.load(Ordering::Acquire))
             && !self.calls.is_running(call)
-            // The session keeps such code out of every transaction.
+            // An error handler beside another call is already kept out of every transaction.
             && !is_handling_rejection()
     }
 
-    /// Refuses `operation` if its call [has ended](Self::has_ended).
+    /// Fails if the session [refuses `call`](Self::refuses_call).
     #[inline]
     pub(super) fn check_call(&self, operation: &'static str, call: CallId) -> Result<(), JmsError> {
-        if !self.has_ended(call) {
+        if !self.refuses_call(call) {
             return Ok(());
         }
         let reason = "the handler's call has ended, and so has its transaction; await the work \
@@ -229,69 +256,38 @@ impl SessionInner {
         })
     }
 
-    fn begin_inner_call(&self, id: CallId) -> Call {
-        let savepoint = if self.mode == AcknowledgeMode::Transacted {
-            Savepoint::of(&self.state.lock())
-        } else {
-            None
-        };
-
-        let mut enclosing = self.calls.enclosing.lock();
-        enclosing.push(self.calls.innermost());
-        self.calls.innermost.store(id.0, Ordering::Release);
-        Call {
-            id,
-            enclosing: enclosing.last().copied(),
-            savepoint,
-        }
-    }
-
-    fn end_inner_call(&self, call: &Call, has_failed: bool) {
-        {
-            let mut enclosing = self.calls.enclosing.lock();
-            let next = enclosing.pop().unwrap_or(CallId::NONE);
-            self.calls.innermost.store(next.0, Ordering::Release);
-        }
-
-        if has_failed
-            && let Some(savepoint) = &call.savepoint
-            && let Some(owner) = self.owner()
-        {
-            owner.replace_held(&mut || self.roll_back_to(savepoint));
-        }
-    }
-
-    /// Discards the transaction's sends, and returns those from before `savepoint`, which must be
-    /// sent again. Returns `None` if the sends stay as they are.
+    /// Discards the transaction's sends, and returns those that must be sent again because they are
+    /// not the work of the `failed` call. Returns `None` if the sends stay as they are.
     ///
-    /// If the work since `savepoint` cannot be undone, the transaction becomes rollback-only.
-    fn roll_back_to(&self, savepoint: &Savepoint) -> Option<Vec<Output>> {
+    /// If that work cannot be undone, the transaction becomes rollback-only.
+    fn undo(&self, failed: &CallToken) -> Option<Vec<Output>> {
         let state = &mut *self.state.lock();
-        let now = Savepoint::of(state)?;
-        let record = state.call_record.as_mut()?;
-        let kept = if now.ended_transactions == savepoint.ended_transactions {
-            savepoint.send_count
-        } else {
-            0
-        };
+        let record = &mut state.call_record.as_mut()?.transaction;
+        // Every later call has run inside the failed call.
+        let has_failed = |call: &CallId| *call >= failed.id;
 
-        if now.newest_consumer > savepoint.newest_consumer {
+        if record.last_receiver.as_ref().is_some_and(has_failed) {
             let reason = "middleware has hidden the failure of a call that had received a message";
             state.rollback_only.get_or_insert_with(|| reason.into());
             return None;
         }
-        if now.send_count == kept && now.is_rollback_only == savepoint.is_rollback_only {
+
+        let senders = record.sends.iter().map(|(call, _)| call);
+        let has_sent = senders.chain(&record.large_senders).any(has_failed);
+        if !has_sent && state.rollback_only.is_some() == failed.was_rollback_only {
             return None;
         }
-        if record.sends.len() < kept {
+        if !record.large_senders.iter().all(has_failed) {
             let reason = "middleware has hidden the failure of a call after sending over 2 MiB";
             state.rollback_only.get_or_insert_with(|| reason.into());
             return None;
         }
 
-        record.keep_sends(kept);
+        record.sends.retain(|(call, _)| !has_failed(call));
+        record.send_bytes = record.sends.iter().map(|(_, send)| send.size()).sum();
+        record.large_senders.clear();
         state.delayed.clear();
-        if !savepoint.is_rollback_only {
+        if !failed.was_rollback_only {
             state.rollback_only = None;
         }
         if let Some(transaction) = state.transaction.take() {
@@ -301,6 +297,6 @@ impl SessionInner {
                 cause: None,
             }));
         }
-        Some(record.sends.iter().map(Output::repeat).collect())
+        Some(record.sends.iter().map(|(_, send)| send.repeat()).collect())
     }
 }

@@ -328,14 +328,15 @@ impl Consumer {
         let session = self.session.inner();
         let call = self.session.calling();
         // A receive can outlast its call. The filter runs under the session's lock.
-        let is_in_time = |_: &Dispatch| !session.has_ended(call);
-        let accepts: Option<&DispatchFilter<'_>> = match self.session.is_transacted() {
-            true if call != CallId::NONE => Some(&is_in_time),
-            _ => None,
-        };
+        let is_in_time = |_: &Dispatch| !session.refuses_call(call);
+        let is_for_a_call = self.session.is_transacted() && call != CallId::NONE;
+        let accepts = is_for_a_call.then_some::<&DispatchFilter<'_>>(&is_in_time);
 
         match self.receiver.next(session, auto_ack, wait, accepts).await {
             Ok(Some(mut delivery)) => {
+                if is_for_a_call && let Some(record) = &mut session.state.lock().call_record {
+                    record.transaction.on_receive(call);
+                }
                 delivery.bind_to(call);
                 Ok(Some(delivery))
             }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use super::{Call, CallId, Session};
-use crate::internal::{SessionCallInternals, SessionInternals};
+use super::{CallId, Session};
+use crate::internal::SessionInternals;
 
 tokio::task_local! {
     static SCOPE: Scope;
@@ -22,16 +22,12 @@ struct Scope {
     session: Session,
     /// The `Handlers` ids of the outer handler calls that enclose this call.
     enclosing: Vec<u64>,
-    /// Whether the code runs after the handler and its middleware. See [`run_hook`].
-    is_hook: bool,
 }
 
 impl Scope {
     fn new(mut session: Session) -> Self {
         session.bind_to(session.calling());
-        let is_in_own_hook = |scope: &Self| scope.is_hook && scope.session.is_same(&session);
         Self {
-            is_hook: SCOPE.try_with(is_in_own_hook).unwrap_or(false),
             session,
             enclosing: SCOPE
                 .try_with(|scope| scope.ids().collect())
@@ -90,9 +86,9 @@ impl Session {
 
     /// Returns the call on whose behalf the current task uses this handle.
     ///
-    /// This is the later of the handle's call and the task's call. A handler can therefore use a
-    /// handle that an earlier call has stored. The worker's task has [`CallId::NONE`], which counts
-    /// as the latest, because that task only ever runs the current call.
+    /// On the worker's task, this is the call that is being polled. On another task, it is the
+    /// later of the handle's call and the task's call. A handler can therefore use a handle that an
+    /// earlier call has stored.
     #[inline]
     pub(super) fn calling(&self) -> CallId {
         if self.call == CallId::NONE {
@@ -101,55 +97,56 @@ impl Session {
         let of_task =
             SCOPE.try_with(|scope| scope.session.is_same(self).then_some(scope.session.call));
         match of_task {
+            Ok(Some(CallId::NONE)) => self.inner.calls.polled(),
             Ok(Some(call)) => call.max(self.call),
             Ok(None) | Err(_) => self.call,
         }
     }
 
-    /// Gives this handle to `call`. [`CallId::NONE`] stands for the call that is running now.
+    /// Gives this handle to `call`. [`CallId::NONE`] stands for the call that is being polled.
     #[inline]
     pub(super) fn bind_to(&mut self, call: CallId) {
         self.call = match call {
-            CallId::NONE => self.inner.calls.innermost(),
+            CallId::NONE => self.inner.calls.polled(),
             call => call,
         };
     }
 }
 
-/// Runs user code that follows the handler of `session`, such as an error handler.
-///
-/// The code counts as a handler, but [templates do not join](is_in_hook) the session's transaction.
-/// If `may_use_transaction` is set, the code is a call of its own, so it can still use that
-/// transaction through the session. No other call may then be running.
-pub async fn run_hook<F: Future>(
-    session: &Session,
-    may_use_transaction: bool,
-    future: F,
-) -> F::Output {
-    let _running = session.inner().handlers().enter();
-    let call = may_use_transaction.then(|| HookCall(session, session.begin_call(false)));
-
-    let mut scope = Scope::new(session.clone());
-    scope.is_hook = true;
-    if let Some(HookCall(_, call)) = &call {
-        scope.session.call = call.id;
-    }
-    SCOPE.scope(scope, future).await
+/// What a hook's direct use of its session does to the session's transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HookAccess {
+    /// The transaction still belongs to the hook's message, so the hook may use it.
+    OwnTransaction,
+    /// The transaction belongs to another message, so the hook must stay out of it.
+    None,
 }
 
-/// A guard that ends the call of a hook.
-struct HookCall<'a>(&'a Session, Call);
+/// Runs an `on_success` action or an error handler. `session` must be a handle of the call that the
+/// hook follows.
+///
+/// The hook counts as a handler, but templates do not join the session's transaction.
+pub async fn run_hook<F: Future>(session: &Session, access: HookAccess, future: F) -> F::Output {
+    let mut session = session.clone();
+    session.call = session.call.of_hook();
+    let _call = (access == HookAccess::OwnTransaction).then(|| HookCall::begin(&session));
+    run_handler(&session, future).await
+}
+
+/// A guard that makes a hook the running call of its session.
+struct HookCall<'a>(&'a Session);
+
+impl<'a> HookCall<'a> {
+    fn begin(session: &'a Session) -> Self {
+        session.inner.calls.set_outermost(session.call);
+        Self(session)
+    }
+}
 
 impl Drop for HookCall<'_> {
     fn drop(&mut self) {
-        self.0.end_call(&self.1, false);
+        self.0.inner.calls.set_outermost(CallId::NONE);
     }
-}
-
-/// Returns whether the [current session](Session::current) is that of a [hook](run_hook).
-#[must_use]
-pub fn is_in_hook() -> bool {
-    SCOPE.try_with(|scope| scope.is_hook).unwrap_or(false)
 }
 
 /// Runs `future` as a message handler, with `session` as the current session.

@@ -57,12 +57,12 @@ pub use crate::provider::AcknowledgeMode;
 pub use ack_batch::pipeline_acks;
 pub use blocked_time::BlockedTime;
 pub use browser::QueueBrowser;
-pub use call::{Call, CallId};
+pub use call::{CallId, CallToken};
 pub use capture::SendCapture;
 pub use consumer::{Consumer, Messages};
 pub use delivery::{Delivery, Release};
 pub use handler::{
-    HandlerGuard, is_in_hook, run_blocking_handler, run_handler, run_hook, with_session,
+    HandlerGuard, HookAccess, run_blocking_handler, run_handler, run_hook, with_session,
 };
 pub use listener::ListenerFailure;
 pub use loss::LossWatch;
@@ -164,7 +164,7 @@ struct SessionState {
     /// The highest sequence number that the anonymous producer has submitted.
     last_sequence: u64,
     turn_waits: TurnWaits,
-    call_record: Option<Box<CallRecord>>,
+    call_record: Option<CallRecord>,
 }
 
 impl Session {

@@ -311,7 +311,9 @@ impl SessionInner {
         if transaction.is_some()
             && let Some(record) = &mut state.call_record
         {
-            record.on_send(Output::of_send(&message, timeout));
+            record
+                .transaction
+                .on_send(call, Output::of_send(&message, timeout));
         }
 
         let completion = match window_size {

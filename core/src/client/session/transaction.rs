@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
+use super::call::TransactionRecord;
 use super::settlement::remove_if_settled;
 use super::{SessionInner, SessionState, confirm_all};
 use crate::error::JmsError;
@@ -76,7 +77,7 @@ impl SessionInner {
             });
         }
         if let Some(record) = &mut state.call_record {
-            record.on_transaction_ended();
+            record.transaction = TransactionRecord::default();
         }
         if state.transaction.is_none() && state.unsettled.is_empty() {
             return Ok(Submission::Nothing);
@@ -170,7 +171,7 @@ impl SessionInner {
     ) -> Vec<Receipt> {
         state.delayed.clear();
         if let Some(record) = &mut state.call_record {
-            record.on_transaction_ended();
+            record.transaction = TransactionRecord::default();
         }
 
         // The session stays associated with an XA branch until `XaSession::end`, which then rolls

@@ -235,7 +235,7 @@ impl SessionInner {
 
         let mut held_id = None;
         owner.hold(message.size(), &mut || {
-            if self.has_ended(call) {
+            if self.refuses_call(call) {
                 return None;
             }
             let state = &mut *self.state.lock();
@@ -243,7 +243,9 @@ impl SessionInner {
 
             let timeout = self.timeout_of(options);
             if let Some(record) = &mut state.call_record {
-                record.on_send(Output::of_send(message, timeout));
+                record
+                    .transaction
+                    .on_send(call, Output::of_send(message, timeout));
             }
             Some(Output::of_send(message, timeout))
         });
