@@ -18,32 +18,13 @@ use easy_ext::ext;
 use parking_lot::Mutex;
 
 use super::handler::is_handling_rejection;
-use super::{Access, AcknowledgeMode, Output, Session, SessionInner};
+use super::{Access, AcknowledgeMode, CallId, Output, Session, SessionInner};
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
 use crate::provider::Command;
 
 /// The size up to which the session keeps a message's sends, so that it can repeat them.
 const MAX_REPEATABLE_BYTES: usize = 2 * 1024 * 1024;
-
-/// The number of a call on its session. A later call has a higher number. Calls have even numbers,
-/// and the hooks of a call have the next odd number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CallId(u64);
-
-impl CallId {
-    /// Stands for no particular call. The worker's own handles have this id, and so do the handles
-    /// of a session outside a listener.
-    pub(super) const NONE: Self = Self(u64::MAX - 1);
-
-    pub(super) fn of_hook(self) -> Self {
-        Self(self.0 | 1)
-    }
-
-    fn is_hook(self) -> bool {
-        self == self.of_hook()
-    }
-}
 
 /// A call that has begun. Pass it to `end_call`.
 #[derive(Debug)]

@@ -6,6 +6,7 @@ mod adaptive_prefetch;
 mod blocked_time;
 mod browser;
 pub(crate) mod call;
+mod call_id;
 pub(crate) mod capture;
 mod close;
 mod connection;
@@ -17,6 +18,7 @@ mod handler;
 mod listener;
 mod loss;
 mod number_set;
+mod output;
 mod owner;
 mod producer;
 mod receiver;
@@ -57,7 +59,8 @@ pub use crate::provider::AcknowledgeMode;
 pub use ack_batch::pipeline_acks;
 pub use blocked_time::BlockedTime;
 pub use browser::QueueBrowser;
-pub use call::{CallId, CallToken};
+pub use call::CallToken;
+pub use call_id::CallId;
 pub use capture::SendCapture;
 pub use consumer::{Consumer, Messages};
 pub use delivery::{Delivery, Release};
@@ -66,8 +69,9 @@ pub use handler::{
 };
 pub use listener::ListenerFailure;
 pub use loss::LossWatch;
+pub use output::Output;
 pub use owner::{
-    Committing, Output, OwnedSession, Rejected, Rejection, RunTransaction, Sending, SessionOwner,
+    Committing, OwnedSession, Rejected, Rejection, RunTransaction, Sending, SessionOwner,
 };
 pub use producer::{Producer, SendOptions, set_send_headers};
 pub use subscribe::ConsumerOptions;

@@ -8,7 +8,7 @@
 //! The owner makes all decisions. It carries them out through an [`OwnedSession`], whose methods
 //! only translate the decisions into provider commands.
 
-mod output;
+mod sending;
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub use self::output::{Output, Sending};
+pub use self::sending::Sending;
 use super::handler::{handling_rejection, is_handling_rejection};
 use super::settlement::remove_if_settled;
-use super::{Access, Delivery, HandlerGuard, SendOptions, Session, SessionInner};
+use super::{Access, Delivery, HandlerGuard, Output, SendOptions, Session, SessionInner};
 use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, SubscriptionId, TransactionId};

@@ -6,7 +6,9 @@ use std::time::Duration;
 use super::{Rejected, Rejection, RunTransaction, SessionOwner};
 use crate::client::session::producer::set_send_headers;
 use crate::client::session::send::SendGuard;
-use crate::client::session::{AcknowledgeMode, CallId, SendOptions, SessionInner, SessionState};
+use crate::client::session::{
+    AcknowledgeMode, CallId, Output, SendOptions, SessionInner, SessionState,
+};
 use crate::destination::Destination;
 use crate::discard::DiscardReason;
 use crate::error::JmsError;
@@ -15,59 +17,6 @@ use crate::internal::ConnectionFactoryInternals;
 use crate::message::Message;
 use crate::provider::{Capability, Command, ProviderError, Receipt, SendMessage};
 use crate::schedule::{SchedulerRequest, needs_scheduler};
-
-/// A send that has its headers, but has not been accepted by the broker.
-#[derive(Debug)]
-pub struct Output {
-    message: Arc<Message>,
-    timeout: Option<Duration>,
-    /// Whether the message is a handler's return value. If it is not, the handler has sent the
-    /// message itself and has seen the message id.
-    is_reply: bool,
-    needs_session: bool,
-}
-
-impl Output {
-    pub(in crate::client::session) fn of_send(
-        message: &Arc<Message>,
-        timeout: Option<Duration>,
-    ) -> Self {
-        Self {
-            message: Arc::clone(message),
-            timeout,
-            is_reply: false,
-            needs_session: false,
-        }
-    }
-
-    /// Returns a copy of a send whose transaction was rolled back. The copy keeps the id that the
-    /// application has seen.
-    pub(in crate::client::session) fn repeat(&self) -> Self {
-        let mut message = Message::clone(&self.message);
-        // The original may have come from one of the application's own producers. Without an id,
-        // the copy gets one from the session's producer.
-        let headers = message.headers_mut();
-        headers.preserved_id = headers.jms_message_id().map(Into::into);
-        headers.message_id = None;
-        Self {
-            needs_session: needs_scheduler(&message),
-            message: Arc::new(message),
-            ..*self
-        }
-    }
-
-    /// Returns the size of the message in bytes.
-    #[must_use]
-    pub fn size(&self) -> usize {
-        self.message.size()
-    }
-
-    /// Returns whether the send cannot be part of a [`RunTransaction`].
-    #[must_use]
-    pub fn needs_session(&self) -> bool {
-        self.needs_session
-    }
-}
 
 /// Submitted outputs that await the broker's confirmation.
 #[derive(Debug)]
