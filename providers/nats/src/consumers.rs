@@ -15,7 +15,7 @@ use corriere_provider_kit::{Subscription, invalid_destination};
 use futures_util::StreamExt;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::connection::{Connection, REPLY_TIMEOUT};
 use crate::error::{Failure, may_not_publish};
@@ -27,6 +27,8 @@ pub(crate) const INACTIVE_THRESHOLD: Duration = Duration::from_secs(60);
 /// The number of stream positions, before the latest delivery, that are searched for abandoned
 /// messages.
 const MAX_RECLAIMED_POSITIONS: u64 = 100_000;
+/// How often a starting receiver asks whether another connection is still reclaiming.
+const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The metadata key that marks a consumer with a chosen name as one that the provider has created.
 const CREATOR_KEY: &str = "created-by";
 const CREATOR: &str = "corriere";
@@ -432,11 +434,21 @@ impl Consumer {
     /// Only silence says no if this connection attends itself, so that answer takes all of
     /// `patience`.
     pub(crate) async fn is_in_use_within(&self, patience: Duration) -> Result<bool, Failure> {
-        let subject = self
-            .connection
-            .endpoint
-            .subjects
-            .presence(&self.stream, &self.name);
+        self.is_answered(self.presence_subject(), patience).await
+    }
+
+    fn presence_subject(&self) -> String {
+        let subjects = &self.connection.endpoint.subjects;
+        subjects.presence(&self.stream, &self.name)
+    }
+
+    fn reclaiming_subject(&self) -> String {
+        let subjects = &self.connection.endpoint.subjects;
+        subjects.reclaiming(&self.stream, &self.name)
+    }
+
+    /// Returns whether another connection answers on `subject` within `patience`.
+    async fn is_answered(&self, subject: String, patience: Duration) -> Result<bool, Failure> {
         let reply = self
             .connection
             .request(subject.into(), HeaderMap::new(), Bytes::new())
@@ -463,10 +475,43 @@ impl Consumer {
         let Some(info) = self.info().await? else {
             return Ok(());
         };
-        if info.num_ack_pending <= held.len() || self.is_in_use_within(patience).await? {
+        if info.num_ack_pending <= held.len() {
             return Ok(());
         }
 
+        // Subscribe before asking who is present. A starting receiver attends before it asks who is
+        // reclaiming. So at least one of the two sees the other.
+        let mut questions = self.connection.subscribe(self.reclaiming_subject()).await?;
+        let reclaim = async {
+            if self.is_in_use_within(patience).await? {
+                return Ok(());
+            }
+            self.release_all(&info, held).await
+        };
+        let result = tokio::select! {
+            result = reclaim => result,
+            () = self.answer(&mut questions) => Err(ProviderError::ConnectionLost.into()),
+        };
+        // Unsubscribe now, because a drop does so only later. Otherwise `wait_for_reclaims` would
+        // wait for an answer from this connection's own subscription.
+        _ = questions.unsubscribe().await;
+        result
+    }
+
+    /// Waits until no other connection is reclaiming. Such a connection would release the messages
+    /// that this one has begun to handle. The caller must already [`attend`](Self::attend).
+    pub(crate) async fn wait_for_reclaims(&self) -> Result<(), Failure> {
+        let ask = |patience| self.is_answered(self.reclaiming_subject(), patience);
+        // A question gets no answer if it crosses the end of a reclaim. The first wait is therefore
+        // short. Silence after the second one means that the other process is frozen or gone.
+        while ask(RECLAIM_POLL_INTERVAL).await? || ask(REPLY_TIMEOUT).await? {
+            sleep(RECLAIM_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Releases the delivered positions that are not `held`, and waits until NATS has done that.
+    async fn release_all(&self, info: &Info, held: &HashSet<u64>) -> Result<(), Failure> {
         let last = info.delivered.stream_sequence;
         let floor = info
             .ack_floor
@@ -508,22 +553,16 @@ impl Consumer {
         &self,
     ) -> Result<impl Future<Output = ()> + Send + use<>, ProviderError> {
         let connection = &self.connection;
-        let questions = connection
-            .subscribe(
-                connection
-                    .endpoint
-                    .subjects
-                    .presence(&self.stream, &self.name),
-            )
-            .await?;
+        let mut questions = connection.subscribe(self.presence_subject()).await?;
         connection
             .round_trip()
             .await
             .map_err(|failure| connection.error(self, failure))?;
-        Ok(self.clone().answer(questions))
+        let consumer = self.clone();
+        Ok(async move { consumer.answer(&mut questions).await })
     }
 
-    async fn answer(self, mut questions: Subscriber) {
+    async fn answer(&self, questions: &mut Subscriber) {
         while let Some(question) = questions.next().await {
             if let Some(reply_to) = question.reply
                 && names::is_inbox(&reply_to)

@@ -160,6 +160,11 @@ impl Subjects {
         format!("{}.{stream}.{consumer}", self.inbox_prefix)
     }
 
+    /// Returns the subject on which a process answers while it reclaims a consumer's messages.
+    pub(crate) fn reclaiming(&self, stream: &str, consumer: &str) -> String {
+        format!("{}.reclaiming", self.presence(stream, consumer))
+    }
+
     /// Returns the subject under which a delayed message waits. NATS keeps one schedule for each
     /// subject.
     pub(crate) fn delayed(&self, stream: &str, id: &str) -> String {

@@ -17,6 +17,8 @@ use super::scenario::{Scenario, Source, Step, Work};
 use super::service::{self, HANG_FILE, OUTAGE_FILE, RELEASE_FILE};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time between the starts of instances that start together.
+const START_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// More jobs than one instance has workers, so that some are left for the others.
 const MAX_PROBES_AT_ONCE: u64 = 12;
@@ -121,20 +123,8 @@ impl Run {
             Step::BeginOutage => fs::write(self.directory.join(OUTAGE_FILE), "").unwrap(),
             Step::EndOutage => fs::remove_file(self.directory.join(OUTAGE_FILE)).unwrap(),
             Step::Release => fs::write(self.directory.join(RELEASE_FILE), "").unwrap(),
-            Step::Start => {
-                self.start_instance();
-                let has_started = |run: &mut Self| {
-                    run.ids()
-                        .last()
-                        .is_some_and(|id| run.history.reports.contains_key(id))
-                };
-                self.wait_for("the instance to start", has_started).await?;
-
-                // A topic drops the jobs that are sent before its subscription exists.
-                if self.scenario.source != Source::Queue && self.history.jobs.is_empty() {
-                    self.wait_until_ready().await?;
-                }
-            }
+            Step::Start => self.start(1).await?,
+            Step::StartTogether(count) => self.start(count).await?,
             Step::Stop => self.stop_victim().await?,
             Step::Kill => {
                 self.hit_victim(Event::Kill);
@@ -244,6 +234,27 @@ impl Run {
             .iter()
             .map(|instance| instance.process.id())
             .collect()
+    }
+
+    /// Adds `count` instances, and waits until they are up.
+    async fn start(&mut self, count: usize) -> Result<(), Stalled> {
+        self.start_instance();
+        for _ in 1..count {
+            sleep(START_INTERVAL).await;
+            self.start_instance();
+        }
+        let have_started = |run: &mut Self| {
+            let mut newest = run.ids().into_iter().rev().take(count);
+            newest.all(|id| run.history.reports.contains_key(&id))
+        };
+        self.wait_for("the instances to start", have_started)
+            .await?;
+
+        // A topic drops the jobs that are sent before its subscription exists.
+        if self.scenario.source != Source::Queue && self.history.jobs.is_empty() {
+            self.wait_until_ready().await?;
+        }
+        Ok(())
     }
 
     fn start_instance(&mut self) {

@@ -292,6 +292,8 @@ pub(super) enum Step {
 
     /// Adds an instance.
     Start,
+    /// Adds this many instances, none of which waits for another to be up.
+    StartTogether(usize),
     Stop,
     Kill,
     /// Makes the next instance the victim.

@@ -110,6 +110,8 @@ pub(super) struct ReceiveLoop<'a> {
     /// The source that the worker prefers next. Pending retries and new messages take turns, so
     /// that neither backlog stops the other.
     next_source: Source,
+    /// Whether the latest message was a redelivery. More of them may then wait at the broker.
+    was_redelivered: bool,
     /// The controls that the listener shares with other instances, or `None` if they include no
     /// limit.
     limits: Option<&'a Controls>,
@@ -152,6 +154,7 @@ impl<'a> ReceiveLoop<'a> {
             may_have_peers: false,
             is_retrying: false,
             next_source: Source::PendingRetry,
+            was_redelivered: false,
             limits: worker
                 .shared
                 .settings
@@ -286,7 +289,8 @@ impl<'a> ReceiveLoop<'a> {
             Some(open)
                 if !is_paused
                     && self.worker.has_surplus(&open.consumer)
-                    && self.worker.may_rebalance(self.window) =>
+                    && self.worker.may_rebalance(self.window)
+                    && !self.must_keep_surplus() =>
             {
                 State::Subscribing
             }
@@ -567,6 +571,14 @@ impl<'a> ReceiveLoop<'a> {
                 || (broker_redelivers && !settings.destination.consumer_exclusive()))
     }
 
+    /// Returns whether the prefetched messages would lose their order if they were returned. NATS
+    /// puts a returned message behind the others that await redelivery, but before the new ones.
+    fn must_keep_surplus(&self) -> bool {
+        self.was_redelivered
+            && self.worker.shared.settings.keeps_queue_order()
+            && !self.can_close_freely()
+    }
+
     fn has_lost_admission(&self) -> bool {
         self.admission
             .as_ref()
@@ -728,6 +740,7 @@ impl<'a> ReceiveLoop<'a> {
             self.admission.take(),
         );
         self.next_source = Source::PendingRetry;
+        self.was_redelivered = delivery.delivery_count() > 1;
 
         let _entered = if self.is_retrying {
             Some(

@@ -180,6 +180,15 @@ impl PullReceiver {
         receiver.reclaim(REPLY_TIMEOUT).await;
         if !is_foreign && !subscription.is_private() {
             receiver.tasks.spawn(receiver.consumer.attend().await?);
+            if receiver.reclaims && info.num_ack_pending > 0 {
+                let waited = Box::pin(receiver.consumer.wait_for_reclaims()).await;
+                // A user who may not ask cannot reclaim either.
+                if let Err(failure) = waited
+                    && !failure.is_denied()
+                {
+                    return Err(connection.error(&subscription.destination, failure));
+                }
+            }
         }
 
         receiver.tasks.spawn(
@@ -200,7 +209,7 @@ impl PullReceiver {
         self.held.iter().chain(waiting).copied().collect()
     }
 
-    async fn reclaim(&self, patience: Duration) {
+    async fn reclaim(&mut self, patience: Duration) {
         if self.reclaims
             && let Err(failure) =
                 Box::pin(self.consumer.reclaim(&self.accounted_for(), patience)).await
@@ -210,6 +219,9 @@ impl PullReceiver {
                 %failure,
                 "cannot reclaim unacknowledged messages; NATS redelivers them after `ack_wait`"
             );
+            // Stop reclaiming once NATS has denied it. A later question may stop waiting before its
+            // denial arrives, and that late denial would end the connection.
+            self.reclaims = !failure.is_denied();
         }
     }
 

@@ -447,6 +447,48 @@ async fn single_worker_keeps_its_order_if_it_restarts_during_a_retry() {
     assert_eq!(*CALLS.lock().unwrap(), [1, 1, 2, 3]);
 }
 
+/// A worker that becomes slow has prefetched too much. NATS would put what the worker returns
+/// behind the messages that the stop has returned.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn single_worker_keeps_its_order_if_it_slows_down_among_returned_messages() {
+    const COUNT: u32 = 1_500;
+    static CALLS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+    async fn post(number: u32) {
+        CALLS.lock().unwrap().push(number);
+        if number % 300 > 295 {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+
+    let nats = Nats::start(1, "");
+    let session = connect(&nats.url()).await.unwrap();
+    for number in 0..COUNT {
+        let message = Message::from_text(number.to_string());
+        send(&session, "q", &message).await.unwrap();
+    }
+    let stuck = async |shutdown: Shutdown| {
+        shutdown.requested().await;
+        shutdown.check()
+    };
+    let stuck = ListenerDef::new("stuck", stuck).queue("q");
+    let app = start(&nats.url(), [stuck.set("prefetch", "1500")]).await;
+    let name = "corriere-queue-q";
+    let stream = native(&nats).await.get_stream(name).await.unwrap();
+    wait_until(async || {
+        let info = stream.consumer_info(name).await;
+        info.is_ok_and(|info| info.num_pending == 0)
+    })
+    .await;
+    app.stop().await;
+
+    let _app = start(&nats.url(), [ListenerDef::new("post", post).queue("q")]).await;
+    wait_until(async || CALLS.lock().unwrap().len() >= COUNT as usize).await;
+    let calls = CALLS.lock().unwrap();
+    let inversion = calls.windows(2).find(|pair| pair[0] >= pair[1]);
+    assert_eq!(inversion, None);
+}
+
 /// The first stop returns more messages than the next process prefetches. NATS puts what the second
 /// stop returns behind the rest.
 #[tokio::test(flavor = "multi_thread")]
