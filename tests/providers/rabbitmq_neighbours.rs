@@ -1108,3 +1108,93 @@ async fn listener_does_not_receive_while_its_queue_lacks_the_configured_dead_let
     wait_for_ready(&peer, "lacking.failed", 1).await;
     or_timeout(app.stop()).await;
 }
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn listener_warns_once_unless_it_knows_that_its_queue_has_a_dead_letter_exchange() {
+    let (log, _guard) = LogCapture::capture();
+    let peer = Peer::rabbitmq();
+    // RabbitMQ truncates the errors from which Corriere would learn this queue's arguments.
+    let long_name = "unseen".repeat(19);
+    declare_quorum_queue(&peer, &queue(&long_name), FieldTable::default()).await;
+    let config = "queues.with_argument.arguments.x-dead-letter-exchange = 'amq.fanout'\n\
+        queues.without_argument = {}";
+
+    for (name, warnings) in [
+        ("with_argument", 0),
+        ("without_argument", 1),
+        (&long_name, 1),
+    ] {
+        let orders = refusing().queue(name).set("concurrency", "2-2");
+        let orders = orders.set("use_dead_letter_exchange", "true");
+        let app = start(peer.url(), config, [orders]).await;
+        let container = app.listener_registry().get("orders").unwrap();
+        or_timeout(container.stop()).await;
+        or_timeout(app.listener_registry().start("orders"))
+            .await
+            .unwrap();
+        or_timeout(container.ready()).await;
+
+        let lines = log.lines_containing(&[name, "cannot see policies"]);
+        assert_eq!(lines.len(), warnings, "{name}");
+        assert_eq!(app.health().readiness().await.status, HealthStatus::Up);
+        or_timeout(app.stop()).await;
+    }
+}
+
+/// This follows the guide's steps, with the guide's virtual host.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn dead_letter_exchange_is_added_to_a_queue_that_was_created_on_first_use() {
+    const GUIDE: &str = include_str!("../../docs/guide/rabbitmq.md");
+    let run_from_guide = |verb: &str| {
+        let prefix = format!("rabbitmqctl {verb}");
+        let line = GUIDE.lines().find(|it| it.starts_with(&prefix)).unwrap();
+        let arguments = line["rabbitmqctl ".len()..].replace("\": ", "\":");
+        shared_rabbitmq().control(0, &arguments.replace('\'', ""))
+    };
+    let peer = Peer::rabbitmq();
+    shared_rabbitmq().control(0, "add_vhost shop");
+    shared_rabbitmq().control(0, "set_permissions -p shop guest .* .* .*");
+    let url = format!("{}/shop", peer.url().trim_end_matches('/'));
+    let app = start(&url, "", []).await;
+    let template = app.template().unwrap();
+    template.convert_and_send_to("orders", &1).await.unwrap();
+    or_timeout(app.stop()).await;
+
+    let config = "exchanges.failed.type = 'fanout'\nqueues.'orders.failed'.bindings = ['failed']\n";
+    let orders = refusing().queue("orders");
+    let orders = orders.set("use_dead_letter_exchange", "true");
+    let builder = application_builder(&format!(
+        "[connection_factories.mq]\nurl = '{url}'\n{config}\
+         queues.orders.arguments.x-dead-letter-exchange = 'failed'"
+    ));
+    let app = or_timeout(builder.listeners([orders.clone()]).start());
+    let app = app.await.unwrap();
+    let advice = or_timeout(async {
+        loop {
+            let health = format!("{:?}", app.health().readiness().await);
+            if health.contains("would destroy failed messages") {
+                return health;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    or_timeout(app.stop()).await;
+    let argument = "x-delivery-limit = 2147483647";
+    assert!(advice.contains(argument), "{advice}");
+
+    run_from_guide("set_policy");
+    let queues = run_from_guide("list_queues");
+    assert!(queues.contains("orders\torders"), "{queues}");
+    let policies = run_from_guide("list_policies");
+    assert!(policies.contains("dead-letter-exchange"), "{policies}");
+    let config = format!("{config}queues.orders.arguments.{argument}");
+    let app = start(&url, &config, [orders]).await;
+    let template = app.template().unwrap();
+    let letter = or_timeout(template.receive_and_convert_from::<u32>("orders.failed")).await;
+    assert!(letter.unwrap().is_some());
+    assert_eq!(app.health().readiness().await.status, HealthStatus::Up);
+    or_timeout(app.stop()).await;
+}

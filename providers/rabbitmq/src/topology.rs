@@ -27,6 +27,8 @@ use crate::error::{
 use crate::names::{binding_key, exchange, routing_key};
 use crate::queue_settings::{Kind, Origin, QueueSettings, TrialDeclaration};
 
+/// The delivery limit of a queue that the provider creates on first use.
+const CREATED_DELIVERY_LIMIT: i32 = i32::MAX;
 /// The time after which RabbitMQ deletes a shared, non-durable subscription that has no consumers.
 const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
 /// How long to wait for another connection in this process to finish declaring the same queue. The
@@ -528,23 +530,46 @@ fn configured_queue<'a>(endpoint: &'a Endpoint, queue: &ShortString) -> Option<&
 
 /// Refuses a listener that relies on a configured dead-letter exchange which its queue lacks.
 ///
-/// If the configuration names no such exchange, a policy may supply it. A client cannot see that.
+/// If the configuration names no such exchange, a policy may supply it. A client cannot see that,
+/// so the listener only gets a warning.
 pub(crate) fn check_dead_letter_exchange(
     endpoint: &Endpoint,
     subscription: &Subscription,
     settings: QueueSettings,
 ) -> Outcome {
+    static WARNED: Mutex<BTreeSet<(String, Destination)>> = Mutex::new(BTreeSet::new());
+
     let queue = &subscription.destination;
-    if subscription.options.uses_dead_letter_exchange
-        && settings.has_dead_letter_exchange == Some(false)
+    if !subscription.options.uses_dead_letter_exchange
+        || settings.has_dead_letter_exchange == Some(true)
+    {
+        return Ok(());
+    }
+
+    if settings.has_dead_letter_exchange == Some(false)
         && let Some(declared) = configured_queue(endpoint, &routing_key(queue))
         && declared.arguments().contains_key("x-dead-letter-exchange")
     {
-        let reason = "it exists on RabbitMQ without the configured `x-dead-letter-exchange`, so \
-                      `use_dead_letter_exchange` would destroy failed messages; set \
-                      `dead-letter-exchange` in a RabbitMQ policy, and then remove the argument \
-                      from the connection factory's `queues`";
-        return Err(invalid_destination(queue, reason));
+        let mut reason = "it exists on RabbitMQ without the configured `x-dead-letter-exchange`, \
+                          so `use_dead_letter_exchange` would destroy failed messages; set \
+                          `dead-letter-exchange` in a RabbitMQ policy on the queue's virtual \
+                          host, and then remove the argument from the connection factory's `queues`"
+            .to_owned();
+        // RabbitMQ would still refuse a declaration that lacks this argument.
+        if settings.delivery_limit == Some(CREATED_DELIVERY_LIMIT.unsigned_abs()) {
+            reason +=
+                &format!("; list `x-delivery-limit = {CREATED_DELIVERY_LIMIT}` there instead");
+        }
+        return Err(invalid_destination(queue, &reason));
+    }
+
+    if WARNED.lock().insert((endpoint.url.clone(), queue.clone())) {
+        tracing::warn!(
+            %queue,
+            "`use_dead_letter_exchange` destroys failed messages unless the queue has a \
+             dead-letter exchange; Corriere has not found `x-dead-letter-exchange`, and cannot \
+             see policies; nothing is needed if a policy sets `dead-letter-exchange` for the queue"
+        );
     }
     Ok(())
 }
@@ -589,7 +614,10 @@ fn quorum_arguments(mut arguments: FieldTable) -> FieldTable {
     );
     // Without a limit, RabbitMQ 3 requeues a message at the back of the queue, and RabbitMQ 4
     // discards the message after 20 deliveries.
-    arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
+    arguments.insert(
+        "x-delivery-limit".into(),
+        AMQPValue::LongInt(CREATED_DELIVERY_LIMIT),
+    );
     arguments
 }
 
