@@ -434,7 +434,11 @@ impl Consumer {
     /// Only silence says no if this connection attends itself, so that answer takes all of
     /// `patience`.
     pub(crate) async fn is_in_use_within(&self, patience: Duration) -> Result<bool, Failure> {
-        self.is_answered(self.presence_subject(), patience).await
+        match self.ask(self.presence_subject(), patience).await {
+            Ok(()) => Ok(true),
+            Err(Failure::NoResponders | Failure::TimedOut) => Ok(false),
+            Err(failure) => Err(failure),
+        }
     }
 
     fn presence_subject(&self) -> String {
@@ -447,20 +451,14 @@ impl Consumer {
         subjects.reclaiming(&self.stream, &self.name)
     }
 
-    /// Returns whether another connection answers on `subject` within `patience`.
-    async fn is_answered(&self, subject: String, patience: Duration) -> Result<bool, Failure> {
+    /// Succeeds if another connection answers on `subject` within `patience`.
+    async fn ask(&self, subject: String, patience: Duration) -> Result<(), Failure> {
         let reply = self
             .connection
             .request(subject.into(), HeaderMap::new(), Bytes::new())
             .await?;
-        match timeout(patience, reply.wait())
-            .await
-            .unwrap_or(Err(Failure::TimedOut))
-        {
-            Ok(_) => Ok(true),
-            Err(Failure::NoResponders | Failure::TimedOut) => Ok(false),
-            Err(failure) => Err(failure),
-        }
+        let answer = timeout(patience, reply.wait()).await;
+        answer.unwrap_or(Err(Failure::TimedOut)).map(drop)
     }
 
     /// Has NATS redeliver the unacknowledged messages at once and in order, except for the
@@ -501,13 +499,20 @@ impl Consumer {
     /// Waits until no other connection is reclaiming. Such a connection would release the messages
     /// that this one has begun to handle. The caller must already [`attend`](Self::attend).
     pub(crate) async fn wait_for_reclaims(&self) -> Result<(), Failure> {
-        let ask = |patience| self.is_answered(self.reclaiming_subject(), patience);
-        // A question gets no answer if it crosses the end of a reclaim. The first wait is therefore
-        // short. Silence after the second one means that the other process is frozen or gone.
-        while ask(RECLAIM_POLL_INTERVAL).await? || ask(REPLY_TIMEOUT).await? {
-            sleep(RECLAIM_POLL_INTERVAL).await;
+        let ask = |patience| self.ask(self.reclaiming_subject(), patience);
+        loop {
+            // A question gets no answer if it crosses the end of a reclaim, so the first wait is
+            // short. Silence after the second one means that the other process is frozen.
+            let answer = match ask(RECLAIM_POLL_INTERVAL).await {
+                Err(Failure::TimedOut) => ask(REPLY_TIMEOUT).await,
+                answer => answer,
+            };
+            match answer {
+                Ok(()) => sleep(RECLAIM_POLL_INTERVAL).await,
+                Err(Failure::NoResponders | Failure::TimedOut) => return Ok(()),
+                Err(failure) => return Err(failure),
+            }
         }
-        Ok(())
     }
 
     /// Releases the delivered positions that are not `held`, and waits until NATS has done that.

@@ -447,6 +447,29 @@ async fn single_worker_keeps_its_order_if_it_restarts_during_a_retry() {
     assert_eq!(*CALLS.lock().unwrap(), [1, 1, 2, 3]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn start_waits_for_a_process_that_reclaims_until_that_process_freezes() {
+    let nats = Nats::start(1, "");
+    let holder = connect(&nats.url()).await.unwrap();
+    send(&holder, "q", &Message::from_text("a")).await.unwrap();
+    let consumer = consume(&holder, "q").await.unwrap();
+    let _unacknowledged = next(&consumer).await;
+    let reclaimer = native(&nats).await.client();
+    let subject = "_INBOX.corriere-queue-q.corriere-queue-q.reclaiming";
+    let mut questions = reclaimer.subscribe(subject).await.unwrap();
+    reclaimer.flush().await.unwrap();
+
+    let session = connect(&nats.url()).await.unwrap();
+    let opening = tokio::spawn(async move { consume(&session, "q").await.map(drop) });
+    for _ in 0..3 {
+        let reply_to = or_timeout(questions.next()).await.unwrap().reply.unwrap();
+        assert!(!opening.is_finished());
+        reclaimer.publish(reply_to, "".into()).await.unwrap();
+    }
+    or_timeout(opening).await.unwrap().unwrap();
+}
+
 /// A worker that becomes slow has prefetched too much. NATS would put what the worker returns
 /// behind the messages that the stop has returned.
 #[tokio::test(flavor = "multi_thread")]
