@@ -143,6 +143,99 @@ async fn backlogs_of_slow_destinations_do_not_delay_another_destination() {
     or_timeout(app.stop()).await;
 }
 
+/// After an unfinished batch, the relay searches the whole backlog for other destinations.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes a million rows; run `cargo xtask release-check slow`"]
+async fn relay_continues_if_its_search_for_other_destinations_times_out() {
+    const DATABASE: &str = "large_backlog";
+    const COPY: &str = "INSERT INTO corriere_queues.corriere_outbox \
+        (created_at, message_key, destination, message_group, headers, body) \
+        SELECT created_at, message_key, destination, message_group, headers, body \
+        FROM corriere_queues.corriere_outbox, generate_series(1, 1000000)";
+
+    let (nats, server) = (Nats::start(1, ""), shared_postgres());
+    let (proxy, url) = proxied(&nats.url()).await;
+    let builder = application_builder("")
+        .set("connection_factories.main.url", url)
+        .set("data_sources.db.url", server.create(DATABASE));
+    let app = or_timeout(builder.start()).await.unwrap();
+    let template = app.template().unwrap();
+    let pool: AnyPool = app.bean("db").unwrap();
+    let mut transaction = pool.begin_write().await.unwrap();
+    let message = Message::from_text("row");
+    let send = template.to("backlog").send_in(&mut transaction, &message);
+    send.await.unwrap();
+    sqlx::query(COPY).execute(&mut *transaction).await.unwrap();
+    proxy.set_latency(LATENCY);
+    transaction.commit().await.unwrap();
+
+    // The limit applies only to new sessions.
+    let limit = format!(
+        "ANALYZE; ALTER DATABASE {DATABASE} SET statement_timeout = '200ms'; COMMIT; \
+         SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+         WHERE datname = '{DATABASE}' AND pid <> pg_backend_pid()"
+    );
+    server.execute(DATABASE, &limit);
+    let oldest_row = || -> u64 {
+        let select = "SET statement_timeout = 0; \
+            SELECT MIN(id) FROM corriere_queues.corriere_outbox";
+        let output = server.execute(DATABASE, select);
+        output.lines().last().unwrap().parse().unwrap()
+    };
+
+    // A batch publishes at most 50 rows.
+    let target = oldest_row() + 150;
+    or_timeout(async {
+        while oldest_row() < target {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    })
+    .await;
+    or_timeout(app.stop()).await;
+}
+
+/// Each answer takes more than a quarter of the time in which a batch starts sends.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "depends on timing; run `cargo xtask release-check slow`"]
+async fn batch_grows_although_the_confirmations_are_late() {
+    const ROWS: i64 = 500;
+    let peer = Peer::corriere().await;
+    let (proxy, url) = proxied(peer.url()).await;
+    let directory = tempfile::tempdir().unwrap();
+    let database = format!("sqlite:{}/db", directory.path().display());
+    let builder = application_builder("")
+        .set("connection_factories.main.url", url)
+        .set("data_sources.db.url", database)
+        .set("data_sources.db.lease", "30s");
+    let app = or_timeout(builder.start()).await.unwrap();
+    let template = app.template().unwrap();
+    let pool: AnyPool = app.bean("db").unwrap();
+
+    let mut transaction = pool.begin_write().await.unwrap();
+    let message = Message::from_text("row");
+    for _ in 0..ROWS {
+        let send = template.to("late").send_in(&mut transaction, &message);
+        send.await.unwrap();
+    }
+    proxy.set_latency(Duration::from_millis(400));
+    transaction.commit().await.unwrap();
+
+    let first_batch = or_timeout(async {
+        loop {
+            let count = sqlx::query_scalar("SELECT COUNT(*) FROM corriere_outbox");
+            let left: i64 = count.fetch_one(&pool).await.unwrap();
+            if left < ROWS {
+                return ROWS - left;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+    assert!(first_batch > 120, "the batch had {first_batch} rows");
+    proxy.set_latency(Duration::ZERO);
+    or_timeout(app.stop()).await;
+}
+
 /// The proxy passes less than 1.6 MB/s.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 15 s; run `cargo xtask release-check slow`"]

@@ -119,6 +119,9 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "backlog_of_large_messages_passes_a_slow_link_once",
     "each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder",
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
+    // Tests of the relay that depend on timing, or write a million rows.
+    "batch_grows_although_the_confirmations_are_late",
+    "relay_continues_if_its_search_for_other_destinations_times_out",
     // Scenarios that `interop` runs on another server.
     "abandoned_statements_stay_within_the_limits_on_mariadb",
     "every_northwind_order_gets_its_email_on_kafka",

@@ -143,6 +143,11 @@ impl Relay {
             let result = timeout(limit, self.publish_batch(&mut state)).await;
             let result =
                 result.unwrap_or_else(|_| Err(format!("no response within {limit:?}").into()));
+            if result.is_err() {
+                // The search for other destinations can time out behind a large backlog. The next
+                // batch must not depend on that search.
+                state.unfinished.clear();
+            }
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => {
                     tracing::warn!(database = %self.database.source(), %error, "outbox relay failed; retrying");

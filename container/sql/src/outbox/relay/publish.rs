@@ -192,9 +192,8 @@ impl Batch<'_> {
             .profile()
             .can_pipeline_outputs
         {
-            sends
-                .window
-                .on_answer(self.start.elapsed(), starting_period);
+            // The answers to a full window should take half as long as a send may wait.
+            sends.window.on_answer(self.start.elapsed(), limit / 2);
         }
 
         let error = match answer {
