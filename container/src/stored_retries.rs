@@ -48,8 +48,9 @@ pub trait RetryStore: Debug + Send + Sync {
 
     /// Releases a claimed message, provided that the lease `holder` still has the claim.
     ///
-    /// With a `wait`, the message becomes due again after the wait's delay. Without a `wait`, the
-    /// message is left as if it had not been claimed.
+    /// With a `wait`, the message becomes due again after the wait's delay. Its count of crashes is
+    /// reset, unless [`Wait::keeps_crashes`] is set. Without a `wait`, the message is left as if it
+    /// had not been claimed.
     async fn release(&self, holder: &str, retry: &StoredRetry, wait: Option<&Wait>) -> Result<()>;
 
     /// Deletes a message that has been handled or dead-lettered.
@@ -108,6 +109,8 @@ pub struct Wait {
     pub error: String,
     /// What happens after the delay.
     pub state: RetryState,
+    /// Whether the message keeps its count of crashes, because its handler has not run.
+    pub keeps_crashes: bool,
 }
 
 /// A message in a [`RetryStore`].
@@ -122,7 +125,7 @@ pub struct StoredRetry {
     /// The failures that count towards the redelivery limit.
     pub failures: u32,
     /// How often a lease has expired while it had this message claimed, counted since the message's
-    /// last recorded outcome.
+    /// last recorded outcome. A job's wait for its lease is not an outcome.
     pub crashes: u32,
     /// The latest error.
     pub error: String,

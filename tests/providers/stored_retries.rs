@@ -1,5 +1,6 @@
 //! Tests the retries that wait in a data source, because their broker cannot delay them.
 
+mod crashing_job;
 mod starvation;
 
 use std::collections::BTreeSet;
@@ -130,6 +131,7 @@ impl Running {
             failures: 1,
             error: "down".to_owned(),
             state: RetryState::Retrying,
+            keeps_crashes: false,
         };
         self.table
             .add(&self.owner, &[(&message, wait)])
@@ -313,6 +315,7 @@ async fn operator_finds_and_changes_stored_messages(service: Service) {
         failures: 1,
         error: "down".to_owned(),
         state: RetryState::Retrying,
+        keeps_crashes: false,
     };
     running
         .table
@@ -1023,6 +1026,7 @@ async fn state_of_a_stored_retry_does_not_depend_on_the_text_of_its_error() {
             failures: 1,
             error: error.to_owned(),
             state,
+            keeps_crashes: false,
         };
         running
             .table
@@ -1062,6 +1066,7 @@ async fn abandoned_insert_stores_no_retry() {
             failures: 1,
             error: "down".to_owned(),
             state: RetryState::Retrying,
+            keeps_crashes: false,
         },
     )];
     // Prepares the statement on each connection. Otherwise the lock would stop it before its values

@@ -117,6 +117,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // Larger forms of tests that `interop` runs.
     "backlog_of_a_thousand_rows_reaches_each_distant_broker_once",
     "backlog_of_large_messages_passes_a_slow_link_once",
+    "job_that_crashes_becomes_a_dead_letter_on_nats_alone",
+    "job_that_crashes_becomes_a_dead_letter_on_the_other_brokers",
     "each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder",
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
     // Tests of the relay that depend on timing, or write a million rows.

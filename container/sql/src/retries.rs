@@ -30,7 +30,7 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     versions: &[&[
         // `holder` is the id of the lease under which an instance has claimed the row for
         // processing. `claims` counts how often the row has been claimed since an outcome was last
-        // recorded.
+        // recorded. A job's wait for its lease is not an outcome.
         "CREATE TABLE IF NOT EXISTS corriere_retries (id {serial}, source {key} NOT NULL, due_at BIGINT NOT NULL, \
          failures BIGINT NOT NULL, claims BIGINT NOT NULL, holder {key} NOT NULL, state {key} NOT NULL, \
          cause {blob} NOT NULL, native_record {blob} NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
@@ -317,13 +317,16 @@ impl RetryStore for Retries {
     }
 
     async fn release(&self, holder: &str, retry: &StoredRetry, wait: Option<&Wait>) -> Result<()> {
-        let changes = if wait.is_some() {
-            "claims = 0, due_at = {now} + ?, failures = ?, state = ?, cause = ?"
+        let keeps_crashes = wait.is_none_or(|wait| wait.keeps_crashes);
+        let claims = if keeps_crashes { "claims - 1" } else { "0" };
+        let schedule = if wait.is_some() {
+            ", due_at = {now} + ?, failures = ?, state = ?, cause = ?"
         } else {
-            "claims = claims - 1"
+            ""
         };
         let update = format!(
-            "UPDATE corriere_retries SET holder = '', {changes} WHERE {IS_SAME_ROW} AND holder = ?"
+            "UPDATE corriere_retries SET holder = '', claims = {claims}{schedule} \
+             WHERE {IS_SAME_ROW} AND holder = ?"
         );
         let mut update = self.database.statement(&update);
         if let Some(wait) = wait {

@@ -465,6 +465,7 @@ impl Claim {
                 failures,
                 error: reason.to_owned(),
                 state: RetryState::DeadLettering,
+                keeps_crashes: false,
             });
         }
 

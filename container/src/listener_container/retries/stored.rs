@@ -373,6 +373,9 @@ impl StoredRetries {
             failures: attempts.failures(),
             error: cause.text.to_string(),
             state: RetryState::Retrying,
+            // After each crash, a recurring job waits for the lease of its previous run. That wait
+            // does not show that the message is harmless.
+            keeps_crashes: cause.is_job_wait,
         })
     }
 }

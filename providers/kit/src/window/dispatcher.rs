@@ -442,6 +442,7 @@ impl<T> Window<T> {
                 }
             }
             AckKind::Redelivered { delay, cause } => {
+                self.is_job_waiting = cause.is_job_wait;
                 for mut entry in entries {
                     // Decide again whether a postponed message goes next. The prefetched messages
                     // were taken back before they ran, so they do not count as having had a turn.

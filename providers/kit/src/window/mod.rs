@@ -147,6 +147,7 @@ pub struct Window<T> {
     has_removed_suspect: bool,
     /// The consumer and the delivery number of the latest suspect.
     suspect: Option<(SubscriptionId, u64)>,
+    is_job_waiting: bool,
     /// The destination to name in the warning that retries have filled the window. The warning is
     /// logged only once, and this field is `None` afterwards.
     unreported_overflow: Option<Destination>,
@@ -186,6 +187,7 @@ impl<T> Window<T> {
             ordered_retry_at: None,
             has_removed_suspect: false,
             suspect: None,
+            is_job_waiting: false,
             unreported_overflow: Some(subscribe.destination.clone()),
             stores_attempts: false,
             keeps_messages: false,
@@ -458,6 +460,13 @@ impl<T> Window<T> {
         let (subscription, number) = self.suspect?;
         let entry = self.consumers.get(&subscription)?.delivered.get(&number)?;
         Some(&entry.incoming.tag)
+    }
+
+    /// Returns whether the latest message that came back was a recurring job that waits for its
+    /// lease. Its handler has not run, so a suspect has not shown that it is harmless.
+    #[must_use]
+    pub fn is_job_waiting(&self) -> bool {
+        self.is_job_waiting
     }
 
     /// Takes back the waiting messages whose tags match, so that another process can continue with

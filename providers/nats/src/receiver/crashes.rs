@@ -26,6 +26,7 @@ pub(super) struct CrashCounts {
 #[derive(Clone, Copy)]
 enum Change {
     Increment,
+    Decrement,
     Remove,
 }
 
@@ -49,13 +50,19 @@ impl CrashCounts {
     }
 
     /// Records which suspect a crash would now count against.
-    pub(super) async fn set_running(&mut self, position: Option<u64>) {
+    ///
+    /// The previous suspect loses its count, unless it `has_only_waited` without running.
+    pub(super) async fn set_running(&mut self, position: Option<u64>, has_only_waited: bool) {
         if self.running == position {
             return;
         }
-        if let Some(survived) = self.running {
-            self.counts.remove(&survived);
-            self.store(survived, Change::Remove).await;
+        match self.running {
+            Some(waiting) if has_only_waited => self.store(waiting, Change::Decrement).await,
+            Some(survived) => {
+                self.counts.remove(&survived);
+                self.store(survived, Change::Remove).await;
+            }
+            None => {}
         }
         if let Some(position) = position {
             self.store(position, Change::Increment).await;
@@ -84,10 +91,13 @@ impl CrashCounts {
             .remove(&key)
             .and_then(|count| count.parse().ok())
             .unwrap_or(0);
-        if matches!(change, Change::Increment) {
-            metadata
-                .entries()
-                .insert(key, count.saturating_add(1).to_string());
+        let count = match change {
+            Change::Increment => count.saturating_add(1),
+            Change::Decrement => count.saturating_sub(1),
+            Change::Remove => 0,
+        };
+        if count > 0 {
+            metadata.entries().insert(key, count.to_string());
         }
         metadata.write(&self.consumer).await
     }

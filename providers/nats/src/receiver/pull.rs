@@ -431,9 +431,8 @@ impl PullReceiver {
         }
 
         if let Some(crashes) = &mut self.crashes {
-            crashes
-                .set_running(window.running_suspect().map(|tag| tag.sequence))
-                .await;
+            let suspect = window.running_suspect().map(|tag| tag.sequence);
+            crashes.set_running(suspect, window.is_job_waiting()).await;
         }
         if self.pull.remaining > 0 {
             return Ok(());
@@ -611,7 +610,7 @@ impl PullReceiver {
             self.consumer.delete().await
         } else {
             if let Some(crashes) = &mut self.crashes {
-                crashes.set_running(None).await;
+                crashes.set_running(None, false).await;
             }
             self.release(unsettled).await?;
             if let Some(subject) = self.unconfirmed_ack.take() {
