@@ -608,7 +608,7 @@ fn type_id_of_a_struct_with_a_flattened_field_is_checked() {
     let mut ids = TypeIds::default();
     ids.mappings.insert("Sale".into(), "com.acme.Sale".into());
     let converter: &dyn MessageConverter =
-        &TypeIdConverter::new(std::sync::Arc::new(JsonConverter::new()), ids);
+        &TypeIdConverter::new(Arc::new(JsonConverter::new()), ids);
     let line = || Line {
         sku: "tea".into(),
         price: 2.5,

@@ -279,7 +279,8 @@ async fn error_handler_sends_while_another_handler_runs(app: TestApp) {
         .queue("in")
         .set("ack", "transacted")
         .set("send_to", "replies")
-        .set("prefetch", 10);
+        .set("prefetch", 10)
+        .set("auto_start", false);
     let app = app.config("broker.policies.replies = { queue = 'replies', max_messages = 1 }");
     let app = app.listeners([listener]).bean(Log::default());
     let app = app.customize(|app| app.error_handler(Hook(send_late)));
@@ -289,6 +290,9 @@ async fn error_handler_sends_while_another_handler_runs(app: TestApp) {
     for text in ["fits", "fits", "blocked", "waits"] {
         app.send("in", text).await;
     }
+    // A worker runs ahead of a blocked reply only if it already has the next message.
+    let registry = app.application().listener_registry();
+    registry.start("replies").await.unwrap();
     log(&app).wait_for(1).await;
     wait_until("the error handler has sent", || {
         app.advance(secs(30));

@@ -202,10 +202,14 @@ struct Events;
 #[jms_listener(queue = "in", ack = "manual")]
 impl Events {
     #[jms_handler(type_id = "placed")]
-    async fn placed(_delivery: Delivery) {}
+    async fn placed(delivery: Delivery) {
+        delivery.acknowledge().await.unwrap();
+    }
 
     #[jms_handler(default)]
-    async fn other(_message: Message) {}
+    async fn other(_message: Message) {
+        tokio::task::yield_now().await;
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::templates::support::{Fixture, or_timeout};
 async fn clone_has_its_own_converter_and_timeout() {
     let fixture = Fixture::start();
     let json = fixture.template();
-    let plain = json.with_message_converter(Arc::new(TextConverter::default()));
+    let plain = json.with_message_converter(Arc::new(TextConverter));
     for template in [&plain, &json] {
         template.convert_and_send("tea").await.unwrap();
     }
