@@ -49,7 +49,7 @@ impl Output {
         self.message.size()
     }
 
-    /// Returns whether the send cannot be part of a [`RunTransaction`].
+    /// Returns whether the send cannot be part of a `RunTransaction`.
     #[must_use]
     pub fn needs_session(&self) -> bool {
         self.needs_session
