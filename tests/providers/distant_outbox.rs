@@ -153,7 +153,8 @@ async fn relay_continues_if_its_search_for_other_destinations_times_out() {
         SELECT created_at, message_key, destination, message_group, headers, body \
         FROM corriere_queues.corriere_outbox, generate_series(1, 1000000)";
 
-    let (nats, server) = (Nats::start(1, ""), shared_postgres());
+    let nats = Nats::start(1, "");
+    let server = shared_postgres();
     let (proxy, url) = proxied(&nats.url()).await;
     let builder = application_builder("")
         .set("connection_factories.main.url", url)

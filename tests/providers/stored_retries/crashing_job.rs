@@ -113,8 +113,11 @@ async fn job_that_crashes_becomes_a_dead_letter_on_nats_alone() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs every broker; run `cargo xtask release-check slow`"]
 async fn job_that_crashes_becomes_a_dead_letter_on_the_other_brokers() {
-    let (corriere, postgres) = (Peer::corriere().await, shared_postgres().create_unique());
-    let (activemq, rabbitmq, kafka) = (Peer::activemq(), Peer::rabbitmq(), kafka_url());
+    let corriere = Peer::corriere().await;
+    let postgres = shared_postgres().create_unique();
+    let activemq = Peer::activemq();
+    let rabbitmq = Peer::rabbitmq();
+    let kafka = kafka_url();
 
     let cannot_delay = [&kafka, activemq.url(), rabbitmq.url()];
     let all = cannot_delay.into_iter().chain([corriere.url(), &postgres]);

@@ -470,6 +470,27 @@ async fn start_waits_for_a_process_that_reclaims_until_that_process_freezes() {
     or_timeout(opening).await.unwrap().unwrap();
 }
 
+/// A second question could cross the end of another process's reclaim, and would then wait for 5 s.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn start_asks_only_once_if_nobody_reclaims() {
+    // A subscriber would change the answer, so only the server's trace can count the questions.
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("nats.log");
+    let nats = Nats::start(1, &format!("trace: true\nlog_file: \"{}\"", log.display()));
+    let holder = connect(&nats.url()).await.unwrap();
+    send(&holder, "q", &Message::from_text("a")).await.unwrap();
+    let consumer = consume(&holder, "q").await.unwrap();
+    let _unacknowledged = next(&consumer).await;
+
+    let session = connect(&nats.url()).await.unwrap();
+    let _second = consume(&session, "q").await.unwrap();
+
+    let trace = std::fs::read_to_string(log).unwrap();
+    let question = "PUB _INBOX.corriere-queue-q.corriere-queue-q.reclaiming ";
+    assert_eq!(trace.matches(question).count(), 1);
+}
+
 /// A worker that becomes slow has prefetched too much. NATS would put what the worker returns
 /// behind the messages that the stop has returned.
 #[tokio::test(flavor = "multi_thread")]
