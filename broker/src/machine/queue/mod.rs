@@ -106,11 +106,8 @@ pub(crate) struct Queue {
     policy: Arc<Policy>,
     /// `None` unless the queue holds scheduled messages.
     job_ids: Option<Box<JobIds>>,
-    /// The charges of the messages that were sent while the store was nearly full. They outlast
-    /// unloaded entries.
-    store_charges: LookupMap<Position, Arc<Debit>>,
-    /// The sum of `store_charges`.
-    charged_bytes: u64,
+    /// `None` unless the queue has messages that were sent while the store was nearly full.
+    store_charges: Option<Box<StoreCharges>>,
     usage: Usage,
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are
     /// discarded.
@@ -132,6 +129,15 @@ pub(crate) struct Queue {
     /// because they are read from the backlog.
     stats: DestinationStats,
     lifetime_stats: LifetimeStats,
+}
+
+/// What a queue's messages take from their senders' shares of the store. A charge outlasts its
+/// unloaded entry.
+#[derive(Debug, Default)]
+struct StoreCharges {
+    by_position: LookupMap<Position, Arc<Debit>>,
+    /// The sum of the charges.
+    bytes: u64,
 }
 
 impl Queue {
@@ -161,8 +167,7 @@ impl Queue {
                 .with_unshared_groups(!kind.is_shared())
                 .with_last_value_key(last_value_key),
             kind,
-            store_charges: LookupMap::new(),
-            charged_bytes: 0,
+            store_charges: None,
             usage: Usage::default(),
             is_closed: false,
             has_settings: false,
@@ -271,18 +276,19 @@ impl Queue {
     }
 
     pub(crate) fn store_charge(&self, position: Position) -> Option<&Arc<Debit>> {
-        self.store_charges.get(&position)
+        self.store_charges.as_ref()?.by_position.get(&position)
     }
 
     pub(crate) fn charged_bytes(&self) -> u64 {
-        self.charged_bytes
+        self.store_charges.as_ref().map_or(0, |it| it.bytes)
     }
 
     /// Keeps `charge` until the message at `position` is removed, if that message is stored.
     pub(crate) fn keep_store_charge(&mut self, position: Position, charge: &Arc<Debit>) {
         if self.stored_entry(position).is_some() {
-            self.store_charges.insert(position, Arc::clone(charge));
-            self.charged_bytes += charge.amount();
+            let charges = self.store_charges.get_or_insert_default();
+            charges.by_position.insert(position, Arc::clone(charge));
+            charges.bytes += charge.amount();
         }
     }
 
@@ -695,10 +701,12 @@ impl Queue {
         if let Some(ids) = &mut self.job_ids {
             ids.remove(entry.message().job_key(), position);
         }
-        if let Some(charge) = self.store_charges.remove(&position) {
-            self.charged_bytes -= charge.amount();
-            if self.store_charges.is_empty() {
-                self.store_charges.clear();
+        if let Some(charges) = &mut self.store_charges
+            && let Some(charge) = charges.by_position.remove(&position)
+        {
+            charges.bytes -= charge.amount();
+            if charges.by_position.is_empty() {
+                self.store_charges = None;
             }
         }
         self.shrink_if_empty();
