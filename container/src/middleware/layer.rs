@@ -13,7 +13,7 @@ use corriere_core::{DiscardReason, Message, Timestamp};
 
 use crate::beans::Upcast;
 use crate::hold::HoldReason;
-use crate::listener::{Bypass, Invocation, ListenerDef, ListenerError, Outcome};
+use crate::listener::{BoxFuture, Bypass, Invocation, ListenerDef, ListenerError, Outcome};
 
 /// A layer around a listener's handler. All workers of a listener share one instance.
 ///
@@ -160,17 +160,12 @@ impl<'a> Next<'a> {
             return Outcome::Failed(ListenerError::message_lost());
         }
 
-        let result = {
-            let inner_session = call.token.enclosing.map(|_| invocation.session().clone());
-            let mut code = pin!(catch_panic(|| match self.layers.split_first() {
-                Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
-                None => self.listener.invoke(invocation),
-            }));
-            poll_fn(|context| match &inner_session {
-                Some(session) => session.poll_call(&call.token, || code.as_mut().poll(context)),
-                None => code.as_mut().poll(context),
-            })
-            .await
+        let result = if call.token.enclosing.is_none() {
+            catch_panic(|| self.invoke(invocation)).await
+        } else {
+            let session = invocation.session().clone();
+            let mut code = pin!(catch_panic(|| self.invoke(invocation)));
+            poll_fn(|context| session.poll_call(&call.token, || code.as_mut().poll(context))).await
         };
         let outcome = result.unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
         let Outcome::Failed(error) = &outcome else {
@@ -186,6 +181,18 @@ impl<'a> Next<'a> {
         }
 
         outcome
+    }
+
+    /// Calls the next layer, or the handler if no layer is left.
+    #[inline]
+    fn invoke<'call>(self, invocation: &'call mut Invocation) -> BoxFuture<'call, Outcome>
+    where
+        'a: 'call,
+    {
+        match self.layers.split_first() {
+            Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
+            None => self.listener.invoke(invocation),
+        }
     }
 }
 

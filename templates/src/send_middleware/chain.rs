@@ -9,9 +9,8 @@ use corriere_core::{Delivery, Destination, Message, identity};
 use tracing::Span;
 
 use super::inputs::Inputs;
-use super::trace::Trace;
 use super::{Outgoing, SendMiddleware, SendMiddlewareError, SendRejection};
-use crate::telemetry::record_error;
+use crate::telemetry::{record_error, trace_send};
 
 /// A middleware and the name under which errors report it.
 #[derive(Clone)]
@@ -101,25 +100,17 @@ impl SendChain {
         }
         identity::make_new_if_forwarded(message, destination);
 
-        let mut outgoing = Outgoing {
-            destination,
-            message,
-            inputs: &[],
-            span: Span::none(),
-        };
-        // Tracing is not in `layers`, so that a send without other middleware makes no dynamic
-        // call.
-        Trace
-            .on_send(&mut outgoing)
-            .map_err(|reason| reject(&outgoing, type_name::<Trace>(), reason))?;
+        let span = trace_send(destination, message);
         if self.layers.is_empty() {
-            return Ok(outgoing.span);
+            return Ok(span);
         }
 
         let inputs = Inputs::current();
         let mut outgoing = Outgoing {
+            destination,
+            message,
             inputs: inputs.messages(),
-            ..outgoing
+            span,
         };
         make_body_writable(outgoing.message);
 

@@ -3,7 +3,6 @@
 mod chain;
 mod inputs;
 mod propagate_headers;
-mod trace;
 
 use std::error::Error as StdError;
 

@@ -89,14 +89,29 @@ impl SendObservation {
     }
 }
 
-/// Starts a span that follows the OpenTelemetry messaging conventions.
-pub(crate) fn send_span(destination: &Destination) -> Span {
+/// Starts the span of a send, and writes its trace context to `message`.
+#[inline]
+#[cfg_attr(
+    not(feature = "opentelemetry"),
+    expect(unused_variables, reason = "this build propagates no traces")
+)]
+pub(crate) fn trace_send(destination: &Destination, message: &mut Message) -> Span {
     // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even
     // without a subscriber.
     if LevelFilter::current() < LevelFilter::INFO {
         return Span::none();
     }
 
+    let span = send_span(destination);
+    #[cfg(feature = "opentelemetry")]
+    if !span.is_disabled() {
+        propagation::inject(&span, message);
+    }
+    span
+}
+
+/// Starts a span that follows the OpenTelemetry messaging conventions.
+fn send_span(destination: &Destination) -> Span {
     info_span!(
         target: SPAN_TARGET,
         "send",

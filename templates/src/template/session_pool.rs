@@ -147,7 +147,12 @@ impl SessionPool {
         // are held by blocked producers.
         let needs_permit = matches!(purpose, Purpose::Send(..)) && current.is_none();
 
-        if let Some(session) = self.session_to_borrow(current, &purpose, propagation)? {
+        if let Some(session) = self.session_to_borrow(current, &purpose, propagation) {
+            if matches!(purpose, Purpose::Receive) && !session.is_transacted() {
+                let reason = "`execute` has joined an `Inbox`, which cannot roll back a receive; \
+                              set `ack = \"transacted\"` on the listener";
+                return Err(JmsError::illegal_state("receive", reason.to_owned()).into());
+            }
             return Ok(Lease {
                 session,
                 slot: None,
@@ -167,24 +172,18 @@ impl SessionPool {
         current: Option<Session>,
         purpose: &Purpose<'_>,
         propagation: Propagation,
-    ) -> Result<Option<Session>, JmsError> {
+    ) -> Option<Session> {
         if let Some(session) = &current
             && self.can_join(session, purpose, propagation)
         {
-            return Ok(current);
+            return current;
         }
-
         if let Some(session) = execution::session_for(&self.factory, propagation) {
-            if matches!(purpose, Purpose::Receive) && !session.is_transacted() {
-                let reason = "`execute` has joined an `Inbox`, which cannot roll back a receive; \
-                              set `ack = \"transacted\"` on the listener";
-                return Err(JmsError::illegal_state("receive", reason.to_owned()));
-            }
-            return Ok(Some(session));
+            return Some(session);
         }
 
         let is_send = matches!(purpose, Purpose::Send(..));
-        Ok(current.filter(|session| is_send && self.can_send_on(session)))
+        current.filter(|session| is_send && self.can_send_on(session))
     }
 
     pub(super) fn is_transacted(&self) -> bool {
