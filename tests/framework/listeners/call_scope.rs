@@ -237,8 +237,8 @@ async fn detached_execute_in_a_handler_covers_only_its_own_template(app: TestApp
 
 #[corriere::test]
 async fn execute_does_not_overtake_the_replies_of_earlier_messages(app: TestApp) {
-    let handler = async |text: String, template: Bean<JmsTemplate>| {
-        if text == "first" {
+    let handler = async |text: String, template: Bean<JmsTemplate>, log: Bean<Log>| {
+        if text != "executes" {
             return Ok(Some(text));
         }
         // A task of its own does not wait for the listener's earlier messages by itself.
@@ -246,22 +246,37 @@ async fn execute_does_not_overtake_the_replies_of_earlier_messages(app: TestApp)
             let task = tokio::spawn(async move { send_raw(&session, &text).await });
             Ok(task.await.unwrap()?)
         };
-        template.detached().execute(send).await.map(|()| None)
+        log.add("handler runs");
+        let result = template.detached().execute(send).await;
+        log.add("committed");
+        result.map(|()| None)
     };
     let listener = ListenerDef::new("replies", handler)
         .queue("in")
         .set("ack", "transacted")
-        .set("send_to", "out")
+        .set("send_to", "replies")
         .set("prefetch", 10)
         .set("auto_start", false);
-    let app = app.config("templates.jms_template.transacted = true");
-    let app = app.listeners([listener]).start().await;
-    for text in ["first", "second"] {
+    let app = app.config(
+        "templates.jms_template.transacted = true
+         broker.policies.replies = { queue = 'replies', max_messages = 1 }",
+    );
+    let app = app.listeners([listener]).bean(Log::default()).start().await;
+
+    // A handler may use twice the limit, so the third reply is blocked.
+    for text in ["fits", "fits", "blocked", "executes"] {
         app.send("in", text).await;
     }
-    let container = app.application().listener_registry().get("replies");
-    container.unwrap().restart().await.unwrap();
-    assert_eq!(drain(app.idle().await, "out").await, ["first", "second"]);
+    let registry = app.application().listener_registry();
+    registry.start("replies").await.unwrap();
+    log(&app).wait_for(1).await;
+    // This gives a commit that does not wait the time to show.
+    tokio::time::sleep(secs(1) / 10).await;
+    assert_eq!(log(&app).all(), ["handler runs"]);
+
+    drain(&app, "replies").await;
+    log(&app).wait_for(2).await;
+    assert_eq!(drain(app.idle().await, "out").await, ["executes"]);
 }
 
 /// A reply is rejected while the next handler waits for the error handler.
