@@ -9,8 +9,8 @@ use corriere_broker_store::{
 use corriere_core::internal::QueueErrorInternals;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::{
-    ConnectOptions, DeliverySink, EmbeddedQueue, Provider, ProviderConnection, ProviderError,
-    ProviderScheme, SHARED_CLIENT_ID, SubscriptionKind,
+    ConnectOptions, DeliverySink, EmbeddedBacklog, EmbeddedBacklogs, EmbeddedQueue, Provider,
+    ProviderConnection, ProviderError, ProviderScheme, SHARED_CLIENT_ID, SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, DestinationKind, Message, RedeliveryPolicy, Xid};
 use easy_ext::ext;
@@ -565,6 +565,26 @@ impl Provider for Broker {
         Some(Arc::new(EmbeddedQueueAdmin(queue)))
     }
 
+    fn embedded_backlogs(&self) -> Option<EmbeddedBacklogs> {
+        let mut found = self.0.query(crate::machine::Machine::unsorted_backlogs);
+        // Sort after releasing the broker lock.
+        found
+            .backlogs
+            .sort_by(|a, b| backlog_key(a).cmp(&backlog_key(b)));
+        found.backlogs.dedup_by(|later, first| {
+            let is_same = backlog_key(later) == backlog_key(first);
+            if is_same {
+                first.pending += later.pending;
+                first.scheduled += later.scheduled;
+                first.has_consumer |= later.has_consumer;
+                first.is_dead_letter_queue |= later.is_dead_letter_queue;
+                first.is_recovered |= later.is_recovered;
+            }
+            is_same
+        });
+        Some(found)
+    }
+
     fn has_receiver(&self, destination: &Destination) -> Option<bool> {
         Some(self.0.query(|machine| machine.has_receiver(destination)))
     }
@@ -595,6 +615,11 @@ impl Provider for Broker {
             is_local,
         )))
     }
+}
+
+fn backlog_key(backlog: &EmbeddedBacklog) -> (&Destination, Option<&Arc<str>>, Option<&str>) {
+    let name = backlog.subscription.name();
+    (&backlog.destination, name, backlog.client_id.as_deref())
 }
 
 inventory::submit! {

@@ -93,6 +93,9 @@ pub struct BrokerConfig {
     pub forwards: Vec<ForwardRule>,
     /// The virtual topics, in addition to those with the default names. Default: none.
     pub virtual_topics: Vec<VirtualTopics>,
+    /// Whether other processes can send to the broker or consume from it. The host application can
+    /// then reach only the queues of its own listeners as an operator. Default: `false`.
+    pub has_remote_clients: bool,
 }
 
 impl Default for BrokerConfig {
@@ -120,6 +123,7 @@ impl Default for BrokerConfig {
             auto_create: true,
             forwards: Vec::new(),
             virtual_topics: Vec::new(),
+            has_remote_clients: false,
         }
     }
 }

@@ -10,6 +10,7 @@
 #[macro_use]
 mod scenario;
 
+mod abandoned_backlogs;
 mod acknowledgement;
 mod activemq;
 mod activemq_returns;

@@ -109,7 +109,7 @@ impl Extension for Host {
             EmbeddedBroker::check(table, cluster.map(|cluster| &**cluster), problems);
             #[cfg(feature = "sql")]
             crate::data_sources::check(table, plan, problems);
-            if !plan.uses_local_provider && !has_remote_clients(table) {
+            if !plan.uses_local_provider && !table.has_remote_clients() {
                 reject_delivery_settings(table, problems);
             }
         }
@@ -122,7 +122,7 @@ impl Extension for Host {
         let Some(table) = startup.configuration.table::<EmbeddedBrokerConfig>() else {
             return Ok(None);
         };
-        if !startup.uses_local_provider && !has_remote_clients(table) {
+        if !startup.uses_local_provider && !table.has_remote_clients() {
             let name = &table.name;
             tracing::warn!(
                 "broker `{name}` is not started, because no connection factory has the URL `vm://{name}` and \
@@ -137,16 +137,6 @@ impl Extension for Host {
         }
         Ok(Some(Box::new(EmbeddedBroker::start(table, startup).await?)))
     }
-}
-
-/// Returns whether other processes can send to the broker or consume from it.
-fn has_remote_clients(table: &EmbeddedBrokerConfig) -> bool {
-    table
-        .listen
-        .as_ref()
-        .is_some_and(|addresses| !addresses.value.is_empty())
-        || !table.bridges.is_empty()
-        || table.replication.is_some()
 }
 
 /// Rejects the redelivery and dead-letter settings of a broker without consumers. They look as if

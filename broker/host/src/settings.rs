@@ -75,6 +75,7 @@ pub fn broker_settings(table: &EmbeddedBrokerConfig) -> BrokerConfig {
             .map(|(name, rule)| forward_rule(name, rule))
             .collect(),
         virtual_topics: table.virtual_topics.values().map(virtual_topics).collect(),
+        has_remote_clients: table.has_remote_clients(),
         ..BrokerConfig::default()
     }
 }

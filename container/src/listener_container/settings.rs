@@ -8,7 +8,7 @@ use corriere_core::dead_letter::Subscriber;
 use corriere_core::internal::{
     ConnectionFactoryInternals, DestinationInternals, RedeliveryOverridesInternals,
 };
-use corriere_core::provider::{Cursor, RetryDelays, StartPosition, SubscriptionKind};
+use corriere_core::provider::{Cursor, Provider, RetryDelays, StartPosition, SubscriptionKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{
     Clock, ConnectionFactory, Destination, RedeliveryOverrides, RedeliveryPolicy, Selector,
@@ -192,6 +192,21 @@ impl ContainerSettings {
         } else {
             None
         }
+    }
+
+    /// Returns the queues that can have the listener's dead letters. If the listener's destination
+    /// is a wildcard, they are wildcards too.
+    pub(crate) fn dead_letter_queues(&self, provider: &dyn Provider) -> Vec<Destination> {
+        let mut queues = Vec::from_iter(self.dead_letter_queue.clone());
+        if queues.is_empty() && !self.uses_dead_letter_exchange() {
+            let sources = self.destination.members();
+            for queue in sources.flat_map(|source| provider.dead_letter_queues(&source)) {
+                if !queues.contains(&queue) {
+                    queues.push(queue);
+                }
+            }
+        }
+        queues
     }
 
     /// Returns the identity that distinguishes the listener from the other readers of its

@@ -227,7 +227,7 @@ impl Criteria {
         };
         let queues = components
             .queues
-            .all(MAX_COUNT_AGE)
+            .all_including(Some(self.scope.name().to_owned()), MAX_COUNT_AGE)
             .await
             .map_err(unavailable)?;
         queues.into_iter().find(is_selected).ok_or_else(|| {
@@ -238,7 +238,8 @@ impl Criteria {
                 ),
                 Scope::Queue(_) => {
                     format!(
-                        "the service has no queue {}; names have the form `queue://orders`",
+                        "the service has no queue {}; names have the form `queue://orders`, and a \
+                         queue without a listener is listed only while it has messages",
                         self.scope
                     )
                 }

@@ -1,7 +1,7 @@
 //! Reads the gauges that describe the whole service, whether or not its listeners run in this
 //! process.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -229,24 +229,26 @@ async fn read_queues(
     components: &ServiceComponents,
     values: &mut Vec<GaugeValue>,
 ) -> anyhow::Result<()> {
+    let mut used = HashSet::new();
     for queue in components.queues.all(MAX_COUNT_AGE).await? {
-        describe(&queue, values);
+        let destination = queue.destination.as_ref().map(ToString::to_string);
+        let mut labels = labels_of(&queue, destination.unwrap_or_else(|| queue.name.clone()));
+        // Two clients can have subscriptions of the same name, but the name of a row is unique. A
+        // listener's row keeps its labels, because the alerts match them to the listener's holds.
+        if !used.insert(labels.clone()) && queue.listeners.is_empty() {
+            labels = labels_of(&queue, queue.name.clone());
+        }
+        describe(&queue, labels, values);
     }
     Ok(())
 }
 
-fn describe(queue: &QueueSummary, values: &mut Vec<GaugeValue>) {
-    let destination = queue
-        .destination
-        .as_ref()
-        .map_or_else(|| queue.name.clone(), ToString::to_string);
-    let labels = vec![
-        ("destination", destination),
-        (
-            "subscription",
-            queue.subscription.clone().unwrap_or_default(),
-        ),
-    ];
+fn labels_of(queue: &QueueSummary, destination: String) -> Labels {
+    let subscription = queue.subscription.clone().unwrap_or_default();
+    vec![("destination", destination), ("subscription", subscription)]
+}
+
+fn describe(queue: &QueueSummary, labels: Labels, values: &mut Vec<GaugeValue>) {
     let counts = Vec::from_iter(
         State::ALL
             .into_iter()

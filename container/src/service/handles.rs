@@ -80,8 +80,11 @@ impl Service {
             .map_err(unavailable)
     }
 
-    /// Returns the queues and subscriptions that the listeners consume. On PostgreSQL, the list
-    /// also includes all other queues and subscriptions.
+    /// Returns the queues and subscriptions that the listeners consume.
+    ///
+    /// On PostgreSQL, the list also includes all other queues and subscriptions. On the embedded
+    /// broker, it includes the 100 largest backlogs that have no listener, unless other processes
+    /// can connect to that broker.
     ///
     /// The counts are cached, so this method is cheap enough for polling. A count can be a second
     /// old. If counting is slow, the result is cached for up to 20 times as long as counting took.

@@ -16,7 +16,7 @@ use super::dead_letters::{LetterTable, Letters, collector};
 use super::error::{Result, unavailable};
 use super::handles::Service;
 use super::instances::Member;
-use super::messages::{QueueFinder, blockers};
+use super::messages::{LocalBroker, QueueFinder, blockers};
 use crate::beans::{Bean, Beans};
 use crate::controls::{Controls, EntryKind, ServiceStore};
 #[cfg(feature = "metrics")]
@@ -149,6 +149,7 @@ impl RunningService {
         membership: &Membership,
         beans: &Beans,
         factories: &[(String, ConnectionFactory)],
+        local_broker: Option<LocalBroker>,
     ) -> Self {
         let member = &membership.member;
         let locks = Arc::default();
@@ -159,6 +160,7 @@ impl RunningService {
                 Arc::clone(member),
                 Arc::clone(&locks),
                 factories,
+                local_broker,
             )),
             letters: Arc::new(Letters::new(
                 Arc::clone(member),
@@ -183,6 +185,13 @@ impl RunningService {
         Self {
             _stop_when_dropped: components.stopping.clone().drop_guard(),
             components,
+        }
+    }
+
+    /// Warns about the recovered messages for which the application declares no listener.
+    pub(crate) fn warn_about_abandoned_backlogs(&self) {
+        if let Some(broker) = &self.components.queues.local_broker {
+            broker.warn_about_abandoned(&self.components.member.listeners.all());
         }
     }
 

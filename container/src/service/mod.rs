@@ -41,6 +41,7 @@ pub use self::instances::{
     ActionSummary, Instance, ListenerSummary, RecentError, RunningMessage, instance_name,
 };
 pub(crate) use self::lifecycle::{Membership, RunningService};
+pub(crate) use self::messages::LocalBroker;
 pub use self::messages::QueueSummary;
 pub use self::model::{Count, Operation, Page, Progress, QueuedMessage, State};
 pub use self::selection::Selection;

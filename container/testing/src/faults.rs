@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use corriere_broker::Broker;
 use corriere_core::provider::{
-    Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, EmbeddedQueue, Event, Provider,
-    ProviderConnection, ProviderError, Receipt, SubscriptionKind,
+    Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, EmbeddedBacklogs, EmbeddedQueue,
+    Event, Provider, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
@@ -98,6 +98,10 @@ impl Provider for FaultProvider {
     ) -> Option<Arc<dyn EmbeddedQueue>> {
         self.broker
             .embedded_queue(destination, subscription, client_id)
+    }
+
+    fn embedded_backlogs(&self) -> Option<EmbeddedBacklogs> {
+        self.broker.embedded_backlogs()
     }
 
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {

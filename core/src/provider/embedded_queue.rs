@@ -9,6 +9,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use super::error::ProviderError;
+use super::subscription_kind::SubscriptionKind;
+use crate::destination::Destination;
 use crate::message::Message;
 use crate::time::Timestamp;
 
@@ -91,4 +93,35 @@ pub struct EmbeddedMessage {
     pub due_at: Option<Timestamp>,
     /// The message.
     pub message: Arc<Message>,
+}
+
+/// The queues and durable subscriptions that have messages, on a broker in this process.
+#[derive(Clone, Debug)]
+pub struct EmbeddedBacklogs {
+    /// The backlogs, ordered by destination. Temporary queues and Corriere's own bookkeeping are
+    /// left out.
+    pub backlogs: Vec<EmbeddedBacklog>,
+    /// Whether other processes use the broker too, so that a backlog may belong to one of them.
+    pub has_remote_clients: bool,
+}
+
+/// The messages of a queue or a durable subscription, or those that are scheduled for a topic.
+#[derive(Clone, Debug)]
+pub struct EmbeddedBacklog {
+    /// The queue or the topic.
+    pub destination: Destination,
+    /// The durable subscription, or [`SubscriptionKind::Unnamed`] if this is no subscription.
+    pub subscription: SubscriptionKind,
+    /// The client id of an unshared subscription.
+    pub client_id: Option<Arc<str>>,
+    /// The number of waiting messages and retries.
+    pub pending: u64,
+    /// The number of messages that wait for their delivery time. A subscription has none.
+    pub scheduled: u64,
+    /// Whether a consumer is open.
+    pub has_consumer: bool,
+    /// Whether the broker treats the queue as a dead-letter queue.
+    pub is_dead_letter_queue: bool,
+    /// Whether the backlog had messages when the broker started.
+    pub is_recovered: bool,
 }

@@ -49,7 +49,10 @@ pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
 pub use creation::Creation;
 pub use cursor::{Cursor, StartPosition};
-pub use embedded_queue::{EmbeddedCounts, EmbeddedMessage, EmbeddedQueue, QueueChange, QueuePart};
+pub use embedded_queue::{
+    EmbeddedBacklog, EmbeddedBacklogs, EmbeddedCounts, EmbeddedMessage, EmbeddedQueue, QueueChange,
+    QueuePart,
+};
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{ConsumerProblem, Dispatch, Event};
 pub use lag::LagGauge;
@@ -188,6 +191,11 @@ pub trait Provider: Debug + Send + Sync {
         _subscription: &SubscriptionKind,
         _client_id: Option<&str>,
     ) -> Option<Arc<dyn EmbeddedQueue>> {
+        None
+    }
+
+    /// Lists everything that has messages, if the broker runs in this process. Reads no message.
+    fn embedded_backlogs(&self) -> Option<EmbeddedBacklogs> {
         None
     }
 

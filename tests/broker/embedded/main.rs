@@ -5,6 +5,7 @@
     reason = "a panic in a test helper fails the test"
 )]
 
+mod backlogs;
 mod conformance;
 mod duplicate_ids;
 mod effects;

@@ -215,6 +215,15 @@ impl EmbeddedBrokerConfig {
         self.data_directory.is_some() || self.store.url.is_some()
     }
 
+    /// Returns whether other processes can send to the broker or consume from it.
+    pub(crate) fn has_remote_clients(&self) -> bool {
+        self.listen
+            .as_ref()
+            .is_some_and(|addresses| !addresses.value.is_empty())
+            || !self.bridges.is_empty()
+            || self.replication.is_some()
+    }
+
     fn finish(mut self, table: &TableReader<'_>) -> Option<Self> {
         self.admin.take_if(|address| address.value == "off");
         self.store.fit_segments(table, self.replication.is_some());

@@ -5,8 +5,10 @@
 //! described one at a time, so that the caller can release the lock in between.
 
 use std::mem::discriminant;
+use std::sync::Arc;
 
 use corriere_core::collections::{LookupMap, LookupSet};
+use corriere_core::provider::{EmbeddedBacklog, EmbeddedBacklogs, SubscriptionKind};
 use corriere_core::schedule::PROGRESS_QUEUE_PREFIX;
 use corriere_core::time::Moment;
 use corriere_core::{Destination, Timestamp};
@@ -17,7 +19,7 @@ use crate::machine::ids::{QueueKey, Target};
 use crate::machine::mailboxes;
 use crate::machine::queue::{AgeProbe, Queue};
 use crate::machine::state::Machine;
-use crate::reserved_names::is_internal;
+use crate::reserved_names::{is_internal, public_name};
 use crate::status::stats::DestinationStats;
 use crate::status::traffic::{FilterStatus, MessageCounter, RetainedStatus, Sender};
 use crate::status::{
@@ -103,6 +105,59 @@ impl Machine {
                     || queue.dispatcher().has_had_consumer()
                     || queue.lifetime_stats().acknowledged > 0
             })
+    }
+
+    /// Returns an entry for each queue that has messages. The scheduled messages of a destination
+    /// have an entry of their own.
+    pub(crate) fn unsorted_backlogs(&self) -> EmbeddedBacklogs {
+        let queues = self.destinations.all_queues();
+        EmbeddedBacklogs {
+            backlogs: queues.filter_map(|queue| self.backlog_of(queue)).collect(),
+            has_remote_clients: self.destinations.config().has_remote_clients,
+        }
+    }
+
+    fn backlog_of(&self, queue: &Queue) -> Option<EmbeddedBacklog> {
+        let messages = queue.backlog().len();
+        if messages == 0 {
+            return None;
+        }
+        let destination = public_name(queue.destination());
+        if is_internal(&destination)
+            || destination.is_temporary()
+            || destination.name().starts_with(PROGRESS_QUEUE_PREFIX)
+        {
+            return None;
+        }
+
+        let mut backlog = EmbeddedBacklog {
+            destination,
+            subscription: SubscriptionKind::Unnamed,
+            client_id: None,
+            pending: messages,
+            scheduled: 0,
+            has_consumer: queue.usage().consumers() > 0,
+            is_dead_letter_queue: queue.policy().is_dlq,
+            is_recovered: queue.stats().recovered > 0,
+        };
+        if let Some(stored) = queue.durable_name() {
+            let public = self.durables.public_name(stored);
+            let name = Arc::clone(&public.name);
+            if public.is_shared() {
+                backlog.subscription = SubscriptionKind::SharedDurable(name);
+            } else {
+                backlog.subscription = SubscriptionKind::Durable(name);
+                backlog.client_id = Some(Arc::clone(&public.client_id));
+            }
+        } else if queue.policy().job_target.is_some() {
+            let target = self.destinations.find_queue(&backlog.destination);
+            backlog.has_consumer = target.is_some_and(|it| it.usage().consumers() > 0);
+            backlog.scheduled = std::mem::take(&mut backlog.pending);
+        } else if backlog.destination.is_topic() {
+            // A non-durable subscription ends with its consumer.
+            return None;
+        }
+        Some(backlog)
     }
 
     /// Records the result of a probe. It affects only monitoring, so it needs no step.

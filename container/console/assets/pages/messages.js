@@ -10,7 +10,7 @@ import { get, path } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { duration, number, plural } from "../shared/format.js";
 import { column, liveTable, numberColumn } from "../shared/table.js";
-import { announceChange, badge, button, card, empty, heading, link } from "../shared/widgets.js";
+import { announceChange, badge, button, card, empty, heading, link, notice } from "../shared/widgets.js";
 import { unclaimedQueues } from "./dead-letters.js";
 
 const STATES = ["waiting", "scheduled", "retrying", "running"];
@@ -23,6 +23,8 @@ const INCOMPLETE = "the search is incomplete, because the broker shows only its 
 
 const queueLink = (label, queue, state) => link(label, "messages", state, queue.name);
 const hasMessages = (queue, state) => queue[state].amount?.count > 0;
+/** Returns whether the row stands for one queue whose messages no listener of the service gets. */
+const lacksListener = (queue) => queue.listeners.length === 0 && (queue.waiting.can_list || queue.scheduled.can_list);
 const explain = (reason, subjects) => [h("p", sentence(reason)), h("p.subjects", subjects.join(", "))];
 
 function stateColumn(state) {
@@ -62,17 +64,14 @@ export function messageListPage() {
       queues.update(all.map((it) => withListeners(it, listeners)));
       const isEmpty = all.length + listeners.length === 0;
       queues.element.hidden = running.element.hidden = isEmpty;
-      const limits = [...Map.groupBy(all.filter((it) => it.advice), (it) => it.advice)].map(([reason, some]) => explain(reason, some.map((it) => it.name)));
+      const limits = [...Map.groupBy(all.filter((it) => it.advice && !lacksListener(it)), (it) => it.advice)].map(([reason, some]) => explain(reason, some.map((it) => it.name)));
       patch(notes, isEmpty && blank("No messages", "Each listener's queue appears here with its messages."), limits.length > 0 && card("What the broker cannot show", null, h("div.padded", limits)));
     },
   };
 }
 
-async function findQueue(name) {
-  const queue = (await get("messages")).find((it) => it.name === name);
-  if (!queue) throw new Error(`The service has no queue named ${name}.`);
-  return queue;
-}
+/** Returns nothing for a queue without a listener that has no messages, or has just been emptied. */
+const findQueue = async (name) => (await get("messages")).find((it) => it.name === name);
 
 function unlisted({ advice, listeners }, state) {
   const hint = state === "retrying" && listeners.map((id) => [" The page of ", listenerLink(id), " has the retries of this process."]);
@@ -96,11 +95,12 @@ function queuePage(state, name) {
   const [consumerList, send] = [h("div"), h("span")];
   const list = pagedList(async (cursor) => {
     const queue = await findQueue(name);
+    if (!queue) return { content: empty("The service has no messages under this name.") };
     const place = queuePlace(queue, state);
     if (!place.can_list) return { content: unlisted(queue, state) };
     const { messages, next } = await readPage(place, { cursor });
     if (messages.length === 0) return { content: empty(`No ${state} messages.`), next };
-    const lacksErrors = state === "retrying" && messages.every((it) => !it.last_error);
+    const lacksErrors = state === "retrying" && queue.listeners.length > 0 && messages.every((it) => !it.last_error);
     return { content: h("div", messageTable(place, messages), lacksErrors && linkToErrors(queue)), next };
   });
 
@@ -114,12 +114,18 @@ function queuePage(state, name) {
     ],
     reload: list.reload,
     async refresh() {
-      const queue = withListeners(await findQueue(name), await get("listeners"));
+      const found = await findQueue(name);
+      if (!found) {
+        // The advice stays, because an emptied subscription fills again.
+        patch(tabs);
+        return patch(tools, button("Reload", announceChange));
+      }
+      const queue = withListeners(found, await get("listeners"));
       const place = queuePlace(queue, state);
       const mayHaveAny = !place.amount?.is_complete || place.amount.count > 0;
       const deadTab = h("a.tile", { href: deadLocation(queue) }, h("span", "Dead"), h("strong", amount(queue.dead)), h("small"));
       patch(send, queue.own.some((it) => !it.is_job) && sendButton(queue.own[0].destination));
-      patch(consumerList, queue.own.length > 0 && ["Consumed by ", consumers(queue)]);
+      patch(consumerList, queue.own.length > 0 && ["Consumed by ", consumers(queue)], lacksListener(queue) && queue.advice && notice("warning", "No listener", sentence(queue.advice)));
       patch(tabs, STATES.map((it) => stateTab(queue, it, state)), queue.own.length > 0 && deadTab);
       patch(tools, button("Reload", announceChange), mayHaveAny && bulkButtons(place, {}, " all"));
       if (state === "running") running.update(queue.own);
@@ -136,7 +142,8 @@ async function placesToSearch(filter) {
     obstacle: !queue[state].can_list && (queue.advice ?? "the broker cannot list them"),
   });
   const ofListener = ({ listener }) => ({ ...deadPlace(listener), title: `Dead letters of ${listener}` });
-  const live = queues.filter((it) => !it.is_dead_letter_queue).flatMap((queue) => STATES.map((state) => ofQueue(queue, state)));
+  const statesOf = (queue) => STATES.filter((state) => queue[state].can_list || !lacksListener(queue));
+  const live = queues.filter((it) => !it.is_dead_letter_queue).flatMap((queue) => statesOf(queue).map((state) => ofQueue(queue, state)));
   const unclaimed = unclaimedQueues(queues, summaries).map((queue) => ofQueue(queue, "waiting"));
   return [...live, ...summaries.map(ofListener), ...unclaimed].map((place) => ({ ...place, filter, rows: [], examined: 0, isOpen: !place.obstacle }));
 }

@@ -38,7 +38,7 @@ use crate::middleware::{
 use crate::observability::{Components, Monitor, logging};
 use crate::sends::SendTable;
 use crate::sends::unreceived::ReceiverCheck;
-use crate::service::{Membership, RunningService};
+use crate::service::{LocalBroker, Membership, RunningService};
 
 /// Builds an application from its configuration and from components registered in code.
 ///
@@ -473,9 +473,14 @@ impl ApplicationBuilder {
             factories,
             beans,
             mut listeners,
+            disabled_listeners,
             omitted_beans,
             ..
         } = plan;
+        let local_broker = local_name.as_deref().and_then(|name| {
+            let is_local = |url: &str| factories::vm_name(url) == Some(name);
+            LocalBroker::find(&connection_factories, is_local, disabled_listeners)
+        });
         let close_timeout = longest_shutdown_timeout(&listeners);
         let beans = Arc::new(beans.instantiate(close_timeout).await?);
         report_asynchronous_failures(&factories, &beans);
@@ -534,7 +539,12 @@ impl ApplicationBuilder {
         }
 
         let containers = launcher.containers.clone();
-        let service = RunningService::start(&launcher.membership, &beans, &connection_factories);
+        let service = RunningService::start(
+            &launcher.membership,
+            &beans,
+            &connection_factories,
+            local_broker,
+        );
         let mut receiver_check = None;
         // Skip the receiver check under the test kit. A test reads its listeners' output from
         // queues that have no consumer.
@@ -545,6 +555,7 @@ impl ApplicationBuilder {
                 WeakContainerSet::new(&containers),
                 accepts_clients,
             ));
+            service.warn_about_abandoned_backlogs();
             service.watch_deleted_retries();
             #[cfg(feature = "metrics")]
             service.publish_gauges(&monitor.health(), configuration.management.listen.is_some());

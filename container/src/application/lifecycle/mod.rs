@@ -564,6 +564,7 @@ mod tests {
                 &crate::service::Membership::default(),
                 &Beans::default(),
                 &[],
+                None,
             ),
             receiver_check: None,
             drop_warning: DropWarning { is_due: false },

@@ -340,6 +340,7 @@ impl Planner<'_> {
                 listener: listener.id,
                 location: location.clone(),
             });
+            self.note_disabled(listener, table);
             return ListenerPlan::Disabled;
         }
 
@@ -371,6 +372,21 @@ impl Planner<'_> {
             dependent,
             planned: planned.map(Box::new),
         }
+    }
+
+    /// Records what a disabled listener would consume, if its settings are valid. Reports no error.
+    fn note_disabled(&mut self, listener: &ListenerDef, table: &ListenerConfig) {
+        let problems = std::mem::take(self.problems);
+        let notices = std::mem::take(&mut self.notices);
+
+        let container = self.container(table);
+        let converter = self.converter(None);
+        let planned = self.enabled_listener(listener, table, container, converter);
+        self.disabled_listeners
+            .extend(planned.map(|planned| planned.settings));
+
+        *self.problems = problems;
+        self.notices = notices;
     }
 
     /// Resolves the settings of an enabled listener. If any settings are invalid, reports every

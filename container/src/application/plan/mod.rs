@@ -45,6 +45,7 @@ use crate::config::{
     TemplateConfig, UnknownDestination, known_names, unknown_name,
 };
 use crate::listener::ListenerDef;
+use crate::listener_container::ContainerSettings;
 
 /// The name of the data source that stores the state shared by a service's instances, if the
 /// application has several data sources.
@@ -57,6 +58,8 @@ pub(super) struct Plan {
     /// The bean definitions with their dependencies resolved. Empty if any bean is invalid.
     pub(super) beans: WiredBeans,
     pub(super) listeners: Vec<PlannedListener>,
+    /// The settings that the disabled listeners would have.
+    pub(super) disabled_listeners: Vec<ContainerSettings>,
     pub(super) notices: Vec<ConfigNotice>,
     /// The configured beans that are not created, because `application.send_only` is set.
     pub(super) omitted_beans: Vec<ConfiguredBean>,
@@ -95,6 +98,7 @@ impl Plan {
             beans,
             problems,
             notices: Vec::new(),
+            disabled_listeners: Vec::new(),
         };
 
         planner.check_listener_ids();
@@ -114,6 +118,7 @@ impl Plan {
             beans,
             problems,
             notices,
+            disabled_listeners,
             ..
         } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
@@ -121,6 +126,7 @@ impl Plan {
             factories,
             beans,
             listeners,
+            disabled_listeners,
             notices,
             omitted_beans: Vec::new(),
         }
@@ -147,6 +153,7 @@ pub(super) fn plan_additional_listeners(
         beans,
         problems: &mut problems,
         notices: Vec::new(),
+        disabled_listeners: Vec::new(),
     };
     let (dependents, listeners) = planner.listeners_with_extensions();
     planner.notices.iter().for_each(ConfigNotice::log);
@@ -162,6 +169,7 @@ struct Planner<'a> {
     beans: BeanPlan,
     problems: &'a mut ConfigErrors,
     notices: Vec<ConfigNotice>,
+    disabled_listeners: Vec<ContainerSettings>,
 }
 
 impl Planner<'_> {

@@ -62,18 +62,7 @@ impl Owner {
         let log_group =
             provider.consumer_group(destination, subscription, factory.client_id(), cursor);
 
-        let mut queues = Vec::from_iter(settings.dead_letter_queue.clone());
-        if queues.is_empty() && !settings.uses_dead_letter_exchange() {
-            for queue in destination
-                .members()
-                .flat_map(|source| provider.dead_letter_queues(&source))
-            {
-                if !queues.contains(&queue) {
-                    queues.push(queue);
-                }
-            }
-        }
-
+        let queues = settings.dead_letter_queues(&*provider);
         let is_named_after_source = !destination.is_topic()
             && queues
                 .iter()

@@ -64,14 +64,7 @@ pub(super) fn add_to(
                 .filter(shares_queue)
                 .cloned()
                 .collect(),
-        })
-    };
-    let count = |messages, due| {
-        Some(Count {
-            messages,
-            due,
-            is_complete: true,
-            ..Count::default()
+            has_declared_listener: true,
         })
     };
 
@@ -80,7 +73,7 @@ pub(super) fn add_to(
     let can_browse = settings.factory.profile().may_have(Capability::Browse);
     summary.set(
         State::Waiting,
-        count(counts.waiting, counts.waiting),
+        Some(exact_count(counts.waiting, counts.waiting)),
         can_browse.then(|| source(QueuePart::Waiting)),
     );
     if can_browse {
@@ -104,11 +97,48 @@ pub(super) fn add_to(
     } else {
         summary.set(
             State::Retrying,
-            count(counts.retries, counts.due_retries),
+            Some(exact_count(counts.retries, counts.due_retries)),
             Some(retries),
         );
     }
     true
+}
+
+/// Describes the waiting and the retrying messages of a `queue` that has no running listener.
+pub(super) fn add_without_listener(
+    summary: &mut QueueSummary,
+    queue: &Arc<dyn EmbeddedQueue>,
+    has_declared_listener: bool,
+) {
+    let source = |part| -> Option<Arc<dyn Source>> {
+        Some(Arc::new(Embedded {
+            queue: Arc::clone(queue),
+            part,
+            selector: None,
+            listeners: Vec::new(),
+            has_declared_listener,
+        }))
+    };
+    let counts = queue.counts();
+    summary.set(
+        State::Waiting,
+        Some(exact_count(counts.waiting, counts.waiting)),
+        source(QueuePart::Waiting),
+    );
+    summary.set(
+        State::Retrying,
+        Some(exact_count(counts.retries, counts.due_retries)),
+        source(QueuePart::Retries),
+    );
+}
+
+pub(super) fn exact_count(messages: u64, due: u64) -> Count {
+    Count {
+        messages,
+        due,
+        is_complete: true,
+        ..Count::default()
+    }
 }
 
 #[derive(Debug)]
@@ -119,6 +149,9 @@ struct Embedded {
     selector: Option<Selector>,
     /// The listeners of the queue. Any of them can be waiting for one of its retries.
     listeners: Vec<ListenerContainer>,
+    /// Whether the application has a listener for the queue, even a disabled one. Otherwise nothing
+    /// will ever take the due reminders, so a bulk action includes them.
+    has_declared_listener: bool,
 }
 
 impl Embedded {
@@ -171,6 +204,7 @@ impl Source for Embedded {
             // shows them. A count leaves them out, so that a bulk action does not touch them.
             let is_spared = query.is_count
                 && self.part == QueuePart::Waiting
+                && self.has_declared_listener
                 && (found.has_failed || was_scheduled(&found.message));
             if is_spared || !is_selected_by(self.selector.as_ref(), &found.message) {
                 return true;

@@ -11,6 +11,9 @@
 //! | `embedded` | The waiting and the retrying messages of a broker in this process |
 //! | `stored` | The retries that wait in a data source |
 //! | `in_memory` | The retries that wait in an instance |
+//!
+//! `queues` finds the queues of the listeners and of the catalogs. `without_listener` finds the
+//! other backlogs of the application's embedded broker.
 
 pub(super) mod blockers;
 mod browsed;
@@ -19,8 +22,10 @@ mod in_memory;
 mod queues;
 mod stored;
 pub(crate) mod summary;
+mod without_listener;
 
 pub(super) use self::queues::QueueFinder;
 #[cfg(feature = "metrics")]
 pub(super) use self::queues::subscription_of;
 pub use self::summary::{Catalog, CatalogProvider, QueueSummary};
+pub(crate) use self::without_listener::LocalBroker;

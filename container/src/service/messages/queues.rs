@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use super::browsed::{Browsed, Scheduled};
 use super::stored::{self, StoredRetries};
 use super::summary::{Catalog, CatalogProvider, QueueSummary};
+use super::without_listener::LocalBroker;
 use super::{embedded, in_memory};
 use crate::internal::{ListenerContainerInternals, QueueSummaryInternals};
 use crate::listener_container::{ContainerSettings, ListenerContainer};
@@ -33,6 +34,7 @@ const SHARED_BY_SUBSCRIBERS: &str = "this broker does not let a client browse a 
 pub(in crate::service) struct QueueFinder {
     pub(super) member: Arc<Member>,
     pub(super) locks: Arc<QueryLocks>,
+    pub(in crate::service) local_broker: Option<LocalBroker>,
     /// The catalogs by key. They are kept, because they have database connections.
     catalogs: Mutex<BTreeMap<String, Arc<dyn Catalog>>>,
 }
@@ -42,10 +44,12 @@ impl QueueFinder {
         member: Arc<Member>,
         locks: Arc<QueryLocks>,
         factories: &[(String, ConnectionFactory)],
+        local_broker: Option<LocalBroker>,
     ) -> Self {
         let queues = Self {
             member,
             locks,
+            local_broker,
             catalogs: Mutex::default(),
         };
         // Only an application without listeners shows the queues of all its factories. In an
@@ -71,22 +75,28 @@ impl QueueFinder {
         )
     }
 
-    /// Returns all queues, with counts that can be `max_age` old. Asks only databases, never a
-    /// broker.
+    /// Returns all queues, with counts that can be `max_age` old. Asks only databases and the
+    /// embedded broker, never a remote broker.
     pub(in crate::service) async fn all(
         self: &Arc<Self>,
         max_age: Duration,
     ) -> Result<Vec<QueueSummary>> {
-        let queues = Arc::clone(self);
-        self.locks
-            .run(
-                Backend::Database,
-                Box::pin(async move { queues.read(max_age).await }),
-            )
-            .await
+        self.all_including(None, max_age).await
     }
 
-    async fn read(&self, max_age: Duration) -> Result<Vec<QueueSummary>> {
+    /// Like [`Self::all`], but the queue named `wanted` is listed even if it is beyond the limit
+    /// for backlogs without a listener.
+    pub(in crate::service) async fn all_including(
+        self: &Arc<Self>,
+        wanted: Option<String>,
+        max_age: Duration,
+    ) -> Result<Vec<QueueSummary>> {
+        let queues = Arc::clone(self);
+        let read = async move { queues.read(wanted.as_deref(), max_age).await };
+        self.locks.run(Backend::Database, Box::pin(read)).await
+    }
+
+    async fn read(&self, wanted: Option<&str>, max_age: Duration) -> Result<Vec<QueueSummary>> {
         let containers = self.member.listeners.all();
         let can_keep_retries = containers.iter().any(ListenerContainer::can_keep_retries);
         let instances = if can_keep_retries {
@@ -126,6 +136,15 @@ impl QueueFinder {
         for queue in &mut queues {
             while !names.insert(queue.name.clone()) {
                 queue.name = format!("{} ({})", queue.name, queue.listeners.join(", "));
+            }
+        }
+
+        if let Some(broker) = &self.local_broker {
+            for mut queue in broker.queues_without_listener(&containers, wanted) {
+                while !names.insert(queue.name.clone()) {
+                    queue.name += " (embedded broker)";
+                }
+                queues.push(queue);
             }
         }
 

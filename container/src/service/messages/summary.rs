@@ -21,8 +21,9 @@ pub struct QueueSummary {
     pub name: String,
     /// The queue or the topic.
     ///
-    /// This is `None` in two kinds of summary: the summary of the scheduled messages of all topics,
-    /// and a summary of stored retries that have no listener.
+    /// This is `None` in the summary of the scheduled messages of all topics, in a summary of
+    /// stored retries that have no listener, and in the summary of the embedded broker's unlisted
+    /// queues.
     pub destination: Option<Destination>,
     /// The name of the subscription.
     pub subscription: Option<String>,
@@ -34,7 +35,8 @@ pub struct QueueSummary {
     pub is_unconsumed: bool,
     /// Whether the queue is a dead-letter queue.
     pub is_dead_letter_queue: bool,
-    /// An explanation of which information about this queue the broker cannot provide.
+    /// An explanation of which information about this queue the broker cannot provide. For a queue
+    /// without a listener, it says what to do with the messages.
     pub advice: Option<String>,
     counts: [Option<Count>; State::ALL.len()],
     /// The sources of the messages in each state. Each source has a key, by which a page cursor
