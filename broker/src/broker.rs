@@ -514,10 +514,13 @@ where
             .map(drop)
     }
 
-    /// Says why the store is full, and names its largest backlogs. Returns `None` while the store
-    /// accepts messages.
-    fn describe_full_store(&self) -> Option<String> {
-        self.0.query(crate::machine::Machine::describe_full_store)
+    /// Says why the store or the memory is full, and names the largest backlogs. Returns `None`
+    /// while both accept messages.
+    fn describe_lack_of_space(&self) -> Option<String> {
+        self.0.query(|machine| {
+            let store = machine.describe_full_store();
+            store.or_else(|| machine.describe_full_memory())
+        })
     }
 }
 

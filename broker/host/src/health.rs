@@ -44,7 +44,7 @@ impl HealthIndicator for BrokerHealth {
             // The instance stays ready, because an operator needs its console to delete messages.
             None => self
                 .broker
-                .describe_full_store()
+                .describe_lack_of_space()
                 .map_or(ComponentHealth::UP, degraded),
         };
         components.push(("broker".to_owned(), health));

@@ -8,6 +8,7 @@ use corriere_container::application::{Application, ListenerRegistry};
 use corriere_container::internal::{
     ApplicationInternals, BeanInternals, BeansInternals, ListenerContainerInternals,
 };
+use corriere_container::observability::Health;
 use corriere_container::sends::SendTable;
 use corriere_container::service::instance_name;
 use corriere_core::Clock;
@@ -35,6 +36,7 @@ pub(crate) struct Service {
     pub(crate) clock: Clock,
     pub(crate) started_at: Instant,
     pub(crate) registry: ListenerRegistry,
+    pub(crate) health: Health,
     /// The operators' API, which reaches all instances and their messages.
     pub(crate) api: corriere_container::service::Service,
     instances: tokio::sync::Mutex<Option<Arc<Instances>>>,
@@ -75,6 +77,7 @@ impl Service {
             clock,
             started_at,
             registry: application.listener_registry(),
+            health: application.health(),
             api: application.service(),
             instances: tokio::sync::Mutex::default(),
             redactors: beans

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_broker::machine::Input;
+use corriere_broker::machine::{ConnectionKey, Input};
 use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError, SendMessage};
 use corriere_core::{DeliveryMode, Destination, Message, ProducerId, TransactionId};
 
@@ -389,4 +389,62 @@ fn high_priority_message_overtakes_queued_messages_once_its_send_is_unblocked() 
     }
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(sequences(&harness.received(consumer)), [1, 3]);
+}
+
+/// Sends `message` with a timeout of a second, and lets that second pass. Returns whether the
+/// broker has refused the message for lack of memory.
+fn is_refused(harness: &mut Harness, connection: ConnectionKey, message: Message) -> bool {
+    let send = SendMessage {
+        producer: ProducerId(1),
+        message: Arc::new(message),
+        transaction: None,
+        timeout: Some(Duration::from_secs(1)),
+    };
+    let request = harness.submit(connection, Command::Send(send));
+    harness.advance(Duration::from_secs(1));
+    matches!(
+        harness.outcome(request),
+        Some(Err(ProviderError::MemoryFull { .. }))
+    )
+}
+
+#[test]
+fn memory_counts_as_full_only_while_refusals_last_without_room_in_between() {
+    let mut harness = with_memory_limit(16);
+    let orders = queue("orders");
+    let [impatient, patient] = [harness.connect(), harness.connect()];
+    // The patient sends take the room in the same step in which an ack frees it.
+    for sequence in 1..=20 {
+        harness.send(patient, message(&orders, sequence));
+    }
+    let consumer = harness.consumer(patient, &orders, window(1));
+
+    let mut sequences = 100..;
+    let mut refuse_for = |harness: &mut Harness, seconds| {
+        for sequence in sequences.by_ref().take(seconds) {
+            assert!(is_refused(harness, impatient, message(&orders, sequence)));
+        }
+    };
+    for number in 1..=2 {
+        refuse_for(&mut harness, 8);
+        assert_eq!(harness.machine.describe_full_memory(), None);
+        harness.ack(consumer, number, number, AckKind::Standard);
+    }
+
+    refuse_for(&mut harness, 11);
+    let text = harness.machine.describe_full_memory().unwrap();
+    assert!(text.contains("largest backlog: queue://orders ("), "{text}");
+    harness.ack(consumer, 3, 3, AckKind::Standard);
+    assert_eq!(harness.machine.describe_full_memory(), None);
+}
+
+#[test]
+fn refusals_of_an_oversized_message_do_not_count_as_full_memory() {
+    let mut harness = with_memory_limit(16);
+    let (connection, orders) = (harness.connect(), queue("orders"));
+    harness.send(connection, message(&orders, 2));
+    for _ in 0..20 {
+        assert!(is_refused(&mut harness, connection, large(&orders, 50_000)));
+        assert_eq!(harness.machine.describe_full_memory(), None);
+    }
 }

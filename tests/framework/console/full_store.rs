@@ -1,5 +1,6 @@
-//! Tests what an operator sees when the embedded broker's store is full.
+//! Tests what an operator sees when the embedded broker's store or memory is full.
 
+use corriere::core::{Clock, Timestamp};
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere::service::State;
@@ -79,6 +80,8 @@ async fn full_store_degrades_health_and_names_its_backlog_until_that_is_deleted(
     let report = health.readiness().await;
     let detail = report.components["broker"].detail.as_ref().unwrap();
     assert!(detail.contains("queue://DLQ.scans ("), "{detail}");
+    let banners = client.get("overview")["problems"].to_string();
+    assert!(banners.contains("queue://DLQ.scans ("), "{banners}");
 
     let retries = app
         .service()
@@ -97,5 +100,42 @@ async fn full_store_degrades_health_and_names_its_backlog_until_that_is_deleted(
     })
     .await;
     template.convert_and_send_to("notes", &scan).await.unwrap();
+    app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_memory_degrades_health_and_names_its_largest_queue_until_that_is_deleted() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let builder = payments()
+        .clock(clock.clone())
+        .set("broker.name", "full-memory")
+        .set("broker.memory_limit", "1MiB");
+    let (app, client) = start(builder).await;
+    let template = app.template().unwrap();
+    let scan = "x".repeat(50_000);
+    let send = async |queue| {
+        let send = template.to(queue).timeout(secs(0));
+        send.convert_and_send(&scan).await
+    };
+
+    send("notes").await.unwrap();
+    for _ in 0..30 {
+        _ = send("scans").await;
+    }
+    assert_eq!(app.health().readiness().await.status, HealthStatus::Up);
+    clock.advance(secs(10));
+    send("scans").await.unwrap_err();
+
+    let report = app.health().readiness().await;
+    assert_eq!(report.status, HealthStatus::Degraded, "{report:?}");
+    let banners = client.get("overview")["problems"].to_string();
+    for part in ["broker.memory_limit", "largest backlog: queue://scans ("] {
+        assert!(banners.contains(part), "{banners}");
+    }
+
+    let scans = app.service().queue("queue://scans");
+    scans.messages(State::Waiting).delete().await.unwrap();
+    assert_eq!(app.health().readiness().await.status, HealthStatus::Up);
+    send("scans").await.unwrap();
     app.stop().await;
 }

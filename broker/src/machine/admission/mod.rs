@@ -12,6 +12,7 @@
 mod blocked_sends;
 mod dedup;
 mod duplicate_ids;
+mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use blocked_sends::BlockedSends;
 pub(crate) use blocked_sends::{BlockedSend, Demand, Lane, Origin, Resource, SendRequest};
 pub(crate) use dedup::{DuplicateDetector, Original};
 pub(crate) use duplicate_ids::{Claim, DuplicateIds, DuplicateKey, Persistence, RecoveredId};
+pub(crate) use refusals::MemoryRefusals;
 
 use super::ids::{ConnectionKey, RequestId};
 
@@ -113,6 +115,7 @@ pub(crate) struct Admission {
     /// The limits that last blocked the sends that are expensive to check, by arrival number.
     /// Reviews assume that such a limit still applies, until `Timer::RecheckSend` removes it.
     pub(crate) assumed_limits: LookupMap<u64, Limit>,
+    pub(crate) memory_refusals: MemoryRefusals,
     /// Sends waiting for space in the store, and any later sends from the same producers.
     for_store: BlockedSends,
     /// The reason that the store gave for being full, or `None` if the store is accepting appends.

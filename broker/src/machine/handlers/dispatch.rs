@@ -45,6 +45,7 @@ impl Machine {
                     self.dispatch_reserved(key);
                 }
             }
+            self.admission.memory_refusals.forget_if_room(&self.cache);
             if self.admission.has_blocked_sends() {
                 self.admit_blocked_sends();
             }

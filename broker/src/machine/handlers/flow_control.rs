@@ -332,6 +332,8 @@ impl Machine {
                 }
             }
             (Resource::Memory, _) => {
+                let refusals = &mut self.admission.memory_refusals;
+                refusals.record(blocked.demand.size, &self.cache, self.context.now());
                 self.context
                     .budget()
                     .charge(VISIT_COST * self.cache.target_count());

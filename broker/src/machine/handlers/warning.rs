@@ -122,6 +122,27 @@ impl Machine {
         Some(text)
     }
 
+    /// Names the queue that takes the most memory. Returns `None` unless sends keep failing for
+    /// lack of memory.
+    #[must_use]
+    pub fn describe_full_memory(&self) -> Option<String> {
+        if !self.admission.memory_refusals.is_memory_full() {
+            return None;
+        }
+        let mut text = format!(
+            "the memory refuses sends: {}; delete messages or raise that limit",
+            self.describe_limit(Limit::BrokerMemory)
+        );
+        if let Some((target, _)) = self.cache.largest_users(1).next()
+            && self.destinations.name(target).is_some()
+            && let Some(queue) = self.destinations.longest_queue(target)
+        {
+            text += "; largest backlog: ";
+            text += &self.describe_backlog(queue);
+        }
+        Some(text)
+    }
+
     fn stored_backlogs(&self) -> impl Iterator<Item = &Queue> {
         let queues = self.destinations.all_queues();
         queues.filter(|queue| queue.is_persistent() && queue.backlog().len() > 0)

@@ -3,6 +3,7 @@
 use axum::{Extension, Json};
 use corriere_container::internal::{ListenerContainerInternals, ServiceInternals};
 use corriere_container::listener_container::ListenerContainer;
+use corriere_container::observability::HealthStatus;
 use serde_json::{Value, json};
 
 use super::{WithCaller, WithService};
@@ -30,6 +31,12 @@ pub(super) async fn overview(
             0,
             format!("The figures of other instances are missing: {problem}"),
         );
+    }
+    if let Some(broker) = service.health.liveness().components.remove("broker")
+        && broker.status != HealthStatus::Up
+        && let Some(detail) = broker.detail
+    {
+        problems.insert(0, format!("Embedded broker: {detail}"));
     }
     if service.is_stopping() {
         problems.insert(0, "The application is stopping.".to_owned());
