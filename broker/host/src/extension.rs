@@ -135,6 +135,8 @@ impl Extension for Host {
             }
             return Ok(None);
         }
+        #[cfg(feature = "sql")]
+        crate::data_sources::warn_about_unused_journals(table, startup.configuration);
         Ok(Some(Box::new(EmbeddedBroker::start(table, startup).await?)))
     }
 }

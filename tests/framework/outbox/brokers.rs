@@ -7,6 +7,7 @@ use corriere::prelude::*;
 use corriere::sql::Outbox;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::or_timeout;
+use corriere_tests::log_capture::LogCapture;
 use sqlx::AnyPool;
 
 use super::support::{Fixture, broker, builder};
@@ -95,6 +96,68 @@ async fn sqlite_database_alone_gets_a_journal_beside_it() {
     committed_messages_survive_a_restart(&format!("sqlite:{}/shop.db", directory.path().display()))
         .await;
     assert!(directory.path().join("shop.db.queues/local").is_dir());
+}
+
+#[tokio::test]
+async fn changed_configuration_leads_back_to_the_journal_beside_a_sqlite_database() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().display();
+    let shop = |more: &str| {
+        let config = format!("data_sources.primary.url = 'sqlite:{path}/shop.db'\n{more}");
+        application_builder(&config).listeners([])
+    };
+    let app = shop("").start().await.unwrap();
+    let template = app.template().unwrap();
+    template.convert_and_send_to("orders", &1).await.unwrap();
+    app.stop().await;
+
+    let advice = format!("`broker.data_directory = \"{path}/shop.db.queues\"`");
+    let archive = format!("data_sources.archive.url = 'sqlite:{path}/archive.db'");
+    for more in ["broker.memory_limit = '1GiB'", &archive] {
+        let error = shop(more).check().unwrap_err().to_string();
+        assert!(error.contains(&advice), "{error}");
+        assert!(!error.contains("`broker.data_directory`"), "{error}");
+    }
+    let error = shop("broker.name = 'shop'")
+        .check()
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("`broker.name = \"local\"`"), "{error}");
+
+    let in_directory = |name| format!("broker.data_directory = '{path}/{name}'");
+    for (more, pending, warnings) in [
+        (String::new(), 1, 0),
+        (in_directory("./shop.db.queues"), 1, 0),
+        (in_directory("data"), 0, 1),
+        (
+            in_directory("shop.db.queues") + "\nbroker.name = 'renamed'",
+            0,
+            1,
+        ),
+        (
+            "broker = { name = 'forgetful', persistent = false }".to_owned(),
+            0,
+            1,
+        ),
+    ] {
+        let (log, _guard) = LogCapture::capture();
+        let app = shop(&more).start().await.unwrap();
+        let orders = app
+            .broker()
+            .unwrap()
+            .counts(&"queue://orders".parse().unwrap());
+        assert_eq!(orders.unwrap_or_default().pending, pending, "{more}");
+        let logged = log.lines_containing(&["WARN", "shop.db.queues/local"]);
+        assert_eq!(logged.len(), warnings, "{more}: {logged:?}");
+        app.stop().await;
+    }
+}
+
+#[test]
+fn changed_configuration_leads_back_to_the_queues_in_mysql() {
+    let config = "data_sources.a.url = 'mysql://unused/shop'\nbroker.memory_limit = '1GiB'";
+    let error = application_builder(config).check().unwrap_err().to_string();
+    assert!(error.contains("`broker.store.url`"), "{error}");
 }
 
 #[test]

@@ -15,6 +15,9 @@ use corriere_config::reader::TableReader;
 use corriere_config::table::Table;
 use corriere_config::{ExplicitKeys, Named, Preset, Setting};
 
+/// The subdirectory of the data directory that a generated broker uses, whatever its name.
+pub(crate) const GENERATED_SUBDIRECTORY: &str = "local";
+
 /// The embedded broker. It is started if no connection factory is defined, if one has its `vm://`
 /// URL, or if `listen`, `bridges` or `admin` is set.
 #[derive(Clone, Debug, PartialEq, Table)]
@@ -205,7 +208,7 @@ impl EmbeddedBrokerConfig {
     /// default name, so that a `[broker]` table can take its messages over.
     pub(crate) fn subdirectory(&self) -> &str {
         if self.is_generated {
-            "local"
+            GENERATED_SUBDIRECTORY
         } else {
             &self.name
         }

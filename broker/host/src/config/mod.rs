@@ -22,6 +22,8 @@ use corriere_config::{
 
 pub use self::bridges::{BridgeConfig, BridgeDirection};
 pub use self::broker::EmbeddedBrokerConfig;
+#[cfg(feature = "sql")]
+pub(crate) use self::broker::GENERATED_SUBDIRECTORY;
 pub use self::login::{LdapConfig, LoginConfig, OidcConfig};
 pub use self::network::{NetworkConfig, PermissionConfig, TlsConfig, UserConfig};
 pub use self::pattern::PatternConfig;
