@@ -419,6 +419,78 @@ async fn actions_in_a_test_app_survive_a_crash(app: TestApp) {
     assert_eq!(accepted, ["bad", "later"]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_message_is_selected_by_its_jms_id() {
+    let shop = Shop::start(Broker::Journal, with_workers("1-1")).await;
+    shop.pause().await;
+    let template = shop.app.template().unwrap();
+    let ids = template
+        .to("mail")
+        .convert_and_send_batch(&["a", "b", "c", "d"]);
+    let ids = Vec::from_iter(ids.await.unwrap().iter().map(ToString::to_string));
+
+    let waiting = || shop.messages(State::Waiting);
+    let found = waiting().get(&ids[1]).await.unwrap();
+    assert_eq!(
+        found.message.headers().jms_message_id().as_ref(),
+        Some(&ids[1])
+    );
+    let listed = wait_for_listed(waiting(), 4).await;
+    let mixed = || waiting().ids([&ids[1], &listed[2].id]);
+    assert_eq!(mixed().count().await.unwrap().messages, 2);
+    assert_eq!(delete(mixed()).await, 2);
+    let error = waiting().ids([&ids[1]]).delete().await.unwrap_err();
+    assert!(matches!(error, ServiceError::NotFound(_)), "{error}");
+
+    shop.listener().resume().await.unwrap();
+    shop.expect_accepted(&["a", "d"]).await;
+    shop.app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_on_a_server_refuses_to_change_its_retries_and_says_why() {
+    let config = "broker = { name = 'on-call-server', listen = ['tcp://127.0.0.1:0'] }";
+    let server = application_builder(config).listeners([]);
+    let server = server.start().await.unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let database = format!(
+        "data_sources.a = {{ url = 'sqlite:{}/a.db', store_retries = true }}",
+        directory.path().display()
+    );
+
+    for data_source in ["", &database] {
+        let app = application_builder(data_source)
+            .set(
+                "connection_factories.default.url",
+                server.listen_urls()[0].as_str(),
+            )
+            .listeners(with_workers("2-2"))
+            .bean(Arc::<MailServer>::default());
+        let app = app.start().await.unwrap();
+        let template = app.template().unwrap();
+        template.convert_and_send_to("mail", "bad").await.unwrap();
+        let container = app.listener_registry().get("mail").unwrap();
+        wait_until("it has failed", || container.status().failed == 1).await;
+
+        let mail = app.service().listener("mail").unwrap();
+        let retries = || mail.messages(State::Retrying);
+        for result in [retries().run_now().await, retries().delete().await] {
+            assert!(
+                matches!(result, Err(ServiceError::Refused(_))),
+                "{result:?}"
+            );
+        }
+        if data_source.is_empty() {
+            let retry = wait_for_listed(mail.messages(State::Waiting), 1).await;
+            let deletion = mail.messages(State::Waiting).ids([&retry[0].id]).delete();
+            let refusal = deletion.await.unwrap_err().to_string();
+            assert!(refusal.contains("`: it waits for a retry"), "{refusal}");
+        }
+        app.stop().await;
+    }
+    server.stop().await;
+}
+
 #[corriere::test]
 async fn test_app_over_tcp_deletes_a_retry(app: TestApp) {
     let server = Arc::<MailServer>::default();

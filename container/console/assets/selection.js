@@ -11,7 +11,7 @@ import { h } from "./shared/dom.js";
 import { dateTime, plural } from "./shared/format.js";
 import { askForEdit, showMessage } from "./shared/message.js";
 import { actionColumn, column, table } from "./shared/table.js";
-import { announceChange, ask, button, closeDialogs, code, field, notice, toast, withCode } from "./shared/widgets.js";
+import { announceChange, ask, button, closeDialogs, code, field, notice, openDialog, toast, withCode } from "./shared/widgets.js";
 
 export const deadPlace = (listener) => ({ state: "dead", listener, can_list: true, can_retry: true, can_delete: true });
 export const queuePlace = (queue, state) => ({ state, queue: queue.name, ...queue[state] });
@@ -42,11 +42,21 @@ function freeTextWarning(search) {
   ];
 }
 
+/** Explains why a bulk action finds none of the messages that the page lists as waiting. */
+function explainSpared() {
+  const title = "Only reminders and retries are left";
+  const reason = "These messages are due reminders or retries. The broker lists them as waiting, but a bulk action spares them.";
+  const advice = "To delete them, pause the listener, and use `Delete` in each row. For many, let your code list them and pass their ids to `ids(…).delete()`.";
+  const close = h("div.actions", h("button", { onclick: closeDialogs }, "Close"));
+  openDialog("prompt", title, h("h2", title), h("div.fields", h("p", reason), h("p", withCode(advice)), close));
+}
+
 /** Counts the selected messages, and asks before an action on them. */
 async function confirmMany(place, operation, filter) {
   const { title, confirm, lead, tail, style } = DIALOGS[operation];
   const { count, is_complete, ids } = await readCount(place, filter);
   if (count === 0 && !is_complete) return toast("Found none, but not every message could be searched.", "warning");
+  if (count === 0 && place.state === "waiting" && (await readPage(place, { ...filter, limit: 1 })).messages.length > 0) return explainSpared();
   if (count === 0) return toast(`There are no such ${nounOf(place.state)}s now.`, "warning");
 
   const isDestructive = operation === "delete";

@@ -313,24 +313,27 @@ impl RunningAction {
     /// Returns why the one selected message could not be changed.
     async fn explain(&self, id: &str) -> ServiceError {
         let Criteria { scope, state, .. } = &self.criteria;
-        let reason = match self.operation {
-            Operation::DeadLetter => {
-                "only a retry that waits in a process can be dead-lettered; run it now, or delete it"
-            }
-            _ => {
-                "a worker is about to run it, so pause the listener first; if it is listed as retrying, delete it there; \
-                 on a Corriere server or ActiveMQ, delete any other retry, or a message behind its group, in the broker's \
-                 own console"
-            }
+        let page = match self.criteria.list(&self.components, None).await {
+            Ok(page) => page,
+            Err(error) => return error,
+        };
+        let Some(found) = page.messages.first() else {
+            return self.criteria.not_found(id);
         };
 
-        match self.criteria.list(&self.components, None).await {
-            Ok(page) if page.messages.is_empty() => self.criteria.not_found(id),
-            Ok(_) => ServiceError::Refused(format!(
-                "{state} message `{}` of {scope}: {reason}",
-                id.escape_debug()
-            )),
-            Err(error) => error,
-        }
+        let reason = if self.operation == Operation::DeadLetter {
+            "only a retry that waits in a process can be dead-lettered; run it now, or delete it"
+        } else if *state == State::Waiting && found.message.headers().redelivered() {
+            "it waits for a retry, or that retry is running; if it is listed as retrying, delete \
+             it there; on a Corriere server or ActiveMQ, delete any other retry in the broker's \
+             own console"
+        } else {
+            "a worker is about to run it, so pause the listener first; on a Corriere server or \
+             ActiveMQ, delete a message behind its group in the broker's own console"
+        };
+        ServiceError::Refused(format!(
+            "{state} message `{}` of {scope}: {reason}",
+            id.escape_debug()
+        ))
     }
 }

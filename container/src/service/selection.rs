@@ -122,6 +122,9 @@ impl Selection {
     }
 
     /// Keeps the messages with these [`QueuedMessage::id`]s.
+    ///
+    /// The embedded broker also accepts the JMS id of a waiting or retrying message, which a send
+    /// returns. It must read through the queue to find such a message.
     pub fn ids(mut self, ids: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let mut ids = Vec::from_iter(ids.into_iter().map(Into::into));
         if let Some(earlier) = &self.criteria.ids {

@@ -20,12 +20,15 @@ const optionalLatency = (millis) => (millis == null ? "–" : latency(millis));
 const period = (millis) => (millis < 1000 ? latency(millis) : duration(millis / 1000));
 const queueLink = (label, { queue }, state) => (queue ? link(label, "messages", state, queue) : link(label, "messages"));
 
-function pauseButton({ id, state }) {
+function pauseButtons({ id, state, holds }) {
   const post = (operation) => () => request("POST", path("listeners", id, operation)).then(announceChange);
   if (state === "paused") return action("Resume", post("resume"), "primary");
-  if (session.isShared) return action("Pause", post("pause"));
+  // Resuming ends the wait after a 429, but only in the instance that serves this page.
+  const isRateLimited = holds.some((it) => it.reason === "rate_limited" && it.instance === session.instance);
+  const resume = isRateLimited && action("Resume", post("resume"), "primary");
+  if (session.isShared) return [resume, action("Pause", post("pause"))];
   const warn = () => toast("Paused only in this process, until it restarts. A data source would share the pause.", "warning");
-  return state === "running" && action("Pause", () => post("pause")().then(warn));
+  return [resume, state === "running" && action("Pause", () => post("pause")().then(warn))];
 }
 
 function amountColumn(title, value, render = (it) => amount(value(it))) {
@@ -43,7 +46,7 @@ const LIST_COLUMNS = [
   amountColumn("Retrying", (it) => it.retrying, (it) => queueLink(amount(it.retrying), it, "retrying")),
   amountColumn("Backlog", (it) => it.backlog),
   amountColumn("Dead", (it) => it.dead_letters, (it) => h("a.alarming", { href: `#/${path("dead-letters", it.id)}` }, amount(it.dead_letters))),
-  actionColumn(pauseButton),
+  actionColumn(pauseButtons),
 ];
 
 const total = (name) => (instance) => sum(instance.listeners, (it) => it[name]);
@@ -191,7 +194,7 @@ export function listenerPage({ names: [id], signal }) {
     async refresh() {
       const listener = await get(path("listeners", id));
       patch(state, stateBadge(listener));
-      patch(control, !listener.is_job && sendButton(listener.destination), pauseButton(listener));
+      patch(control, !listener.is_job && sendButton(listener.destination), pauseButtons(listener));
       patch(figures, tiles(listener));
       holds.element.hidden = listener.holds.length === 0;
       holds.update(listener.holds);

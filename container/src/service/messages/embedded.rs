@@ -1,5 +1,6 @@
 //! The waiting and the retrying messages of a broker in this process.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
@@ -171,6 +172,29 @@ impl Embedded {
             ..Listing::default()
         }
     }
+
+    /// Returns `ids`, and the broker's own id for each JMS id among them.
+    async fn resolve_jms_ids(&self, ids: &[String]) -> Vec<String> {
+        let mut resolved = ids.to_vec();
+        let mut jms_ids = jms_ids_among(ids);
+        if jms_ids.is_empty() {
+            return resolved;
+        }
+
+        let mut visit = |found: EmbeddedMessage| {
+            let jms_id = found.message.headers().jms_message_id();
+            if jms_id.is_some_and(|id| jms_ids.remove(&id)) {
+                resolved.push(found.id);
+            }
+            !jms_ids.is_empty()
+        };
+        self.queue.scan(self.part, None, 0, &mut visit).await;
+        resolved
+    }
+}
+
+fn jms_ids_among<'a>(ids: impl IntoIterator<Item = &'a String>) -> HashSet<&'a String> {
+    ids.into_iter().filter(|id| id.starts_with("ID:")).collect()
 }
 
 #[async_trait]
@@ -198,6 +222,7 @@ impl Source for Embedded {
             return Ok(self.count_retries(query));
         }
 
+        let jms_ids = jms_ids_among(query.ids.iter().flatten());
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
         let mut visit = |found: EmbeddedMessage| {
             // Fired reminders and running retries are listed as waiting, because no other source
@@ -209,14 +234,24 @@ impl Source for Embedded {
             if is_spared || !is_selected_by(self.selector.as_ref(), &found.message) {
                 return true;
             }
+            // The message keeps the id by which the query has asked for it.
+            let id = match found.message.headers().jms_message_id() {
+                Some(id) if jms_ids.contains(&id) => id,
+                _ => found.id,
+            };
             let message = QueuedMessage {
                 attempts: Some(found.failures),
                 due_at: found.due_at,
-                ..QueuedMessage::new(found.id, Arc::unwrap_or_clone(found.message))
+                ..QueuedMessage::new(id, Arc::unwrap_or_clone(found.message))
             };
             builder.examine(found.position, message)
         };
-        let ids = query.ids.clone().map(Vec::from_iter);
+        // The broker cannot look up a JMS id, so the whole queue must be read for one.
+        let ids = if jms_ids.is_empty() {
+            query.ids.clone().map(Vec::from_iter)
+        } else {
+            None
+        };
         let unreadable = self
             .queue
             .scan(self.part, ids.as_deref(), query.after, &mut visit)
@@ -240,7 +275,8 @@ impl Source for Embedded {
             }
             is_selected
         };
-        let changed = self.queue.apply(change, ids, &filter).await?;
+        let ids = self.resolve_jms_ids(ids).await;
+        let changed = self.queue.apply(change, &ids, &filter).await?;
 
         // A retry that a worker has just taken is forgotten too. Its next failure records it again.
         let deleted_retries = deleted_retries.into_inner();

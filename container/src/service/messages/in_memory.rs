@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
+use corriere_core::internal::ConnectionFactoryInternals;
+use corriere_core::provider::Capability;
 
 use super::summary::QueueSummary;
+use crate::internal::ListenerContainerInternals;
 use crate::listener_container::ListenerContainer;
 use crate::service::instances::{Command, EncodedListing, Instance, Member};
 use crate::service::model::{Operation, State};
@@ -22,17 +25,21 @@ struct InMemory {
     listener: String,
 }
 
-/// Adds sources for the in-memory retries of `container` to `queue`: one for this instance, and one
-/// for each other instance that has such retries.
+/// Adds a source to `queue` for each instance that has in-memory retries of `container`.
+///
+/// This instance gets a source even without such retries, unless the broker may keep all retries
+/// itself. An action must then be refused, instead of succeeding with nothing to do.
 pub(super) fn add_to(
     queue: &mut QueueSummary,
     container: &ListenerContainer,
     instances: &[Instance],
     member: &Arc<Member>,
 ) {
+    let factory = &container.settings().factory;
+    let waits_in_memory = !factory.may_have(Capability::BrokerRedelivery);
     for instance in instances {
         if let Some(listener) = instance.listener(container)
-            && (instance.is_current || listener.waiting_retries > 0)
+            && (listener.waiting_retries > 0 || (instance.is_current && waits_in_memory))
         {
             let source = InMemory {
                 member: Arc::clone(member),

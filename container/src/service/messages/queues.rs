@@ -226,6 +226,13 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
         StoredRetries { table, owner }
             .add_to(&mut queue, settings.clock.now())
             .await?;
+        // Corriere's broker keeps the retries itself, so an empty table says nothing about them.
+        let is_empty = queue
+            .count(State::Retrying)
+            .is_some_and(|it| it.messages == 0);
+        if is_empty && settings.factory.may_have(Capability::BrokerRedelivery) {
+            queue.set(State::Retrying, None, None);
+        }
     }
 
     Ok(queue)
