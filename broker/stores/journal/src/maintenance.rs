@@ -5,6 +5,10 @@
 //! been written. A compacted segment is not reclaimed until the next checkpoint is durable. Because
 //! the original records remain on disk until then, a crash or a rejected write cannot lose
 //! messages.
+//!
+//! On a full disk, a copy has room only in the segments that are reserved for acks. A copied
+//! message keeps such a segment from being reused, so the copy must free another segment in its
+//! place. It therefore takes a whole segment in one write, which happens completely or not at all.
 
 use std::mem::replace;
 use std::sync::{Arc, mpsc};
@@ -103,11 +107,31 @@ impl Maintenance {
     ///
     /// `pace` is called for each queued write and must block until that write completes. If `pace`
     /// returns `false`, compaction stops.
-    pub(super) fn compact(&self, pace: impl Fn(PendingWrite) -> bool) -> bool {
-        // Copies may not use the reserve, so they would be rejected.
-        if self.segments.spares() < Segments::RESERVED_SPARES {
+    ///
+    /// If a full store has no other room, one segment is copied into the reserve. That needs
+    /// `reuses_segments`, which says that the next checkpoint turns obsolete segments into spares.
+    pub(super) fn compact(
+        &self,
+        reuses_segments: bool,
+        pace: impl Fn(PendingWrite) -> bool,
+    ) -> bool {
+        let may_use_reserve = || reuses_segments && self.status.full().is_some();
+        // The usual copies may not use the reserve, so they would be rejected.
+        let may_copy_in_chunks = self.segments.spares() >= Segments::RESERVED_SPARES;
+        if !may_copy_in_chunks && !may_use_reserve() {
             return false;
         }
+
+        let sparse = self.sparse_segments();
+        if may_copy_in_chunks && self.copy_in_chunks(&sparse, &pace) {
+            return true;
+        }
+        may_use_reserve() && self.copy_into_reserve(&sparse, &pace)
+    }
+
+    /// Returns the segments that are worth compacting, each with an upper bound on its live bytes.
+    /// The sparsest comes first.
+    fn sparse_segments(&self) -> Vec<(Segment, u64)> {
         let live = self.live_bytes();
         let previous = replace(&mut *self.previous_round.lock(), live.clone());
 
@@ -129,20 +153,75 @@ impl Maintenance {
             is_sparse(&live) && (is_urgent || is_sparse(&previous))
         });
         sparse.sort_by_key(|segment| live[&segment.base]);
+        let with_live_bytes = |segment: Segment| {
+            let bytes = live[&segment.base];
+            (segment, bytes)
+        };
+        sparse.into_iter().map(with_live_bytes).collect()
+    }
+
+    /// Copies up to one segment's worth of data. Returns whether that has emptied a segment.
+    fn copy_in_chunks(
+        &self,
+        sparse: &[(Segment, u64)],
+        pace: impl Fn(PendingWrite) -> bool,
+    ) -> bool {
         let mut copied = 0;
-        for segment in sparse {
-            if copied > 0 && copied + live[&segment.base] > self.segments.max_file_length() {
+        for (segment, live_bytes) in sparse {
+            if copied > 0 && copied + live_bytes > self.segments.max_file_length() {
                 break;
             }
-            match self.evacuate(&segment, &pace) {
-                Ok(true) => copied += live[&segment.base],
+            match self.evacuate(segment, &pace) {
+                Ok(true) => copied += live_bytes,
                 Ok(false) => break,
-                Err(error) => {
-                    tracing::warn!(file = %segment.path.display(), %error, "cannot compact segment");
-                }
+                Err(error) => warn_not_compacted(segment, &error),
             }
         }
         copied > 0
+    }
+
+    /// Empties one segment with one write, which may use the reserve. Returns whether it has.
+    fn copy_into_reserve(
+        &self,
+        sparse: &[(Segment, u64)],
+        pace: impl Fn(PendingWrite) -> bool,
+    ) -> bool {
+        // The reserve must get back the segment of an earlier copy first.
+        let dead = self.index.lock_current().index.dead_segments();
+        let active = self.segments.live().pop().map(|segment| segment.base);
+        if dead.into_iter().any(|base| Some(base) != active) {
+            return false;
+        }
+
+        let segment_bytes = self.segments.max_file_length();
+        for (segment, _) in sparse {
+            // A file of another size would be deleted instead of becoming a spare.
+            if segment.length != segment_bytes {
+                continue;
+            }
+            match self.copy_of(segment) {
+                // New index pages can be larger than the old ones. The copy must never take two
+                // segments.
+                Ok(copy) if copy.len() as u64 > segment_bytes / 2 => {}
+                Ok(copy) => return pace(self.submit(copy)),
+                Err(error) => warn_not_compacted(segment, &error),
+            }
+        }
+        false
+    }
+
+    /// Returns a submission that leaves no live record in `segment`.
+    fn copy_of(&self, segment: &Segment) -> Result<Submission, StoreError> {
+        let mut copy = Submission::evacuation();
+        // The pages come first, because their rows have the old locations of the messages.
+        for key in self.pages_in(segment) {
+            self.add_page(&mut copy, key)?;
+        }
+        let records = self.index.lock_current().index.live_records(segment)?;
+        for (lsn, length) in records {
+            self.add_record(&mut copy, lsn, length)?;
+        }
+        Ok(copy)
     }
 
     /// Returns an upper bound on the bytes of live records in each segment, for choosing segments
@@ -202,13 +281,7 @@ impl Maintenance {
         let mut chunk = Submission::empty();
         let records = self.index.lock_current().index.live_records(segment)?;
         for (lsn, length) in records {
-            if u64::from(length) > self.segments.large_threshold() {
-                return Err(StoreError::Io(
-                    "a record is too large for the current `max_file_length`".to_owned(),
-                ));
-            }
-            let (record, ..) = read_record(&self.segments, lsn, length, "a message")?;
-            chunk.push(|out| put_relocated(out, &record))?;
+            self.add_record(&mut chunk, lsn, length)?;
             if !flush(&mut chunk, chunk_bytes) {
                 return Ok(false);
             }
@@ -220,21 +293,37 @@ impl Maintenance {
             return Ok(false);
         }
 
-        let state = self.index.lock_current();
-        let keys: Vec<_> = state
-            .index
-            .pages()
-            .filter(|(_, it)| segment.contains(it.lsn))
-            .map(|(key, _)| key)
-            .collect();
-        drop(state);
-        for key in keys {
+        for key in self.pages_in(segment) {
             self.add_page(&mut chunk, key)?;
             if !flush(&mut chunk, chunk_bytes) {
                 return Ok(false);
             }
         }
         Ok(flush(&mut chunk, 1))
+    }
+
+    fn pages_in(&self, segment: &Segment) -> Vec<PageKey> {
+        let state = self.index.lock_current();
+        let pages = state.index.pages();
+        pages
+            .filter(|(_, page)| segment.contains(page.lsn))
+            .map(|(key, _)| key)
+            .collect()
+    }
+
+    fn add_record(
+        &self,
+        submission: &mut Submission,
+        lsn: Lsn,
+        length: u32,
+    ) -> Result<(), StoreError> {
+        if u64::from(length) > self.segments.large_threshold() {
+            return Err(StoreError::Io(
+                "a record is too large for the current `max_file_length`".to_owned(),
+            ));
+        }
+        let (record, ..) = read_record(&self.segments, lsn, length, "a message")?;
+        submission.push(|out| put_relocated(out, &record))
     }
 
     fn page_span(&self) -> u64 {
@@ -264,4 +353,8 @@ impl Maintenance {
         drop(self.write_queue.push(waiter, Some(submission)));
         result
     }
+}
+
+fn warn_not_compacted(segment: &Segment, error: &StoreError) {
+    tracing::warn!(file = %segment.path.display(), %error, "cannot compact segment");
 }

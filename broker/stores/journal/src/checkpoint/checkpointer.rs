@@ -108,10 +108,19 @@ impl Checkpointer {
         Ok(())
     }
 
+    /// Returns whether a checkpoint would now keep the file of an obsolete segment as a spare.
+    pub(crate) fn reuses_segments(&self) -> bool {
+        self.archive.is_none() && !self.has_exports()
+    }
+
+    fn has_exports(&self) -> bool {
+        Arc::strong_count(&self.exports) > 1
+    }
+
     /// Recycles the journal segments that had no live records when the checkpoint was taken. Also
     /// deletes the files of large messages that have been removed.
     pub(crate) fn reclaim(&mut self, dead_segments: &[Lsn]) {
-        if Arc::strong_count(&self.exports) > 1 {
+        if self.has_exports() {
             return;
         }
         let live = self.segments.live();

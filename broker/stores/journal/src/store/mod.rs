@@ -29,7 +29,7 @@ use super::error::{OpenError, io_hint};
 use super::format::lsn::Lsn;
 use super::housekeeper::Housekeeper;
 use super::index::shared::{ReadRequest, SharedIndex};
-use super::maintenance::Maintenance;
+use super::maintenance::{Maintenance, PendingWrite};
 use super::options::JournalOptions;
 use super::recovery;
 use super::scrubber::Scrubber;
@@ -148,7 +148,7 @@ impl JournalStore {
     /// writes.
     pub fn compact(&self) {
         self.core.maintenance.page_out();
-        self.core.maintenance.compact(|_| true);
+        self.core.compact(|_| true);
     }
 
     /// Makes one pass of the scrubber at full speed, in a store opened with
@@ -683,6 +683,12 @@ impl Core {
         drop(checkpointer);
         self.status.notify_watchers();
         written
+    }
+
+    /// See [`Maintenance::compact`].
+    fn compact(&self, pace: impl Fn(PendingWrite) -> bool) -> bool {
+        let reuses_segments = self.checkpointer.lock().reuses_segments();
+        self.maintenance.compact(reuses_segments, pace)
     }
 
     /// Checks that the active segment and the checkpoint are still in place, so that the next

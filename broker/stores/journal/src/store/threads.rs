@@ -144,7 +144,7 @@ fn run_housekeeper(core: &Core) {
     };
     let clean_up = || {
         core.maintenance.page_out();
-        while checkpoint() && core.maintenance.compact(pace) {}
+        while checkpoint() && core.compact(pace) {}
         let idle_period = core
             .options
             .cleanup_interval

@@ -262,7 +262,9 @@ impl Committer {
         let mut parts = parts.peekable();
         let (mut full_reason, mut deferred_move_reason) = (None, None);
         while let Some((owner, part)) = parts.next() {
-            let class = if part.has_message() {
+            let class = if part.is_evacuation() {
+                WriteClass::Evacuation
+            } else if part.has_message() {
                 WriteClass::Move
             } else {
                 WriteClass::Removal
@@ -531,7 +533,9 @@ impl Committer {
     fn write(&mut self, parts: &[Submission], class: WriteClass) -> WriteOutcome {
         let mut added = SizeEstimate::default();
         parts.iter().for_each(|part| added += part.size_estimate());
-        if let Err(error) = self.context.reserve.admit(added, class == WriteClass::Send) {
+        // Consumers need the headroom of the checkpoint to drain the store.
+        let leaves_headroom = matches!(class, WriteClass::Send | WriteClass::Evacuation);
+        if let Err(error) = self.context.reserve.admit(added, leaves_headroom) {
             let path = Directory::new(&self.context.options.directory).checkpoint();
             if is_full(&error) {
                 return WriteOutcome::Full(format!(

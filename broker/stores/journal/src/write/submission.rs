@@ -21,6 +21,7 @@ pub(crate) struct Submission {
     large: Vec<LargePayload>,
     durability: Durability,
     is_send: bool,
+    is_evacuation: bool,
     size_estimate: SizeEstimate,
 }
 
@@ -112,8 +113,21 @@ impl Submission {
             large: Vec::new(),
             durability: Durability::Written,
             is_send: false,
+            is_evacuation: false,
             size_estimate: SizeEstimate::default(),
         }
+    }
+
+    /// Returns an empty submission for the copies of all live records of one segment.
+    pub(crate) fn evacuation() -> Self {
+        Self {
+            is_evacuation: true,
+            ..Self::empty()
+        }
+    }
+
+    pub(crate) fn is_evacuation(&self) -> bool {
+        self.is_evacuation
     }
 
     /// Appends an internal maintenance record, such as an index page, to the submission.

@@ -2,7 +2,8 @@
 //!
 //! A few segments are reserved for writing acks and other bookkeeping records when the disk is
 //! full. These segments never hold messages, so a checkpoint can always reclaim them for reuse.
-//! This lets consumers drain the store even if the disk stays full.
+//! This lets consumers drain the store even if the disk stays full. The only exception is a
+//! [`WriteClass::Evacuation`], which frees another segment in exchange.
 
 use std::io;
 use std::ops::Range;
@@ -66,6 +67,15 @@ pub(crate) enum WriteClass {
     /// Records that contain no message, such as acknowledgements. They are exempt from the store
     /// limit and may use the reserved segments.
     Removal,
+    /// The copies of all live records of one segment. They may use the reserved segments, because
+    /// the next checkpoint adds the emptied segment to the spares.
+    Evacuation,
+}
+
+impl WriteClass {
+    fn may_use_reserve(self) -> bool {
+        matches!(self, Self::Removal | Self::Evacuation)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -165,7 +175,7 @@ impl Writer {
         }
 
         // The journal's first segment can be used before the reserved segments are allocated.
-        let reserved = if class == WriteClass::Removal || self.active.is_none() {
+        let reserved = if class.may_use_reserve() || self.active.is_none() {
             0
         } else {
             Segments::RESERVED_SPARES
@@ -176,7 +186,7 @@ impl Writer {
 
         // Large message files must not use the disk space that the reserved segments need.
         if segments > 0
-            || (class != WriteClass::Removal && (must_check_reserve || (large > 0 && reserved > 0)))
+            || (!class.may_use_reserve() && (must_check_reserve || (large > 0 && reserved > 0)))
         {
             let taken = self.segments.take_spares(segments, reserved);
             spares = taken

@@ -18,14 +18,14 @@ fn store_with(ids: std::ops::RangeInclusive<u64>) -> TestStore {
     store
 }
 
-fn download(backup: Box<dyn Backup>) -> Vec<u8> {
+pub(super) fn download(backup: Box<dyn Backup>) -> Vec<u8> {
     let expected = backup.remaining_bytes();
     let bytes = backup.collect::<io::Result<Vec<_>>>().unwrap().concat();
     assert_eq!(bytes.len() as u64, expected);
     bytes
 }
 
-fn restore_on(files: &SimFileSystem, backup: &[u8]) -> Result<u64, RestoreError> {
+pub(super) fn restore_on(files: &SimFileSystem, backup: &[u8]) -> Result<u64, RestoreError> {
     let files: Arc<dyn FileSystem> = Arc::new(files.clone());
     restore(&files, backup, Path::new(DIRECTORY))
 }

@@ -39,6 +39,8 @@ struct Simulation {
     next: u64,
     /// Stored messages that have not been acknowledged.
     live: Vec<u64>,
+    /// Further stored messages, which no consumer takes.
+    long_lived: Vec<u64>,
     transactions: u64,
 }
 
@@ -55,6 +57,7 @@ impl Simulation {
             store,
             next: 1,
             live: Vec::new(),
+            long_lived: Vec::new(),
             transactions: 0,
         }
     }
@@ -68,6 +71,9 @@ impl Simulation {
     }
 
     fn housekeep(&self) {
+        if !self.long_lived.is_empty() {
+            return self.store.reclaim_space();
+        }
         drop(self.store.store.checkpoint());
         self.store.store.housekeep();
     }
@@ -103,7 +109,9 @@ impl Simulation {
         self.store = Self::open(&self.case, files);
         let mut recovered = stored_ids(&self.store.store.recover());
         recovered.sort_unstable();
-        assert_eq!(recovered, self.live, "after {mode:?}");
+        let mut expected = [&*self.live, &*self.long_lived].concat();
+        expected.sort_unstable();
+        assert_eq!(recovered, expected, "after {mode:?}");
     }
 
     fn append(
@@ -286,10 +294,40 @@ impl Simulation {
         }
         self.restart();
     }
+
+    /// Leaves every eighth message of a full store behind, and expects room for a send. Then
+    /// fills and drains the compacted store.
+    fn run_with_long_lived_messages(&mut self) {
+        self.store.store.housekeep();
+        self.fill();
+        let is_long_lived = |stored: &u64| stored.is_multiple_of(8);
+        (self.long_lived, self.live) = self.live.iter().copied().partition(is_long_lived);
+        self.drain(0);
+
+        // A restarted store learns that it is full from the first send.
+        let has_sent = (0..2).any(|_| {
+            self.housekeep();
+            self.store.store.resume_appends();
+            let sent = vec![self.append(EnqueueReason::Sent, None)];
+            self.store.run(sent).is_ok()
+        });
+        if has_sent {
+            self.live.push(self.next - 1);
+        } else {
+            // The smallest disks have no room for a send beside the index of these messages.
+            assert_eq!(self.store.segments(), 1, "{}", self.describe());
+        }
+
+        self.fill();
+        self.drain(0);
+        self.restart();
+        self.live = std::mem::take(&mut self.long_lived);
+        self.drain(0);
+    }
 }
 
-#[test]
-fn store_on_a_full_disk_can_be_drained_and_refilled() {
+/// Runs `test` on a new simulation for each seed.
+fn simulate(test: impl Fn(&mut Simulation)) {
     let first: u64 = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
     // A case takes seconds, far longer than one of the other randomised tests.
     let cases = std::env::var("CORRIERE_CASES").map_or(short_or_full(1, 3), |cases| {
@@ -298,8 +336,18 @@ fn store_on_a_full_disk_can_be_drained_and_refilled() {
     for seed in (0..cases).map(|case| first.wrapping_add(case)) {
         let mut simulation = Simulation::new(seed);
         eprintln!("seed {seed}: {:?}", simulation.case);
-        simulation.run(short_or_full(1, 3));
+        test(&mut simulation);
     }
+}
+
+#[test]
+fn store_on_a_full_disk_can_be_drained_and_refilled() {
+    simulate(|simulation| simulation.run(short_or_full(1, 3)));
+}
+
+#[test]
+fn store_on_a_full_disk_recovers_around_its_long_lived_messages() {
+    simulate(Simulation::run_with_long_lived_messages);
 }
 
 /// In this case, the power fails just after a checkpoint that rewrote most of the index. The

@@ -19,7 +19,7 @@ fn paged(files: SimFileSystem, resident_messages: usize) -> TestStore {
     .unwrap()
 }
 
-fn scan(store: &JournalStore) -> Result<Vec<RecoveredMessage>, StoreError> {
+pub(super) fn scan(store: &JournalStore) -> Result<Vec<RecoveredMessage>, StoreError> {
     let range = ScanRange {
         recipient: queue("orders").into(),
         priority: None,

@@ -10,6 +10,7 @@ mod failures;
 mod fd_limit;
 mod invalid_entries;
 mod limit;
+mod long_lived;
 mod maintenance;
 mod restarts;
 mod scrubbing;
@@ -93,6 +94,21 @@ impl TestStore {
         );
         self.store.step();
         receiver.try_recv().unwrap().remove(0).1
+    }
+
+    /// Runs one round of compaction, and commits each of its writes. Returns whether the next
+    /// checkpoint can reclaim a segment.
+    fn compact_now(&self) -> bool {
+        self.store.core.compact(|write| {
+            self.store.step();
+            write.try_recv() == Ok(Ok(()))
+        })
+    }
+
+    /// Does what the housekeeper's thread does each second while the store is full.
+    fn reclaim_space(&self) {
+        while self.store.checkpoint().is_ok() && self.compact_now() {}
+        self.store.housekeep();
     }
 
     /// Returns the number of journal segments, excluding preallocated spare segments.
