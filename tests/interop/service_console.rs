@@ -1,5 +1,5 @@
 //! Tests the service's console by driving it with Chromium. The steps are in
-//! `node/service-console.js`.
+//! `node/service-console.js` and `node/full-store.js`.
 //!
 //! The console is mounted in a router whose other routes let the script send messages and repair
 //! the payment gateway.
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use axum::routing::post;
 use axum::{Json, Router};
 use corriere::prelude::*;
@@ -181,4 +182,62 @@ async fn developer_retries_one_cause_and_opens_every_page_of_the_console() {
     );
     app.stop().await;
     empty.stop().await;
+}
+
+/// Publishes one large event.
+async fn publish(State(template): State<JmsTemplate>) -> StatusCode {
+    let event = format!("order 4711 is paid {}", "x".repeat(50_000));
+    match template.convert_and_send_to("topic://events", &event).await {
+        Ok(_) => StatusCode::OK,
+        Err(_) => StatusCode::INSUFFICIENT_STORAGE,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium, Node.js and playwright-core"]
+async fn operator_frees_a_store_that_an_abandoned_subscription_has_filled() {
+    let directory = tempfile::tempdir().unwrap();
+    let release = |subscription| {
+        let audit = ListenerDef::new("audit", async |_: String| {})
+            .topic("events")
+            .set("client_id", "shop")
+            .set("subscription", subscription);
+        let refuse =
+            async |_: String| Err::<(), _>(ListenerError::rate_limited(secs(3_600), "429"));
+        let remind = ListenerDef::new("remind", async |_: String| {}).queue("reminders");
+        let listeners = [
+            audit,
+            ListenerDef::new("text", refuse).queue("texts"),
+            remind.set("auto_start", "false"),
+        ];
+        let config = "
+            management.console_token = 'correct_horse_battery'
+            broker = { name = 'abandoned', send_timeout = '2s', store.store_limit = '8MiB' }";
+        application_builder(config)
+            .set("broker.data_directory", directory.path().to_str().unwrap())
+            .listeners(listeners)
+    };
+    release("audit").start().await.unwrap().stop().await;
+
+    let app = release("accounting").start().await.unwrap();
+    let template = app.template().unwrap();
+    template
+        .convert_and_send_to("texts", "hello")
+        .await
+        .unwrap();
+    let reminder = template.to("reminders").delay(Duration::from_millis(1));
+    reminder.convert_and_send("call back").await.unwrap();
+
+    let router = Router::new()
+        .route("/publish", post(publish))
+        .nest_service("/console", corriere::console::router(&app))
+        .with_state(template);
+    let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", socket.local_addr().unwrap());
+    let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, router).into_future()));
+
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/full-store.js");
+    let status = Command::new("node").arg(script).arg(url).status();
+    assert!(status.unwrap().success());
+    app.stop().await;
 }
