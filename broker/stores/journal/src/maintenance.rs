@@ -57,6 +57,8 @@ pub(super) struct Maintenance {
     resident_messages: usize,
     /// The most recently submitted write of index pages, which may still be in progress.
     page_write: Mutex<Option<PendingWrite>>,
+    /// The most recently submitted copy into the reserve, which may still be in progress.
+    reserve_write: Mutex<Option<PendingWrite>>,
     /// The size of each segment's live records at the previous compaction run, keyed by the
     /// segment's base LSN.
     previous_round: Mutex<LookupMap<Lsn, u64>>,
@@ -72,6 +74,7 @@ impl Maintenance {
             status: Arc::clone(&context.status),
             resident_messages: context.options.resident_messages,
             page_write: Mutex::default(),
+            reserve_write: Mutex::default(),
             previous_round: Mutex::default(),
             measurements: Mutex::default(),
         }
@@ -81,10 +84,7 @@ impl Maintenance {
     /// not wait for the pages to be written.
     pub(super) fn page_out(&self) {
         let mut pending = self.page_write.lock();
-        let is_writing = pending
-            .as_ref()
-            .is_some_and(|it| it.try_recv() == Err(mpsc::TryRecvError::Empty));
-        if is_writing || self.status.full().is_some() {
+        if pending.as_ref().is_some_and(is_in_progress) || self.status.full().is_some() {
             return;
         }
         let keys = self
@@ -109,13 +109,9 @@ impl Maintenance {
     /// returns `false`, compaction stops.
     ///
     /// If a full store has no other room, one segment is copied into the reserve. That needs
-    /// `reuses_segments`, which says that the next checkpoint turns obsolete segments into spares.
-    pub(super) fn compact(
-        &self,
-        reuses_segments: bool,
-        pace: impl Fn(PendingWrite) -> bool,
-    ) -> bool {
-        let may_use_reserve = || reuses_segments && self.status.full().is_some();
+    /// `may_borrow`, which promises that the next checkpoint gives the reserve a segment in return.
+    pub(super) fn compact(&self, may_borrow: bool, pace: impl Fn(&PendingWrite) -> bool) -> bool {
+        let may_use_reserve = || may_borrow && self.status.full().is_some();
         // The usual copies may not use the reserve, so they would be rejected.
         let may_copy_in_chunks = self.segments.spares() >= Segments::RESERVED_SPARES;
         if !may_copy_in_chunks && !may_use_reserve() {
@@ -164,7 +160,7 @@ impl Maintenance {
     fn copy_in_chunks(
         &self,
         sparse: &[(Segment, u64)],
-        pace: impl Fn(PendingWrite) -> bool,
+        pace: impl Fn(&PendingWrite) -> bool,
     ) -> bool {
         let mut copied = 0;
         for (segment, live_bytes) in sparse {
@@ -184,9 +180,13 @@ impl Maintenance {
     fn copy_into_reserve(
         &self,
         sparse: &[(Segment, u64)],
-        pace: impl Fn(PendingWrite) -> bool,
+        pace: impl Fn(&PendingWrite) -> bool,
     ) -> bool {
         // The reserve must get back the segment of an earlier copy first.
+        let mut pending = self.reserve_write.lock();
+        if pending.as_ref().is_some_and(is_in_progress) {
+            return false;
+        }
         let dead = self.index.lock_current().index.dead_segments();
         let active = self.segments.live().pop().map(|segment| segment.base);
         if dead.into_iter().any(|base| Some(base) != active) {
@@ -203,7 +203,7 @@ impl Maintenance {
                 // New index pages can be larger than the old ones. The copy must never take two
                 // segments.
                 Ok(copy) if copy.len() as u64 > segment_bytes / 2 => {}
-                Ok(copy) => return pace(self.submit(copy)),
+                Ok(copy) => return pace(pending.insert(self.submit(copy))),
                 Err(error) => warn_not_compacted(segment, &error),
             }
         }
@@ -212,7 +212,7 @@ impl Maintenance {
 
     /// Returns a submission that leaves no live record in `segment`.
     fn copy_of(&self, segment: &Segment) -> Result<Submission, StoreError> {
-        let mut copy = Submission::evacuation();
+        let mut copy = Submission::reserve_copy();
         // The pages come first, because their rows have the old locations of the messages.
         for key in self.pages_in(segment) {
             self.add_page(&mut copy, key)?;
@@ -272,11 +272,11 @@ impl Maintenance {
     fn evacuate(
         &self,
         segment: &Segment,
-        pace: impl Fn(PendingWrite) -> bool,
+        pace: impl Fn(&PendingWrite) -> bool,
     ) -> Result<bool, StoreError> {
         let chunk_bytes = CHUNK_BYTES.min(self.segments.large_threshold()) as usize;
         let flush = |chunk: &mut Submission, min_bytes| {
-            chunk.len() < min_bytes || pace(self.submit(replace(chunk, Submission::empty())))
+            chunk.len() < min_bytes || pace(&self.submit(replace(chunk, Submission::empty())))
         };
         let mut chunk = Submission::empty();
         let records = self.index.lock_current().index.live_records(segment)?;
@@ -353,6 +353,10 @@ impl Maintenance {
         drop(self.write_queue.push(waiter, Some(submission)));
         result
     }
+}
+
+fn is_in_progress(write: &PendingWrite) -> bool {
+    write.try_recv() == Err(mpsc::TryRecvError::Empty)
 }
 
 fn warn_not_compacted(segment: &Segment, error: &StoreError) {

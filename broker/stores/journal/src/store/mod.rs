@@ -686,9 +686,10 @@ impl Core {
     }
 
     /// See [`Maintenance::compact`].
-    fn compact(&self, pace: impl Fn(PendingWrite) -> bool) -> bool {
-        let reuses_segments = self.checkpointer.lock().reuses_segments();
-        self.maintenance.compact(reuses_segments, pace)
+    fn compact(&self, pace: impl Fn(&PendingWrite) -> bool) -> bool {
+        // A replica fails if it cannot write a record, so it keeps its whole reserve.
+        let may_borrow = !self.options.is_replica && self.checkpointer.lock().reuses_segments();
+        self.maintenance.compact(may_borrow, pace)
     }
 
     /// Checks that the active segment and the checkpoint are still in place, so that the next

@@ -135,7 +135,7 @@ fn run_housekeeper(core: &Core) {
         core.write_queue.retry();
         result.is_ok()
     };
-    let pace = |write: PendingWrite| {
+    let pace = |write: &PendingWrite| {
         core.housekeep();
         core.maintenance.page_out();
         let mut pauses =

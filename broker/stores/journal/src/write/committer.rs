@@ -262,8 +262,8 @@ impl Committer {
         let mut parts = parts.peekable();
         let (mut full_reason, mut deferred_move_reason) = (None, None);
         while let Some((owner, part)) = parts.next() {
-            let class = if part.is_evacuation() {
-                WriteClass::Evacuation
+            let class = if part.is_reserve_copy() {
+                WriteClass::ReserveCopy
             } else if part.has_message() {
                 WriteClass::Move
             } else {
@@ -534,7 +534,7 @@ impl Committer {
         let mut added = SizeEstimate::default();
         parts.iter().for_each(|part| added += part.size_estimate());
         // Consumers need the headroom of the checkpoint to drain the store.
-        let leaves_headroom = matches!(class, WriteClass::Send | WriteClass::Evacuation);
+        let leaves_headroom = matches!(class, WriteClass::Send | WriteClass::ReserveCopy);
         if let Err(error) = self.context.reserve.admit(added, leaves_headroom) {
             let path = Directory::new(&self.context.options.directory).checkpoint();
             if is_full(&error) {

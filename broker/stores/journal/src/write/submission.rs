@@ -21,7 +21,7 @@ pub(crate) struct Submission {
     large: Vec<LargePayload>,
     durability: Durability,
     is_send: bool,
-    is_evacuation: bool,
+    is_reserve_copy: bool,
     size_estimate: SizeEstimate,
 }
 
@@ -113,21 +113,21 @@ impl Submission {
             large: Vec::new(),
             durability: Durability::Written,
             is_send: false,
-            is_evacuation: false,
+            is_reserve_copy: false,
             size_estimate: SizeEstimate::default(),
         }
     }
 
     /// Returns an empty submission for the copies of all live records of one segment.
-    pub(crate) fn evacuation() -> Self {
+    pub(crate) fn reserve_copy() -> Self {
         Self {
-            is_evacuation: true,
+            is_reserve_copy: true,
             ..Self::empty()
         }
     }
 
-    pub(crate) fn is_evacuation(&self) -> bool {
-        self.is_evacuation
+    pub(crate) fn is_reserve_copy(&self) -> bool {
+        self.is_reserve_copy
     }
 
     /// Appends an internal maintenance record, such as an index page, to the submission.

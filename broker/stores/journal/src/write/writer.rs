@@ -1,9 +1,9 @@
 //! Appends batches to the journal.
 //!
 //! A few segments are reserved for writing acks and other bookkeeping records when the disk is
-//! full. These segments never hold messages, so a checkpoint can always reclaim them for reuse.
-//! This lets consumers drain the store even if the disk stays full. The only exception is a
-//! [`WriteClass::Evacuation`], which frees another segment in exchange.
+//! full. They hold no messages, except for a [`WriteClass::ReserveCopy`], which frees another
+//! segment in exchange. A checkpoint can therefore always refill the reserve. This lets consumers
+//! drain the store even if the disk stays full.
 
 use std::io;
 use std::ops::Range;
@@ -69,12 +69,12 @@ pub(crate) enum WriteClass {
     Removal,
     /// The copies of all live records of one segment. They may use the reserved segments, because
     /// the next checkpoint adds the emptied segment to the spares.
-    Evacuation,
+    ReserveCopy,
 }
 
 impl WriteClass {
     fn may_use_reserve(self) -> bool {
-        matches!(self, Self::Removal | Self::Evacuation)
+        matches!(self, Self::Removal | Self::ReserveCopy)
     }
 }
 

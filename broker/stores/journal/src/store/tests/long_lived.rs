@@ -211,6 +211,31 @@ fn consumers_continue_before_a_checkpoint_has_returned_the_copied_segment() {
 }
 
 #[test]
+fn slow_copy_into_the_reserve_is_not_queued_twice() {
+    let disk = FullDisk::new(small_segments()).drain();
+    // The housekeeper stops waiting for a write that takes too long.
+    disk.store.store.core.compact(|_| false);
+    disk.store.store.core.compact(|_| panic!("a second copy"));
+    disk.store.store.step();
+    disk.assert_recovers();
+}
+
+#[test]
+fn consumers_continue_during_a_backup_that_holds_back_the_copied_segment() {
+    let disk = FullDisk::new(small_segments()).drain();
+    assert!(disk.store.compact_now());
+    let backup = disk.store.store.backup().unwrap();
+    for stored in &disk.long_lived {
+        disk.store.ok(remove(*stored));
+    }
+
+    let restored = restore_on(&SimFileSystem::new(), &download(backup));
+    assert_eq!(restored.unwrap(), disk.long_lived.len() as u64);
+    disk.store.reclaim_space();
+    disk.try_to_send().unwrap();
+}
+
+#[test]
 fn copy_into_the_reserve_waits_for_the_end_of_a_backup() {
     let disk = FullDisk::new(small_segments()).drain();
     let backup = disk.store.store.backup().unwrap();
@@ -262,6 +287,7 @@ fn replica_does_not_copy_into_its_reserve() {
     let mut disk = FullDisk::new(small_segments()).drain();
     disk.options.is_replica = true;
     let disk = disk.after(CrashMode::Process);
+    disk.store.store.core.status.set_full("the disk is full");
     disk.store.reclaim_space();
     assert!(!disk.store.store.core.status.has_failed());
     assert!(disk.spares() < Segments::RESERVED_SPARES);
