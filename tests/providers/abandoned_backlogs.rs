@@ -359,6 +359,75 @@ async fn due_reminders_are_deleted_in_bulk_only_without_a_declared_listener() {
             "{name}"
         );
     }
+
+    let row = release.row("queue://declared", [1, 0, 0]).await;
+    let spared = release
+        .app
+        .service()
+        .queue(&row.name)
+        .messages(State::Waiting);
+    let ids = spared
+        .list()
+        .await
+        .unwrap()
+        .messages
+        .into_iter()
+        .map(|it| it.id);
+    assert_eq!(spared.ids(ids).delete().await.unwrap().succeeded, 1);
+    release.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn advice_names_the_disabled_listener_or_the_call_that_deletes_a_subscription() {
+    let shop = Shop::on_the_journal();
+    leave_emails_behind(&shop).await;
+    let shared = |name| subscriber(name, name).set("shared", "true");
+    shop.deploy([shared("audit"), shared("former")])
+        .await
+        .stop()
+        .await;
+
+    let disabled = [on_queue("emails"), shared("audit")].map(|it| it.set("enabled", "false"));
+    let release = shop.deploy(disabled).await;
+    release.send("topic://events", &["paid"]).await;
+    for (name, expected) in [
+        ("DLQ.emails", "`emails`, which is disabled"),
+        ("audit", "`audit`, which is disabled"),
+        ("former", r#"delete_subscription("@shared", "former")"#),
+    ] {
+        let advice = release.row(name, [1, 0, 0]).await.advice.unwrap();
+        assert!(advice.contains(expected), "{advice}");
+    }
+    release.stop().await;
+}
+
+#[tokio::test]
+async fn dead_letters_that_their_listener_cannot_show_get_a_row_but_no_warning() {
+    let shop = Shop::on_the_journal();
+    let wildcard = || ListenerDef::new("regions", mail).queue("regions.>");
+    let own_queue = || on_queue("emails").set("dead_letter_queue", "failed");
+    let old = shop.deploy([wildcard(), own_queue()]).await;
+    old.send("regions.eu", &["dead"]).await;
+    old.send("emails", &["dead"]).await;
+    old.wait_for_failures("regions", 1).await;
+    old.wait_for_failures("emails", 1).await;
+    // An expired message goes to this queue, although the listener names another one.
+    old.send("DLQ.emails", &["expired"]).await;
+    old.stop().await;
+
+    let (log, _guard) = LogCapture::capture();
+    let disabled = own_queue().set("enabled", "false");
+    let release = shop.deploy([wildcard(), disabled]).await;
+    assert_eq!(log.lines_containing(&["declares no listener"]), [""; 0]);
+    for (name, owner) in [
+        ("DLQ.regions.eu", "`regions`"),
+        ("DLQ.emails", "`emails`"),
+        ("failed", "`emails`"),
+    ] {
+        let row = release.row(name, [1, 0, 0]).await;
+        assert!(row.is_dead_letter_queue && !row.is_unconsumed, "{name}");
+        assert!(row.advice.unwrap().contains(owner), "{name}");
+    }
     release.stop().await;
 }
 
@@ -461,6 +530,8 @@ async fn subscriptions_of_the_same_name_have_their_own_rows_and_gauges() {
     release.send("topic://events", &["paid"]).await;
     let north = release.row(r#"client "north""#, [1, 0, 0]).await;
     release.row(r#"client "south""#, [1, 0, 0]).await;
+    let label = north.name.replace('"', r#"\""#);
+    release.expect_unconsumed(&label, "audit", 1).await;
     let metrics = release.metrics();
     let is_alerting = |line: &&str| line.starts_with("corriere_queue_unconsumed_messages{");
     assert_eq!(metrics.lines().filter(is_alerting).count(), 2, "{metrics}");

@@ -14,7 +14,7 @@ import { actionColumn, column, table } from "./shared/table.js";
 import { announceChange, ask, button, closeDialogs, code, field, notice, openDialog, toast, withCode } from "./shared/widgets.js";
 
 export const deadPlace = (listener) => ({ state: "dead", listener, can_list: true, can_retry: true, can_delete: true });
-export const queuePlace = (queue, state) => ({ state, queue: queue.name, ...queue[state] });
+export const queuePlace = (queue, state) => ({ state, queue: queue.name, hasListener: queue.listeners.length > 0, ...queue[state] });
 
 const scope = ({ listener, queue }) => ({ listener, queue });
 const url = (place, ...rest) => path("messages", place.state, ...rest);
@@ -46,7 +46,7 @@ function freeTextWarning(search) {
 function explainSpared() {
   const title = "Only reminders and retries are left";
   const reason = "These messages are due reminders or retries. The broker lists them as waiting, but a bulk action spares them.";
-  const advice = "To delete them, pause the listener, and use `Delete` in each row. For many, let your code list them and pass their ids to `ids(…).delete()`.";
+  const advice = "To delete a reminder, pause the listener, and choose `Delete` in its row. For many, let your code list them and pass their ids to `ids(…).delete()`. Delete a retry under `Retrying`, or in the broker's own console.";
   const close = h("div.actions", h("button", { onclick: closeDialogs }, "Close"));
   openDialog("prompt", title, h("h2", title), h("div.fields", h("p", reason), h("p", withCode(advice)), close));
 }
@@ -63,13 +63,14 @@ async function confirmMany(place, operation, filter) {
   // A retry of a cause or of all letters repeats its filter, so it also reaches uncounted letters.
   const isByIds = ids != null && (operation !== "retry" || hasConditions(filter));
   const reachesUncounted = !is_complete && !isByIds && !isDestructive;
-  const spared = place.state === "waiting" ? "Retries and reminders stay, also those that are due. So does whatever arrives" : "Whatever arrives";
+  const sparesDue = place.state === "waiting" && place.hasListener;
+  const spared = sparesDue ? "Retries and reminders stay, also those that are due. So does whatever arrives from now on." : "Whatever arrives from now on stays.";
   ask({
     title: `${title} ${nounOf(place.state)}s`,
     content: [
       h("p", lead, h("strong", plural(count, nounOf(place.state))), " of ", h("code", place.listener ?? place.queue), ". ", tail),
       conditionList(filter),
-      operation !== "retry" && h("p", spared, place.state === "waiting" ? " from now on." : " from now on stays."),
+      operation !== "retry" && h("p", spared),
       !is_complete && h("p", reachesUncounted ? "There may be more, which this also reaches." : "The count is incomplete. There may be more, so repeat this afterwards."),
       ids == null && h("p", "The broker cannot list them, so the count can include the letters of other listeners. Those stay."),
       filter.cause != null && notice("danger", "Cause", withCode(filter.cause)),

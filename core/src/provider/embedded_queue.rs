@@ -96,7 +96,7 @@ pub struct EmbeddedMessage {
 }
 
 /// The queues and durable subscriptions that have messages, on a broker in this process.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct EmbeddedBacklogs {
     /// The backlogs, ordered by destination. Temporary queues and Corriere's own bookkeeping are
     /// left out.

@@ -48,8 +48,7 @@ pub trait SendObserver: fmt::Debug + Send + Sync {
 
 /// The send middleware of an application.
 ///
-/// Every chain begins with the tracing middleware, even the default chain. A chain is cheap to
-/// clone.
+/// A chain is cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct SendChain {
     layers: Arc<[SendLayer]>,

@@ -46,7 +46,7 @@ const LIST_COLUMNS = [
   amountColumn("Retrying", (it) => it.retrying, (it) => queueLink(amount(it.retrying), it, "retrying")),
   amountColumn("Backlog", (it) => it.backlog),
   amountColumn("Dead", (it) => it.dead_letters, (it) => h("a.alarming", { href: `#/${path("dead-letters", it.id)}` }, amount(it.dead_letters))),
-  actionColumn(pauseButtons),
+  actionColumn((it) => h("div.stacked", pauseButtons(it))),
 ];
 
 const total = (name) => (instance) => sum(instance.listeners, (it) => it[name]);

@@ -383,7 +383,7 @@ impl Planner<'_> {
         let converter = self.converter(None);
         let planned = self.enabled_listener(listener, table, container, converter);
         self.disabled_listeners
-            .extend(planned.map(|planned| planned.settings));
+            .extend(planned.map(|planned| (listener.id, planned.settings)));
 
         *self.problems = problems;
         self.notices = notices;

@@ -58,8 +58,8 @@ pub(super) struct Plan {
     /// The bean definitions with their dependencies resolved. Empty if any bean is invalid.
     pub(super) beans: WiredBeans,
     pub(super) listeners: Vec<PlannedListener>,
-    /// The settings that the disabled listeners would have.
-    pub(super) disabled_listeners: Vec<ContainerSettings>,
+    /// The id of each disabled listener, and the settings that it would have.
+    pub(super) disabled_listeners: Vec<(&'static str, ContainerSettings)>,
     pub(super) notices: Vec<ConfigNotice>,
     /// The configured beans that are not created, because `application.send_only` is set.
     pub(super) omitted_beans: Vec<ConfiguredBean>,
@@ -169,7 +169,7 @@ struct Planner<'a> {
     beans: BeanPlan,
     problems: &'a mut ConfigErrors,
     notices: Vec<ConfigNotice>,
-    disabled_listeners: Vec<ContainerSettings>,
+    disabled_listeners: Vec<(&'static str, ContainerSettings)>,
 }
 
 impl Planner<'_> {

@@ -105,7 +105,8 @@ pub(super) fn add_to(
     true
 }
 
-/// Describes the waiting and the retrying messages of a `queue` that has no running listener.
+/// Describes the waiting and the retrying messages of a `queue` that has no listener in this
+/// process.
 pub(super) fn add_without_listener(
     summary: &mut QueueSummary,
     queue: &Arc<dyn EmbeddedQueue>,
@@ -173,7 +174,7 @@ impl Embedded {
         }
     }
 
-    /// Returns `ids`, and the broker's own id for each JMS id among them.
+    /// Returns `ids`, with the broker's own id in the place of each JMS id.
     async fn resolve_jms_ids(&self, ids: &[String]) -> Vec<String> {
         let mut resolved = ids.to_vec();
         let mut jms_ids = jms_ids_among(ids);
@@ -181,6 +182,7 @@ impl Embedded {
             return resolved;
         }
 
+        resolved.retain(|id| !jms_ids.contains(id));
         let mut visit = |found: EmbeddedMessage| {
             let jms_id = found.message.headers().jms_message_id();
             if jms_id.is_some_and(|id| jms_ids.remove(&id)) {

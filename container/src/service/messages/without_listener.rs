@@ -7,7 +7,9 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use corriere_core::internal::ConnectionFactoryInternals;
-use corriere_core::provider::{EmbeddedBacklog, Provider, SubscriptionKind};
+use corriere_core::provider::{
+    EmbeddedBacklog, EmbeddedBacklogs, Provider, SHARED_CLIENT_ID, SubscriptionKind,
+};
 use corriere_core::{ConnectionFactory, Destination};
 
 use super::browsed::Scheduled;
@@ -25,17 +27,13 @@ const MAX_NAMED: usize = 10;
 const OTHER_QUEUES: &str = "other queues of the embedded broker";
 
 const NO_LISTENER: &str = "no listener of this application receives from this queue; unless a \
-    template does, add or enable a listener, or delete the messages";
-const NO_SUBSCRIBER: &str = "no listener of this application uses this subscription, but it keeps \
-    collecting messages; to delete it, call `app.broker()?.delete_subscription(client_id, name)` \
-    or a session's `unsubscribe` once; a shared subscription has the client id `@shared`, and a \
-    session deletes it with `unsubscribe_shared`";
+    template does, add a listener, or delete the messages";
 const NO_OWNER: &str = "no listener of this application uses this dead-letter queue; to handle \
     the letters, add a listener that receives from it";
 const SCHEDULED_FOR_TOPIC: &str = "a scheduled message belongs to all subscribers of its topic, so \
     it cannot be deleted here; use `JmsTemplate::cancel_scheduled`";
-const NOT_LISTED: &str = "only the 100 largest backlogs without a listener are listed; empty them \
-    to see the others, or select a queue by its name with `app.service()`";
+const NOT_LISTED: &str = "only the largest backlogs without a listener are listed; empty them to \
+    see the others, or select a queue by its name with `app.service()`";
 const MAY_BELONG_TO_OTHERS: &str = "other processes can use the embedded broker, so the queues \
     without a listener may be theirs; set `broker.admin` to see them in the broker's own console";
 
@@ -46,7 +44,8 @@ pub(crate) struct LocalBroker {
     factory: ConnectionFactory,
     /// The URLs of all factories that reach the broker.
     urls: Vec<String>,
-    disabled_listeners: Vec<ContainerSettings>,
+    /// The id and the settings of each disabled listener.
+    disabled_listeners: Vec<(&'static str, ContainerSettings)>,
 }
 
 impl LocalBroker {
@@ -54,7 +53,7 @@ impl LocalBroker {
     pub(crate) fn find(
         factories: &[(String, ConnectionFactory)],
         is_local: impl Fn(&str) -> bool,
-        disabled_listeners: Vec<ContainerSettings>,
+        disabled_listeners: Vec<(&'static str, ContainerSettings)>,
     ) -> Option<Self> {
         let mut local = Vec::from_iter(factories.iter().map(|(_, factory)| factory));
         local.retain(|factory| factory.broker_urls().iter().any(|url| is_local(url)));
@@ -76,8 +75,10 @@ impl LocalBroker {
         let Ok(provider) = self.factory.provider() else {
             return Vec::new();
         };
-        let listeners = containers.iter().map(ListenerContainer::settings);
-        let (mut backlogs, has_remote_clients) = self.unused_by(listeners, &*provider);
+        let EmbeddedBacklogs {
+            mut backlogs,
+            has_remote_clients,
+        } = self.not_shown_by(containers, &*provider);
 
         let mut others = QueueSummary::new(OTHER_QUEUES.to_owned(), None);
         if has_remote_clients && !backlogs.is_empty() {
@@ -89,7 +90,9 @@ impl LocalBroker {
         if let Some(wanted) = wanted {
             backlogs.extend(rest.iter().find(|it| name_of(it) == wanted).cloned());
         }
-        let mut queues = Vec::from_iter(backlogs.iter().map(|it| self.describe(it, &*provider)));
+        let owners = self.owners(containers, &*provider);
+        let describe = |backlog| self.describe(backlog, &owners, &*provider);
+        let mut queues = Vec::from_iter(backlogs.iter().map(describe));
 
         if !rest.is_empty() {
             let pending = rest.iter().map(|backlog| backlog.pending).sum();
@@ -108,11 +111,14 @@ impl LocalBroker {
         let Ok(provider) = self.factory.provider() else {
             return;
         };
-        let listeners = containers.iter().map(ListenerContainer::settings);
-        let (mut backlogs, has_remote_clients) =
-            self.unused_by(listeners.chain(&self.disabled_listeners), &*provider);
+        let EmbeddedBacklogs {
+            mut backlogs,
+            has_remote_clients,
+        } = self.not_shown_by(containers, &*provider);
+        let owners = self.owners(containers, &*provider);
+        backlogs.retain(|backlog| !owners.iter().any(|owner| owner.owns(backlog)));
         // A topic passes its scheduled messages on, also to the queues of a virtual topic.
-        backlogs.retain(|backlog| backlog.is_recovered && !is_bare_topic(backlog));
+        backlogs.retain(|backlog| backlog.is_recovered && !is_scheduled_for_topic(backlog));
         if has_remote_clients || backlogs.is_empty() {
             return;
         }
@@ -136,37 +142,58 @@ impl LocalBroker {
         );
     }
 
-    /// Returns the backlogs that none of `listeners` consumes or dead-letters to, largest first.
-    /// Also returns whether the broker has remote clients.
-    fn unused_by<'a>(
+    /// Returns the backlogs that appear on the pages of none of `containers`, largest first.
+    fn not_shown_by(
         &self,
-        listeners: impl Iterator<Item = &'a ContainerSettings>,
+        containers: &[ListenerContainer],
         provider: &dyn Provider,
-    ) -> (Vec<EmbeddedBacklog>, bool) {
-        let Some(found) = provider.embedded_backlogs() else {
-            return (Vec::new(), false);
-        };
+    ) -> EmbeddedBacklogs {
+        let mut found = provider.embedded_backlogs().unwrap_or_default();
+        let listeners = containers.iter().map(ListenerContainer::settings);
         let listeners = Vec::from_iter(listeners.filter(|settings| self.serves(settings)));
         let dead_letter_queues: Vec<Destination> = listeners
             .iter()
             .flat_map(|settings| settings.dead_letter_queues(provider))
             .collect();
 
-        let mut backlogs = found.backlogs;
+        let backlogs = &mut found.backlogs;
         backlogs.retain(|backlog| {
-            let has_letters = |queue: &Destination| queue.includes(&backlog.destination);
+            // A listener's page cannot browse a dead-letter queue whose name is a wildcard, so only
+            // an equal name counts.
             !listeners.iter().any(|settings| consumes(settings, backlog))
-                && !dead_letter_queues.iter().any(has_letters)
+                && !dead_letter_queues.contains(&backlog.destination)
         });
         backlogs.sort_by_key(|backlog| Reverse(message_count(backlog)));
-        (backlogs, found.has_remote_clients)
+        found
+    }
+
+    /// Returns the declared listeners that use this broker, whether they are enabled or not.
+    fn owners<'a>(
+        &'a self,
+        containers: &'a [ListenerContainer],
+        provider: &dyn Provider,
+    ) -> Vec<Owner<'a>> {
+        let enabled = containers
+            .iter()
+            .map(|it| Owner::new(it.listener().id, it.settings(), provider));
+        let disabled = self.disabled_listeners.iter().map(|(id, settings)| Owner {
+            is_disabled: true,
+            ..Owner::new(id, settings, provider)
+        });
+        let all = enabled.chain(disabled);
+        all.filter(|owner| self.serves(owner.settings)).collect()
     }
 
     fn serves(&self, listener: &ContainerSettings) -> bool {
         self.urls.iter().any(|url| url == listener.factory.url())
     }
 
-    fn describe(&self, backlog: &EmbeddedBacklog, provider: &dyn Provider) -> QueueSummary {
+    fn describe(
+        &self,
+        backlog: &EmbeddedBacklog,
+        owners: &[Owner<'_>],
+        provider: &dyn Provider,
+    ) -> QueueSummary {
         let EmbeddedBacklog {
             destination,
             subscription,
@@ -175,15 +202,17 @@ impl LocalBroker {
         } = backlog;
         let mut summary = QueueSummary::new(name_of(backlog), Some(destination.clone()));
         summary.subscription = subscription.name().map(ToString::to_string);
-        summary.is_dead_letter_queue = backlog.is_dead_letter_queue;
-        summary.is_unconsumed = is_unconsumed(backlog);
-        summary.advice = Some(advice_on(backlog).to_owned());
+
+        let owner = owners.iter().find(|owner| owner.owns(backlog));
+        let has_letters = owner.is_some_and(|owner| owner.has_letters_in(backlog));
+        summary.is_dead_letter_queue = backlog.is_dead_letter_queue || has_letters;
+        summary.is_unconsumed = is_unconsumed(backlog) && !has_letters;
+        summary.advice = Some(owner.map_or_else(|| advice_on(backlog), Owner::advice));
 
         if let Some(queue) =
             provider.embedded_queue(destination, subscription, client_id.as_deref())
         {
-            let mut disabled = self.disabled_listeners.iter();
-            let is_declared = disabled.any(|it| self.serves(it) && consumes(it, backlog));
+            let is_declared = owner.is_some_and(|owner| consumes(owner.settings, backlog));
             embedded::add_without_listener(&mut summary, &queue, is_declared);
         }
         if summary.subscription.is_none() {
@@ -196,6 +225,55 @@ impl LocalBroker {
             summary.set(State::Scheduled, Some(count), Some(Arc::new(source)));
         }
         summary
+    }
+}
+
+/// A declared listener, to which a backlog can belong although the listener's page lacks it.
+struct Owner<'a> {
+    id: &'a str,
+    settings: &'a ContainerSettings,
+    is_disabled: bool,
+    dead_letter_queues: Vec<Destination>,
+}
+
+impl<'a> Owner<'a> {
+    fn new(id: &'a str, settings: &'a ContainerSettings, provider: &dyn Provider) -> Self {
+        // An expired message goes to the broker's dead-letter queue, even if the listener names
+        // another one.
+        let sources = settings.destination.members();
+        let of_broker = sources.flat_map(|source| provider.dead_letter_queues(&source));
+        Self {
+            id,
+            settings,
+            is_disabled: false,
+            dead_letter_queues: of_broker
+                .chain(settings.dead_letter_queue.clone())
+                .collect(),
+        }
+    }
+
+    fn owns(&self, backlog: &EmbeddedBacklog) -> bool {
+        consumes(self.settings, backlog) || self.has_letters_in(backlog)
+    }
+
+    fn has_letters_in(&self, backlog: &EmbeddedBacklog) -> bool {
+        let mut queues = self.dead_letter_queues.iter();
+        queues.any(|queue| queue.includes(&backlog.destination))
+    }
+
+    fn advice(&self) -> String {
+        let id = self.id;
+        if self.is_disabled {
+            format!(
+                "these messages belong to the listener `{id}`, which is disabled; enable it to \
+                 handle them"
+            )
+        } else {
+            format!(
+                "these are dead letters of the listener `{id}`, which its page cannot show; to \
+                 handle them, add a listener that receives from this queue"
+            )
+        }
     }
 }
 
@@ -214,13 +292,12 @@ fn message_count(backlog: &EmbeddedBacklog) -> u64 {
     backlog.pending + backlog.scheduled
 }
 
-/// Returns whether `backlog` has the scheduled messages of a topic.
-fn is_bare_topic(backlog: &EmbeddedBacklog) -> bool {
+fn is_scheduled_for_topic(backlog: &EmbeddedBacklog) -> bool {
     backlog.destination.is_topic() && backlog.subscription.name().is_none()
 }
 
 fn is_unconsumed(backlog: &EmbeddedBacklog) -> bool {
-    !backlog.has_consumer && !backlog.is_dead_letter_queue && !is_bare_topic(backlog)
+    !backlog.has_consumer && !backlog.is_dead_letter_queue && !is_scheduled_for_topic(backlog)
 }
 
 /// Returns a name that depends on no other backlog. The quotes keep two subscriptions from having
@@ -236,14 +313,21 @@ fn name_of(backlog: &EmbeddedBacklog) -> String {
     }
 }
 
-fn advice_on(backlog: &EmbeddedBacklog) -> &'static str {
-    if is_bare_topic(backlog) {
+fn advice_on(backlog: &EmbeddedBacklog) -> String {
+    if let Some(name) = backlog.subscription.name() {
+        let client_id = backlog.client_id.as_deref().unwrap_or(SHARED_CLIENT_ID);
+        return format!(
+            "no listener of this application uses this subscription, but it keeps collecting \
+             messages; to delete it, call `app.broker()?.delete_subscription({client_id:?}, \
+             {name:?})` once"
+        );
+    }
+    let advice = if is_scheduled_for_topic(backlog) {
         SCHEDULED_FOR_TOPIC
-    } else if backlog.destination.is_topic() {
-        NO_SUBSCRIBER
     } else if backlog.is_dead_letter_queue {
         NO_OWNER
     } else {
         NO_LISTENER
-    }
+    };
+    advice.to_owned()
 }
