@@ -243,8 +243,12 @@ pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// application creates one bean for each `[beans.NAME]` table. If you create a value yourself, you
 /// do not need this attribute. Pass the value to `ApplicationBuilder::bean` instead.
 ///
-/// Apply the attribute to an `impl` block with a `new` constructor, or to a function that returns
-/// the bean. The constructor may be async and may return a `Result`. An error aborts startup.
+/// If the bean consists only of its settings, apply the attribute to a struct that derives
+/// `Deserialize`. The struct's fields are then the keys of the bean's table.
+///
+/// Otherwise, apply the attribute to an `impl` block with a `new` constructor, or to a function that
+/// returns the bean. The constructor may be async and may return a `Result`. An error aborts
+/// startup.
 #[cfg_attr(not(doctest), doc = include_str!("examples/bean.md"))]
 ///
 /// | Key | Description |

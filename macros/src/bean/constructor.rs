@@ -5,8 +5,8 @@ use proc_macro2::{Span, TokenStream};
 use quote::{ToTokens, quote};
 use syn::spanned::Spanned;
 use syn::{
-    FnArg, ImplItem, ImplItemFn, ItemFn, ItemImpl, ReceiverKind, ReturnType, Safety, Signature,
-    Type,
+    Fields, FnArg, ImplItem, ImplItemFn, ItemFn, ItemImpl, ItemStruct, ReceiverKind, ReturnType,
+    Safety, Signature, Type, parse_quote,
 };
 
 use super::no_names;
@@ -26,7 +26,7 @@ pub(super) struct Constructor {
 }
 
 pub(super) enum BeanType {
-    /// The self type of the `impl` block.
+    /// The struct, or the self type of the `impl` block.
     Type(Type),
     /// The bean type is inferred from the return type of a free constructor function. The return
     /// type may wrap the bean in a `Result`.
@@ -69,6 +69,35 @@ impl Constructor {
             Self::from_signature(&new.sig, names.unwrap_or_else(no_names), path, bean_type)?;
         constructor.methods = methods.collect();
         Ok(constructor)
+    }
+
+    /// Returns the constructor of a struct that is its own configuration.
+    pub(super) fn from_struct(item: &ItemStruct) -> Result<Self> {
+        if !item.generics.params.is_empty() {
+            return Err(Error::custom("a bean type cannot be generic").with_span(&item.generics));
+        }
+        if !matches!(item.fields, Fields::Named(_)) {
+            return Err(Error::custom(
+                "a `#[corriere::bean]` struct needs named fields, which are the keys of its table; \
+                 for a bean without keys, write `struct Name {}`",
+            )
+            .with_span(&item.ident));
+        }
+
+        let name = &item.ident;
+        let bean: Type = parse_quote!(#name);
+        Ok(Self {
+            path: quote!(::core::convert::identity::<#bean>),
+            is_async: false,
+            arguments: vec![Argument {
+                name: None,
+                bean: None,
+                ty: bean.clone(),
+            }],
+            bean: BeanType::Type(bean),
+            returned: name.span(),
+            methods: Vec::new(),
+        })
     }
 
     /// Parses a free function as a bean constructor.

@@ -7,7 +7,7 @@ mod emit;
 use darling::{Error, Result};
 use proc_macro2::TokenStream;
 use quote::{ToTokens, quote};
-use syn::{FnArg, ImplItem, ItemFn, ItemImpl, Token, punctuated::Punctuated};
+use syn::{FnArg, ImplItem, ItemFn, ItemImpl, ItemStruct, Token, punctuated::Punctuated};
 
 use crate::argument::{BeanNames, take_bean_names};
 use arguments::Bean;
@@ -27,9 +27,14 @@ pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream 
             Constructor::from_function(&function, names)
         });
     }
+    if let Ok(structure) = syn::parse2::<ItemStruct>(item.clone()) {
+        return expand_item(&structure, arguments, || {
+            Constructor::from_struct(&structure)
+        });
+    }
     let error = Error::custom(
-        "`#[corriere::bean]` can only be applied to an `impl` block with a `new` function, or to a \
-         function that returns the bean",
+        "`#[corriere::bean]` can only be applied to a struct that derives `Deserialize`, to an \
+         `impl` block with a `new` function, or to a function that returns the bean",
     );
     let error = error.with_span(item).write_errors();
     quote!(#item #error)

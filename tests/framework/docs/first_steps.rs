@@ -8,17 +8,11 @@ use corriere_config::internal::DocumentInternals;
 
 use super::{read, snippets};
 
+#[corriere::bean(type = "readme_mailer")]
 #[derive(Deserialize)]
 struct Mailer {
     #[serde(rename = "sender")]
     _sender: String,
-}
-
-#[corriere::bean(type = "readme_mailer")]
-impl Mailer {
-    fn new(config: Mailer) -> Self {
-        config
-    }
 }
 
 fn configuration_snippets(page: &str) -> Vec<String> {
@@ -73,6 +67,16 @@ fn each_snippet_of_the_readme_works_when_it_is_appended_to_the_file() {
         .map(|lines| place_of_queues(&format!("{file}{lines}")))
         .collect();
     assert_eq!(places, ["journal", "kafka"]);
+}
+
+#[test]
+fn misspelt_key_of_the_readmes_bean_is_refused() {
+    let file = configuration_snippets("README.md").remove(0) + "sendr = 'shop@example.com'";
+    let error = check(&file).unwrap_err().to_string();
+    assert!(
+        error.contains("unknown key `sendr` (did you mean `sender`?)"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -1,6 +1,12 @@
 #[corriere::bean(type = "mailer")]
 struct Mailer;
 
+#[corriere::bean(type = "transport")]
+enum Transport {}
+
+#[corriere::bean(type = "signature")]
+struct Signature {}
+
 trait Factory {
     fn new() -> Self;
 }
