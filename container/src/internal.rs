@@ -17,6 +17,7 @@ pub use crate::observability::health::HealthInternals;
 pub use crate::observability::log_writer::LogWriterInternals;
 pub use crate::service::dead_letters::model::CauseGroupInternals;
 pub use crate::service::handles::ServiceInternals;
+pub use crate::service::history::search::HistoryInternals;
 pub use crate::service::messages::summary::QueueSummaryInternals;
 pub use crate::service::model::QueuedMessageInternals;
 pub use crate::service::selection::SelectionInternals;

@@ -8,6 +8,7 @@ pub mod config;
 pub mod controls;
 mod display;
 pub mod harness;
+pub mod history;
 mod hold;
 #[doc(hidden)]
 pub mod internal;

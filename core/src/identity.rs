@@ -81,6 +81,29 @@ pub fn sender_key(message: &Message) -> Option<String> {
     }
 }
 
+/// Returns the id that the send of `message` has returned to its sender, if the message has an id.
+///
+/// The history links a send to the attempts at its message by this key. An outbox changes the
+/// `JMSMessageID`, but keeps the former id as the [`MESSAGE_KEY`]. Unlike [`sender_key`], the
+/// result is never a key that the application has chosen, and has no prefix.
+#[must_use]
+pub fn history_key(message: &Message) -> Option<String> {
+    if let Some(key) = message
+        .properties()
+        .get(MESSAGE_KEY)
+        .and_then(Value::as_str)
+        && key.starts_with("ID:")
+    {
+        return Some(key.to_owned());
+    }
+    let headers = message.headers();
+    if let Some(id) = &headers.preserved_id {
+        return Some(id.to_string());
+    }
+    let id = headers.message_id.as_ref()?;
+    Some(id.before_resend().as_ref().unwrap_or(id).to_string())
+}
+
 /// Lets a received message keep its identity when it is sent again, although the send gives it a
 /// new `JMSMessageID`.
 pub fn keep(message: &mut Message) {

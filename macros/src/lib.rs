@@ -49,6 +49,7 @@ use proc_macro::TokenStream;
 /// | `batch(size, linger)` | The maximum batch size and the time to wait for a batch to fill, for a handler with a `Batch<T>` argument. Default: 100 messages and `"50ms"`. |
 /// | `timeout` | How long a handler may run before it is cancelled. By default, there is no timeout. |
 /// | `stall_threshold` | How long a handler may run before it is reported as stalled. Default: `"60s"`. |
+/// | `history` | How long each attempt is kept with its payload, so that the console can find handled messages. Default: off. |
 /// | `redelivery(maximum_redeliveries, initial_delay, …)` | How often and when a failed message is retried, on any broker. See [Retries](#retries) for the defaults. |
 /// | `dead_letter_queue` | The queue for the messages that the listener gives up on. Default: the broker's dead-letter queue, such as `DLQ.orders`. |
 /// | `use_dead_letter_exchange` | On RabbitMQ, rejects the messages that the listener gives up on, so that they go to the queue's dead-letter exchange instead of `dead_letter_queue`. Default: `false`. |

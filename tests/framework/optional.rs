@@ -15,6 +15,7 @@ mod admin;
 mod console;
 mod docs;
 mod faults;
+mod history;
 mod jobs;
 mod outbox;
 mod pairs;

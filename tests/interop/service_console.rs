@@ -16,6 +16,7 @@ use axum::{Json, Router};
 use corriere::prelude::*;
 use corriere_tests::admin_client::with_console;
 use corriere_tests::application_helpers::application_builder;
+use corriere_tests::client_helpers::wait_until;
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
@@ -237,6 +238,53 @@ async fn operator_frees_a_store_that_an_abandoned_subscription_has_filled() {
     let _server = AbortOnDropHandle::new(tokio::spawn(axum::serve(socket, router).into_future()));
 
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/full-store.js");
+    let status = Command::new("node").arg(script).arg(url).status();
+    assert!(status.unwrap().success());
+    app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium, Node.js and playwright-core"]
+async fn operator_follows_an_order_to_its_email() {
+    let on_order = async |order: Value, delivery: Delivery, template: Bean<JmsTemplate>| {
+        ensure!(order["address"].is_string(), "the order has no address");
+        let is_unlucky = order["id"] == 4711 && delivery.delivery_count() == 1;
+        ensure!(!is_unlucky, "the warehouse has answered with HTTP 503");
+        if order["id"] == 4712 {
+            template
+                .convert_and_send_to("parcels", "<b>parcel</b>")
+                .await?;
+        }
+        Ok(serde_json::json!({ "to": order["address"], "subject": "Your order is confirmed" }))
+    };
+    let config = "
+        management.console_token = 'correct_horse_battery'
+        broker = { name = 'history', persistent = false }
+        listener_containers.default = { history = '24h', redelivery.maximum_redeliveries = 1 }";
+    let builder = application_builder(config).listeners([
+        ListenerDef::new("on_order", on_order)
+            .queue("orders")
+            .set("send_to", "emails"),
+        ListenerDef::new("on_email", async |_: Value| {}).queue("emails"),
+    ]);
+    let app = with_console(builder).start().await.unwrap();
+
+    let orders = serde_json::json!([
+        { "id": 4710 },
+        { "id": 4711, "address": "ada@example.com", "total": "42.50" },
+        { "id": 4712, "address": "alan@example.com" },
+    ]);
+    let template = app.template().unwrap();
+    template
+        .to("orders")
+        .convert_and_send_batch(orders.as_array().unwrap())
+        .await
+        .unwrap();
+    let mailer = app.listener_registry().get("on_email").unwrap();
+    wait_until("the e-mails are sent", || mailer.status().handled == 2).await;
+
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/history.js");
+    let url = format!("{}/console/", app.management_url().unwrap());
     let status = Command::new("node").arg(script).arg(url).status();
     assert!(status.unwrap().success());
     app.stop().await;

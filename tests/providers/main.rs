@@ -61,6 +61,7 @@ mod selection;
 mod spi;
 mod stored_retries;
 mod temporary;
+mod timelines;
 mod transactions;
 mod tutorial;
 mod type_mismatch;

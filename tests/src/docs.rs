@@ -96,6 +96,9 @@ mod jobs {}
 #[doc = include_str!("../../docs/guide/waiting-messages.md")]
 mod waiting_messages {}
 
+#[doc = include_str!("../../docs/guide/history.md")]
+mod history {}
+
 #[doc = include_str!("../../docs/guide/renaming-and-moving.md")]
 mod renaming_and_moving {}
 

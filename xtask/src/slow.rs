@@ -115,6 +115,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "no_confirmed_message_is_lost_in_a_network_partition_and_consumers_resume",
     "spring_boot_application_with_a_camel_route_processes_each_order_once_through_takeovers",
     // Larger forms of tests that `interop` runs.
+    "timelines::of_a_thousand_orders::",
     "backlog_of_a_thousand_rows_reaches_each_distant_broker_once",
     "backlog_of_large_messages_passes_a_slow_link_once",
     "job_that_crashes_becomes_a_dead_letter_on_nats_alone",
@@ -128,6 +129,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "abandoned_statements_stay_within_the_limits_on_mariadb",
     "every_northwind_order_gets_its_email_on_kafka",
     "every_northwind_order_gets_its_email_on_nats",
+    "history::table::on_mariadb::",
     "outbox::on_mariadb::",
     "sagas::on_mariadb::",
     "committed_messages_survive_a_restart_on_mariadb",

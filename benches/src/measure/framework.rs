@@ -203,6 +203,9 @@ async fn start(
     if let Some(prefetch) = load.prefetch {
         writeln!(config, "prefetch = {prefetch}")?;
     }
+    if load.history {
+        writeln!(config, "history = '24h'")?;
+    }
 
     let query = load
         .url_options

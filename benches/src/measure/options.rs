@@ -97,6 +97,9 @@ pub(crate) struct Load {
     /// Make the handler sleep for 1 ms per message.
     #[arg(long, conflicts_with = "client")]
     pub(crate) slow_handler: bool,
+    /// Make the listeners keep a history.
+    #[arg(long, conflicts_with = "client")]
+    pub(crate) history: bool,
     /// Use a fixed prefetch size.
     #[arg(long, conflicts_with = "client")]
     pub(crate) prefetch: Option<u32>,

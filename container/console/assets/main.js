@@ -45,8 +45,8 @@ startConsole({
   ],
   name: (overview) => overview.service,
   onOverview(overview) {
-    const { read_only, may_send, is_shared, instance, now } = overview;
-    Object.assign(session, { isReadOnly: read_only, maySend: may_send, isShared: is_shared, instance, skew: now - Date.now() });
+    const { read_only, may_send, is_shared, has_history, instance, now } = overview;
+    Object.assign(session, { isReadOnly: read_only, maySend: may_send, isShared: is_shared, hasHistory: has_history, instance, skew: now - Date.now() });
     showActions(overview.actions);
   },
   identity: ({ service, instance, uptime_seconds, operator, has_token, read_only, version }) => [

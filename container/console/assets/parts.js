@@ -11,7 +11,7 @@ import { announceChange, badge, button, empty, link, notice, withCode } from "./
  * What the latest overview has said. `skew` is the lead of the service's clock over the browser's,
  * in milliseconds.
  */
-export const session = { isReadOnly: false, maySend: false, isShared: false, instance: "", skew: 0 };
+export const session = { isReadOnly: false, maySend: false, isShared: false, hasHistory: false, instance: "", skew: 0 };
 
 export const sum = (items, value) => items.reduce((total, it) => total + value(it), 0);
 export const capitalize = (text) => text[0].toUpperCase() + text.slice(1);

@@ -5,6 +5,7 @@
 
 import { nounOf, track } from "./actions.js";
 import { conditionList, hasConditions, linkValues, valueLink } from "./conditions.js";
+import { timelineSection } from "./history.js";
 import { action, capitalize, errorText, relativeTime, session } from "./parts.js";
 import { exchange, get, path, request, withQuery } from "./shared/api.js";
 import { h } from "./shared/dom.js";
@@ -155,6 +156,7 @@ async function inspect(place, id) {
       found.last_error && notice("danger", isDead ? "Cause" : "Last error", withCode(found.last_error)),
       !found.is_body_verbatim && h("p.hint", "The body is shown redacted, or decoded with its schema. The listener gets the stored one."),
       isDead && h("p.hint", "To reproduce it in a test, download it and call ", h("code", `app.replay("${place.listener}-dead-letter.json").await`), "."),
+      timelineSection(found.key),
       found.conditions.length > 0 && h("p.hint", "Click an underlined value to find the messages that have exactly that value."),
     ],
     details: [

@@ -37,6 +37,7 @@ const FILES: &[Asset] = embed!(
         "actions.js",
         "conditions.js",
         "diagram.js",
+        "history.js",
         "main.js",
         "pages/dead-letters.js",
         "pages/flow.js",

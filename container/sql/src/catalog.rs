@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_container::internal::{QueueSummaryInternals, QueuedMessageInternals};
-use corriere_container::service::condition::Condition;
+use corriere_container::service::condition::{self, Condition};
 use corriere_container::service::messages::{Catalog, CatalogProvider};
 use corriere_container::service::source::{
     Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES, Query, Source,
@@ -144,11 +144,10 @@ impl Rows {
             });
         }
 
-        let prefilter = query
-            .conditions
-            .iter()
-            .filter_map(prefilter)
-            .max_by_key(|it| it.text.len());
+        let prefilter = condition::Prefilter::of(&query.conditions).map(|it| Prefilter {
+            text: it.text,
+            may_be_escaped: it.may_be_escaped,
+        });
         let (positions, examined, next) = self
             .selection
             .search(prefilter, after, limit.try_into()?, MAX_READ_BYTES)
@@ -219,36 +218,6 @@ impl Source for Rows {
             return Ok(self.selection.run_now(&ids).await?);
         }
         Ok(self.selection.delete(&ids).await?)
-    }
-}
-
-/// Returns a coarse filter that the database can apply. Every message that meets `condition` passes
-/// the filter.
-///
-/// Without the filter, this process would have to read every earlier message of the queue before it
-/// reached the matches.
-fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
-    let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
-    match condition {
-        Condition::Search(text) => Some(Prefilter {
-            text,
-            may_be_escaped: false,
-        }),
-        Condition::Group(text) if text.chars().all(is_plain) => Some(Prefilter {
-            text,
-            may_be_escaped: false,
-        }),
-        Condition::Field { json, .. } if !json.contains('\\') => {
-            let text = json
-                .split(|it| !is_plain(it))
-                .max_by_key(|part| part.len())?;
-            Some(Prefilter {
-                text,
-                may_be_escaped: true,
-            })
-        }
-        _ => None,
     }
 }
 

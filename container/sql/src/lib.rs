@@ -9,6 +9,7 @@ mod catalog;
 mod database;
 mod dead_letters;
 mod extension;
+mod history;
 mod inbox;
 #[doc(hidden)]
 pub mod internal;

@@ -3,7 +3,7 @@
 use corriere_container::application::Error;
 use corriere_database::{Namespace, Schema};
 
-use crate::{dead_letters, outbox, retries, saga};
+use crate::{dead_letters, history, outbox, retries, saga};
 
 /// Returns the SQL script that creates or upgrades all of Corriere's tables and functions in
 /// `schema`.
@@ -31,6 +31,7 @@ pub fn migrations(schema: &str) -> Result<String, Error> {
         saga::SCHEMA,
         dead_letters::SCHEMA,
         retries::SCHEMA,
+        history::SCHEMA,
     ];
     let namespace = Namespace::postgres(schema).map_err(|error| Error::Database(error.into()))?;
     Ok(Schema::postgres_script(&components, &namespace))

@@ -22,6 +22,7 @@ use super::DeliveryObserver;
 use crate::beans::Beans;
 use crate::config::{ListenerContainerConfig, ListenerOptions};
 use crate::controls::Controls;
+use crate::history::Ring;
 use crate::hold::Hold;
 use crate::job::Job;
 use crate::listener::{AckMode, Concurrency, ListenerDef};
@@ -97,6 +98,8 @@ pub struct ContainerSettings {
     /// The pause and the limits that the listener shares with other instances, if there is a data
     /// source.
     pub controls: Option<Arc<Controls>>,
+    /// The buffer in which the listener records its attempts, if it has the setting `history`.
+    pub history: Option<Arc<Ring>>,
     /// The pause that is set for the listener through the `Service` when the container is created.
     pub pause: Option<Hold>,
     /// The name of the data source that has the listener's stored retries. Default: none.
@@ -145,6 +148,7 @@ impl ContainerSettings {
             layers: Vec::new(),
             job: None,
             controls: None,
+            history: None,
             pause: None,
             retry_data_source: None,
             stores_retries: false,

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use corriere_core::{Body, Message};
+use corriere_core::{Body, Message, identity};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -40,6 +40,12 @@ pub enum Condition {
 }
 
 impl Condition {
+    pub(super) fn field(pointer: String, value: impl Serialize) -> Self {
+        // An empty text is not JSON, so a value that cannot be serialised is rejected later.
+        let json = serde_json::to_string(&value).unwrap_or_default();
+        Self::Field { pointer, json }
+    }
+
     /// Checks that the condition is well-formed.
     ///
     /// # Errors
@@ -96,6 +102,42 @@ impl fmt::Display for Condition {
     }
 }
 
+/// A coarse filter that a database can apply, so that this process need not read every message.
+#[derive(Clone, Copy, Debug)]
+pub struct Prefilter<'a> {
+    /// A text that each wanted message has in its payload, its ids or its group.
+    pub text: &'a str,
+    /// Whether a payload may have the text in JSON's `\u00` escapes.
+    pub may_be_escaped: bool,
+}
+
+impl<'a> Prefilter<'a> {
+    /// Returns the most selective filter that every message passes which meets `conditions`.
+    #[must_use]
+    pub fn of(conditions: &'a [Condition]) -> Option<Self> {
+        let filters = conditions.iter().filter_map(Self::of_one);
+        filters.max_by_key(|it| it.text.len())
+    }
+
+    fn of_one(condition: &'a Condition) -> Option<Self> {
+        let is_plain =
+            |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
+        let (text, may_be_escaped) = match condition {
+            Condition::Search(text) => (text.as_str(), false),
+            Condition::Group(text) if text.chars().all(is_plain) => (text.as_str(), false),
+            Condition::Field { json, .. } if !json.contains('\\') => {
+                let parts = json.split(|it| !is_plain(it));
+                (parts.max_by_key(|part| part.len())?, true)
+            }
+            _ => return None,
+        };
+        Some(Self {
+            text,
+            may_be_escaped,
+        })
+    }
+}
+
 /// Returns the text that [`Condition::Property`] compares, if the message has the property.
 #[must_use]
 pub fn property_text(message: &Message, name: &str) -> Option<String> {
@@ -112,6 +154,7 @@ fn is_found_by(message: &Message, text: &str) -> bool {
         || message.group_id() == Some(text)
         || message.headers().correlation_id.as_deref() == Some(text)
         || message.headers().jms_message_id().as_deref() == Some(text)
+        || (text.starts_with("ID:") && identity::history_key(message).as_deref() == Some(text))
 }
 
 /// A JSON value that is neither an object nor an array.

@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::components::ServiceComponents;
 use super::criteria::Scope;
 use super::error::{Result, ServiceError, unavailable};
+use super::history::{self, History, Timeline};
 use super::instances::{ActionSummary, Command, Instance, ListenerSummary, Member, StoredPause};
 use super::messages::{CatalogProvider, QueueSummary};
 use super::model::State;
@@ -127,6 +128,29 @@ impl Service {
             name: name.to_owned(),
         }
     }
+
+    /// Returns the recorded attempts at a message, each followed by the attempts at the messages
+    /// that it has sent.
+    ///
+    /// `key` is the id that the send has returned, or an [`Attempt::key`](super::Attempt::key). The
+    /// timeline covers the listeners that this process declares with the setting `history`.
+    ///
+    /// ```
+    /// use corriere::service::{Service, ServiceError};
+    ///
+    /// async fn was_mailed(service: &Service, order_id: &str) -> Result<bool, ServiceError> {
+    ///     let timeline = service.timeline(order_id).await?;
+    ///     let mut attempts = timeline.attempts();
+    ///     Ok(attempts.any(|it| it.listener == "on_email" && it.outcome == "handled"))
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::Refused`] if no listener keeps a history. Also fails if the data
+    /// source is unavailable.
+    pub async fn timeline(&self, key: &str) -> Result<Timeline> {
+        history::timeline(&*ServiceComponents::of(&self.0)?, key).await
+    }
 }
 
 /// The methods of [`Service`] that only Corriere's own crates call.
@@ -214,6 +238,11 @@ impl ListenerHandle {
             Scope::Listener(self.id.to_owned()),
             state,
         )
+    }
+
+    /// Selects the listener's recorded attempts. The listener needs the setting `history`.
+    pub fn history(&self) -> History {
+        History::new(Weak::clone(&self.components), self.id)
     }
 
     /// Pauses the listener in every instance, including instances that start later.

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `lifecycle`, `gauges` | Start and stop with the application, and publish the counts as metrics |
 //! | `handles`, `selection`, `action` | Provide the methods that a user calls |
+//! | `history` | Searches the recorded attempts, and follows a message to its outputs |
 //! | `criteria`, `components` | Find the messages of a selection across all sources |
 //! | `dead_letters` | Reads and retries dead letters |
 //! | `messages` | Finds the queues, and the sources of the messages in the other states |
@@ -24,6 +25,7 @@ mod error;
 #[cfg(feature = "metrics")]
 mod gauges;
 pub(crate) mod handles;
+pub(crate) mod history;
 mod instances;
 mod lifecycle;
 pub mod messages;
@@ -37,6 +39,7 @@ pub use self::criteria::Matches;
 pub use self::dead_letters::{CauseGroup, Causes, Edit};
 pub use self::error::ServiceError;
 pub use self::handles::{ListenerHandle, QueueHandle, Service};
+pub use self::history::{Attempt, Coverage, Gap, History, HistoryPage, Timeline, TimelineEntry};
 pub use self::instances::{
     ActionSummary, Instance, ListenerSummary, RecentError, RunningMessage, instance_name,
 };

@@ -86,12 +86,7 @@ impl Selection {
     /// Numbers are compared digit by digit, so `42` equals neither `42.0` nor `"42"`. A missing
     /// field does not equal null. A payload that is not JSON never matches.
     pub fn field(self, pointer: impl Into<String>, value: impl Serialize) -> Self {
-        // An empty text is not JSON, so a value that cannot be serialised is rejected later.
-        let json = serde_json::to_string(&value).unwrap_or_default();
-        self.matching(Condition::Field {
-            pointer: pointer.into(),
-            json,
-        })
+        self.matching(Condition::field(pointer.into(), value))
     }
 
     /// Keeps the messages that have `text` anywhere in their payload, or as their message id,

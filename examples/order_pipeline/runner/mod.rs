@@ -169,6 +169,7 @@ fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, 
     }
     if let Some(address) = &arguments.console {
         app = app
+            .set("listener_containers.default.history", "24h")
             .set("management.console", true)
             .set("management.listen", escape_placeholders(address));
     }

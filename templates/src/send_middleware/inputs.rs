@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use corriere_core::{Delivery, Message};
+use corriere_core::{Delivery, Destination, Message};
+
+use super::outputs::{Outputs, PendingOutput};
 
 tokio::task_local! {
     static CURRENT: Inputs;
@@ -11,16 +13,38 @@ tokio::task_local! {
 /// Copies of the incoming messages that one handler call is processing. Unlike deliveries, the
 /// copies do not keep the session alive.
 #[derive(Clone, Debug, Default)]
-pub struct Inputs(Option<Arc<[Message]>>);
+pub struct Inputs {
+    messages: Option<Arc<[Message]>>,
+    /// The list to which the call's sends are added, if its listener keeps a history.
+    outputs: Option<Outputs>,
+}
 
 impl Inputs {
     pub(super) fn of(deliveries: &[Delivery]) -> Self {
-        Self(Some(
-            deliveries
-                .iter()
-                .map(|delivery| delivery.message().clone())
-                .collect(),
-        ))
+        let messages = deliveries.iter().map(|delivery| delivery.message().clone());
+        Self {
+            messages: Some(messages.collect()),
+            outputs: None,
+        }
+    }
+
+    /// Makes each send in the scope of these inputs add its message to `outputs`.
+    #[must_use]
+    #[inline]
+    pub fn collecting(mut self, outputs: Option<Outputs>) -> Self {
+        self.outputs = outputs;
+        self
+    }
+
+    /// Begins to add a send to the outputs of the enclosing scope, if that scope collects them.
+    #[inline]
+    pub(crate) fn begin_output(destination: &Destination) -> Option<Box<PendingOutput>> {
+        let outputs = CURRENT.try_with(|inputs| inputs.outputs.clone()).ok()??;
+        let destination = destination.clone();
+        Some(Box::new(PendingOutput {
+            outputs,
+            destination,
+        }))
     }
 
     /// Returns the inputs of the enclosing scope. Outside a scope, the result is empty.
@@ -29,10 +53,11 @@ impl Inputs {
         CURRENT.try_with(Self::clone).unwrap_or_default()
     }
 
-    /// Returns `true` if there are no messages.
+    /// Returns `true` if a scope with these inputs would have no effect.
     #[must_use]
+    #[inline]
     pub fn is_empty(&self) -> bool {
-        self.messages().is_empty()
+        self.messages.is_none() && self.outputs.is_none()
     }
 
     /// Wraps `future`, so that send middleware sees these inputs whenever the future sends a
@@ -47,15 +72,16 @@ impl Inputs {
     }
 
     pub(super) fn messages(&self) -> &[Message] {
-        self.0.as_deref().unwrap_or_default()
+        self.messages.as_deref().unwrap_or_default()
     }
 }
 
 /// Makes the message that the calling handler is processing available inside `future`.
 ///
 /// Use this function when a handler spawns a task that sends messages. `propagate_headers` and send
-/// middleware can then read the handler's incoming message from that task. Outside a handler, the
-/// function has no effect.
+/// middleware can then read the handler's incoming message from that task. If the handler awaits the
+/// task, the listener's history also links the sends. Outside a handler, the function has no
+/// effect.
 ///
 /// ```
 /// // Needs the crate `tokio`.

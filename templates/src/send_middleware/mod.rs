@@ -2,6 +2,7 @@
 
 mod chain;
 mod inputs;
+mod outputs;
 mod propagate_headers;
 
 use std::error::Error as StdError;
@@ -11,6 +12,8 @@ use tracing::Span;
 
 pub use self::chain::{SendChain, SendLayer, SendObserver};
 pub use self::inputs::{Inputs, with_current_input};
+pub(crate) use self::outputs::PendingOutput;
+pub use self::outputs::{Outputs, SentMessage, SentMessages};
 pub use self::propagate_headers::PropagateHeaders;
 
 /// The reason why a [`SendMiddleware`] rejects a message. Any error or string converts into it.

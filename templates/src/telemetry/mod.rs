@@ -12,6 +12,8 @@ use tracing::field::{Empty, display};
 use tracing::level_filters::LevelFilter;
 use tracing::{Span, info_span};
 
+use crate::send_middleware::{Inputs, PendingOutput};
+
 /// The `tracing` target of the spans for sending and processing messages.
 pub const SPAN_TARGET: &str = "corriere::messaging";
 
@@ -49,6 +51,8 @@ pub fn trace_id_in(traceparent: &str) -> Option<&str> {
 #[derive(Debug)]
 pub struct SendObservation {
     span: Span,
+    /// The entry for the history of the handler call that sends the message, if it keeps one.
+    output: Option<Box<PendingOutput>>,
     #[cfg(feature = "metrics")]
     timer: metrics::SendTimer,
 }
@@ -56,10 +60,6 @@ pub struct SendObservation {
 impl SendObservation {
     /// Starts to observe the send of `message`, for which the send middleware has returned `span`.
     #[must_use]
-    #[cfg_attr(
-        not(feature = "metrics"),
-        expect(unused_variables, reason = "this build has no metrics")
-    )]
     pub fn start(span: Span, destination: &Destination, message: &Message) -> Self {
         if !span.is_disabled()
             && let Some(id) = &message.headers().correlation_id
@@ -69,13 +69,26 @@ impl SendObservation {
 
         Self {
             span,
+            output: Inputs::begin_output(destination),
             #[cfg(feature = "metrics")]
             timer: metrics::SendTimer::start(destination),
         }
     }
 
+    /// Adds the message to the outputs of the handler call as its reply. This cannot wait for
+    /// [`Self::finish`], because the send of a reply ends after the call has been recorded.
+    #[inline]
+    pub fn note_reply(&mut self, id: &MessageId) {
+        if let Some(output) = self.output.take() {
+            output.add_as_reply(id.clone());
+        }
+    }
+
     /// Records the result of the send and ends the span.
     pub fn finish(self, result: &Result<MessageId, JmsError>) {
+        if let (Some(output), Ok(id)) = (self.output, result) {
+            output.add_as_send(id.clone());
+        }
         #[cfg(feature = "metrics")]
         self.timer.finish(result.as_ref().err().map(error_type));
 

@@ -9,6 +9,7 @@
 
 mod destinations;
 mod frame_counter;
+mod history;
 mod pipelines;
 
 use std::alloc::System;

@@ -27,6 +27,9 @@ pub(crate) struct Options {
     /// The number of handlers that can run at once.
     #[arg(long, default_value_t = 24)]
     workers: u32,
+    /// Make the listener keep a history.
+    #[arg(long, conflicts_with = "peer")]
+    history: bool,
 }
 
 #[jms_listener(queue = "orders", id = "orders")]
@@ -113,6 +116,10 @@ pub(super) async fn measure(options: &Options) -> Result<Value> {
         .set("data_sources.db.max_connections", CONNECTIONS)
         .set("listeners.orders.concurrency", options.workers.to_string())
         .set("listeners.orders.auto_start", false)
+        .set(
+            "listeners.orders.history",
+            if options.history { "24h" } else { "0s" },
+        )
         .start()
         .await?;
     let queue = Corriere {

@@ -41,6 +41,11 @@ pub struct ListenerOptions {
     /// considered stalled. A stalled listener logs a warning and reports its health as degraded.
     #[key(default = "60s", positive)]
     pub stall_threshold: Duration,
+    /// How long the listener's history keeps each attempt, with the message's payload. The console
+    /// can then find handled messages, and follow them to the messages that they have caused.
+    /// `"0s"` means no history.
+    #[key(default = "0s")]
+    pub history: Option<Duration>,
     /// The bean that decides what happens to failed messages. By default, the bean named
     /// `error_handler` is used if it exists.
     #[key(
@@ -110,6 +115,7 @@ pub struct ListenerOptions {
 impl ListenerOptions {
     fn finish(mut self, _: &TableReader<'_>) -> Option<Self> {
         self.timeout.take_if(|timeout| timeout.is_zero());
+        self.history.take_if(|retention| retention.is_zero());
         Some(self)
     }
 }

@@ -152,6 +152,7 @@ function settingList({ destination, saga, settings, limits: { rate_limit, shared
     ["Rate limit", rate_limit && `${plural(rate_limit.messages, "message")} in ${period(rate_limit.per_ms)}, ${scope}`],
     ["Circuit breaker", circuit_breaker && `opens for ${period(circuit_breaker.open_for_ms)} after ${plural(circuit_breaker.failures, "failure")}`],
     ["Timeout", settings.timeout_ms && latency(settings.timeout_ms)],
+    ["History", settings.history_ms && `Kept for ${period(settings.history_ms)}`],
     ["Defined at", code(settings.location)],
   ]);
 }
@@ -194,7 +195,7 @@ export function listenerPage({ names: [id], signal }) {
     async refresh() {
       const listener = await get(path("listeners", id));
       patch(state, stateBadge(listener));
-      patch(control, !listener.is_job && sendButton(listener.destination), pauseButtons(listener));
+      patch(control, listener.settings.history_ms && link("History", "messages", "history", id), !listener.is_job && sendButton(listener.destination), pauseButtons(listener));
       patch(figures, tiles(listener));
       holds.element.hidden = listener.holds.length === 0;
       holds.update(listener.holds);

@@ -2,6 +2,7 @@
 // only on request.
 
 import { adviceOnNoMatch, conditionList, filterOf } from "../conditions.js";
+import { attemptTable, coverageNote, mergeCoverage, readAttempts } from "../history.js";
 import { addAmounts, allInstances, amount, blank, capitalize, listenerLink, listenerWithHold, pagedList, searchForm, sentence, sum } from "../parts.js";
 import { runningTable } from "../running.js";
 import { bulkButtons, deadPlace, messageTable, queuePlace, readCount, readPage } from "../selection.js";
@@ -135,7 +136,7 @@ function queuePage(state, name) {
 
 /** Returns everything that can hold a message, each with the reason if it cannot be searched. */
 async function placesToSearch(filter) {
-  const [queues, summaries] = await Promise.all([get("messages"), get("causes")]);
+  const [queues, summaries, recording] = await Promise.all([get("messages"), get("causes"), get("history")]);
   const ofQueue = (queue, state) => ({
     ...queuePlace(queue, state),
     title: `${capitalize(state)} in ${queue.name}`,
@@ -145,14 +146,24 @@ async function placesToSearch(filter) {
   const statesOf = (queue) => STATES.filter((state) => queue[state].can_list || !lacksListener(queue));
   const live = queues.filter((it) => !it.is_dead_letter_queue).flatMap((queue) => statesOf(queue).map((state) => ofQueue(queue, state)));
   const unclaimed = unclaimedQueues(queues, summaries).map((queue) => ofQueue(queue, "waiting"));
-  return [...live, ...summaries.map(ofListener), ...unclaimed].map((place) => ({ ...place, filter, rows: [], examined: 0, isOpen: !place.obstacle }));
+  const histories = recording.map((listener) => ({ listener, isHistory: true, title: `History of ${listener}` }));
+  return [...live, ...summaries.map(ofListener), ...unclaimed, ...histories].map((place) => ({ ...place, filter, rows: [], examined: 0, isOpen: !place.obstacle }));
+}
+
+/** Reads the next page of a place. A history also notes what its pages have covered. */
+async function readFurther(place) {
+  const query = { ...place.filter, limit: PAGE_ROWS, cursor: place.next };
+  if (!place.isHistory) return readPage(place, query);
+  const { attempts, coverage, ...page } = await readAttempts(place.listener, query);
+  place.coverage = { ...coverage, dropped_payloads: coverage.dropped_payloads + (place.coverage?.dropped_payloads ?? 0) };
+  return { ...page, messages: attempts };
 }
 
 async function searchFurther(place) {
   const [deadline, before] = [Date.now() + SEARCH_MILLIS, place.rows.length];
   try {
     while (place.isOpen && place.rows.length === before && Date.now() < deadline) {
-      const { messages, examined, next, is_complete } = await readPage(place, { ...place.filter, limit: PAGE_ROWS, cursor: place.next });
+      const { messages, examined, next, is_complete } = await readFurther(place);
       Object.assign(place, { rows: place.rows.concat(messages), examined: place.examined + examined, next, isOpen: next != null });
       if (!is_complete) place.obstacle = INCOMPLETE;
     }
@@ -163,7 +174,7 @@ async function searchFurther(place) {
 
 /** Counts the matches of a place that has more than a page of them. */
 async function countMatches(place) {
-  if (!place.isOpen || place.rows.length < PAGE_ROWS || place.counted) return;
+  if (!place.isOpen || place.rows.length < PAGE_ROWS || place.counted || place.isHistory) return;
   // If the count fails, the rows remain as a lower bound.
   const counted = await readCount(place, { ...place.filter, limit: MAX_COUNTED }).catch(() => null);
   if (counted) place.counted = { count: counted.count, is_complete: counted.is_complete && counted.count < MAX_COUNTED };
@@ -176,7 +187,25 @@ function matchesIn({ rows, isOpen, counted, obstacle }) {
   return { count: rows.length, is_complete: !isOpen && !wasCutShort };
 }
 
-function tally(places) {
+function tally(all) {
+  const [places, histories] = [all.filter((it) => !it.isHistory), all.filter((it) => it.isHistory)];
+  if (histories.length === 0) return tallyMessages(places);
+  const attempts = plural(sum(histories, (it) => it.rows.length), "attempt");
+  const unfinished = plural(sum(places, (it) => matchesIn(it).count), "unfinished message");
+  const isComplete = all.every((it) => matchesIn(it).is_complete && it.obstacle !== INCOMPLETE);
+  return `Found ${unfinished} and ${attempts}${isComplete ? "" : " so far"}`;
+}
+
+/** Says what the search knows about the messages that have been handled. */
+function historyNote(places) {
+  const histories = places.filter((it) => it.isHistory);
+  if (histories.length === 0) return h("p.padded.muted", "A handled message is not kept, unless its listener has the setting ", h("code", "history"), ".");
+  const covered = histories.map((it) => it.coverage).filter(Boolean);
+  const isEmpty = histories.every((it) => it.rows.length === 0 && !it.isOpen && !it.obstacle);
+  return covered.length > 0 && h("div.padded.coverage", coverageNote(mergeCoverage(covered), isEmpty));
+}
+
+function tallyMessages(places) {
   const count = sum(places, (it) => matchesIn(it).count);
   if (places.some((it) => !matchesIn(it).is_complete || it.obstacle === INCOMPLETE)) return `Found ${plural(count, "message")} so far`;
   if (places.some((it) => it.isOpen)) return `Found ${plural(count, "message")}`;
@@ -207,7 +236,7 @@ function searchPage(filter, signal) {
     const tools = h("div.actions", (isOpen || rows.length > 1) && bulkButtons(place, filter, " all matches"));
     const more = !isSearching && button("Show more", () => proceed(current, [place]));
     const footer = isOpen && h("footer", h("span", `Showing ${number(rows.length)} of ${amount(matchesIn(place))}`), more);
-    return card([title, " ", badge(amount(matchesIn(place)))], tools, messageTable(place, rows), footer);
+    return card([title, " ", badge(amount(matchesIn(place)))], tools, place.isHistory ? attemptTable(rows, filter) : messageTable(place, rows), footer);
   }
 
   function render(places, isSearching) {
@@ -216,13 +245,13 @@ function searchPage(filter, signal) {
     const skipped = places.filter((it) => it.obstacle);
     const advice = found.length === 0 && adviceOnNoMatch(filter);
     const gaps = skipped.length > 0 && " Some places could not be searched completely; see below.";
-    const rest = open.length > 0 ? `There are more to search: ${open.map((it) => it.title).join("; ")}.` : "A message that has been handled is not kept.";
+    const rest = open.length > 0 && `There are more to search: ${open.map((it) => it.title).join("; ")}.`;
     const obstacles = [...Map.groupBy(skipped, (it) => it.obstacle)].map(([reason, all]) => explain(reason, all.map((it) => it.title)));
     const further = open.length > 0 && button("Search further", () => proceed(places, open), "primary");
 
     patch(
       results,
-      isSearching ? card("Searching…") : card(tally(places), further, h("p.padded.muted", rest, gaps), advice && h("p.padded", advice)),
+      isSearching ? card("Searching…") : card(tally(places), further, (rest || gaps) && h("p.padded.muted", rest, gaps), historyNote(places), advice && h("p.padded", advice)),
       found.map((it) => resultCard(it, isSearching)),
       skipped.length > 0 && card("Not searched completely", null, h("div.padded", obstacles)),
     );
@@ -237,9 +266,22 @@ function searchPage(filter, signal) {
   };
 }
 
-/** The location is `STATE/QUEUE` or `search/TEXT/CONDITION/…`. */
+function historyPage(listener) {
+  const list = pagedList(async (cursor) => {
+    const { attempts, next, coverage } = await readAttempts(listener, { cursor });
+    const note = h("div.padded", coverageNote(coverage, attempts.length === 0 && cursor == null));
+    return { content: h("div", attempts.length > 0 && attemptTable(attempts), note), next };
+  });
+  return {
+    content: [heading(`History of ${listener}`, ["← ", listenerLink(listener)], searchForm()), card("Attempts", button("Reload", announceChange), list.element)],
+    reload: list.reload,
+  };
+}
+
+/** The location is `STATE/QUEUE`, `history/LISTENER` or `search/TEXT/CONDITION/…`. */
 export function messagePage({ names: [kind, name = "", ...rest], signal }) {
   if (STATES.includes(kind)) return queuePage(kind, name);
+  if (kind === "history") return historyPage(name);
   const filter = filterOf([name, ...rest]);
   if (filter) return searchPage(filter, signal);
   return { content: heading("This link has an invalid search condition", link("← All queues", "messages"), searchForm()) };

@@ -21,7 +21,7 @@ use crate::view::Viewer;
 const MAX_VIEWING_TIME: Duration = Duration::from_secs(12);
 /// The number of messages that are examined for one page, if each message must first be decoded or
 /// redacted.
-const SEARCHED_VIEWS: u64 = 1_000;
+pub(super) const SEARCHED_VIEWS: u64 = 1_000;
 /// The maximum number of conditions in a request. The number is limited because each condition may
 /// read every payload again.
 const MAX_CONDITIONS: usize = 16;
@@ -60,13 +60,24 @@ impl Filter {
     }
 
     /// Returns `search` and `conditions` as one list.
-    fn content_conditions(&self) -> Vec<Condition> {
+    pub(super) fn content_conditions(&self) -> Vec<Condition> {
         self.search
             .iter()
             .cloned()
             .map(Condition::Search)
             .chain(self.conditions.clone())
             .collect()
+    }
+
+    pub(super) fn check_length(&self) -> ApiResult<()> {
+        if self.conditions.len() > MAX_CONDITIONS {
+            return Err(ApiError::bad_request(format!(
+                "a selection can have up to {MAX_CONDITIONS} conditions"
+            )));
+        }
+        self.counted_by
+            .as_deref()
+            .map_or(Ok(()), Self::check_length)
     }
 
     /// Writes the conditions and the cause as clauses that can follow the words "the messages".
@@ -164,12 +175,7 @@ impl<'a> Selected<'a> {
             }
         };
 
-        let is_too_long = |it: &Filter| it.conditions.len() > MAX_CONDITIONS;
-        if is_too_long(&filter) || filter.counted_by.as_deref().is_some_and(is_too_long) {
-            return Err(ApiError::bad_request(format!(
-                "a selection can have up to {MAX_CONDITIONS} conditions"
-            )));
-        }
+        filter.check_length()?;
         let is_verbatim = service.viewer(listener.as_deref()).is_verbatim();
         let mut view_conditions = Vec::new();
         for condition in filter.content_conditions() {

@@ -133,6 +133,7 @@ pub(super) async fn show(
         "ack": settings.acknowledge.to_string(),
         "concurrency": settings.concurrency.to_string(),
         "timeout_ms": settings.options.timeout.map(millis),
+        "history_ms": settings.options.history.map(millis),
     });
 
     Ok(Json(details))

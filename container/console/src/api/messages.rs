@@ -6,7 +6,7 @@ use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use corriere_container::internal::QueueSummaryInternals;
 use corriere_container::service::{Operation, QueueSummary, QueuedMessage, State};
-use corriere_core::Message;
+use corriere_core::{Message, identity};
 use corriere_json::{DeadLetterFile, MessageData};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};
 use crate::view::previews;
 
-const PAGE_MESSAGES: u64 = 25;
+pub(super) const PAGE_MESSAGES: u64 = 25;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -119,6 +119,7 @@ pub(super) async fn show(
     let mut described = describe_message(&queued, &view, preview.as_deref());
     described["is_body_verbatim"] = json!(view.body() == queued.message.body());
     described["conditions"] = json!(conditions);
+    described["key"] = json!(identity::history_key(&queued.message));
     described["message"] = json!(MessageData::from(&view));
     Ok(Json(described))
 }

@@ -8,6 +8,7 @@ mod actions;
 mod causes;
 mod filter;
 mod flow;
+mod history;
 mod jobs;
 mod listeners;
 mod messages;
@@ -62,6 +63,10 @@ pub(crate) fn routes() -> Router {
         )
         .route("/messages/{state}/delete", post(actions::delete))
         .route("/messages/{state}/dead-letter", post(actions::dead_letter))
+        .route("/history", get(history::listeners))
+        .route("/history/{listener}", get(history::list))
+        .route("/history/{listener}/attempt", get(history::show))
+        .route("/timeline", get(history::timeline))
         .route("/actions/{action}", get(actions::show))
         .route("/actions/{action}/stop", post(actions::stop))
         .route("/causes", get(causes::list))

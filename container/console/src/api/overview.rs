@@ -63,6 +63,7 @@ pub(super) async fn overview(
         "read_only": caller.is_read_only,
         "may_send": caller.may_send,
         "listeners": containers.len(),
+        "has_history": containers.iter().any(|it| it.settings().options.history.is_some()),
         "dead_letters": counts.total_dead_letters(),
         "jobs": jobs.len(),
         "failing_jobs": jobs.iter().filter(|job| job.is_failing || job.problem.is_some()).count(),

@@ -11,6 +11,7 @@ use corriere_container::beans::{
 };
 use corriere_container::controls::ServiceStore;
 use corriere_container::extension::{DataSourceBean, DataSourcePlan};
+use corriere_container::history::HistoryTable;
 use corriere_container::internal::BeanInternals;
 use corriere_container::job::JobStores;
 use corriere_container::listener::ListenerDef;
@@ -27,6 +28,7 @@ use super::own_pool::OwnPool;
 use super::{schema, target};
 use crate::database::Database;
 use crate::dead_letters::DeadLetterTable;
+use crate::history::SqlHistory;
 use crate::inbox::transaction_arguments;
 use crate::jobs::Jobs;
 use crate::outbox::{Outbox, OutboxOptions};
@@ -220,11 +222,13 @@ fn define_valid(
         });
         let mut bean = BeanInstance::new(outbox.clone())
             .and_interface::<_, dyn JobStores>(&jobs, Some(|it| it));
-        // A test gets no shared store. It runs only one instance, and its listeners' limits must
-        // follow the test's manual clock.
+        // A test gets no shared store and no shared history. It runs only one instance, and its
+        // listeners' limits and records must follow the test's manual clock.
         if !is_test {
+            let history = Bean::new(SqlHistory::new(&source).map_err(build_error)?);
             bean = bean
-                .and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it));
+                .and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it))
+                .and_interface::<_, dyn HistoryTable>(&history, Some(|it| it));
         }
 
         let pool_source = if is_test {

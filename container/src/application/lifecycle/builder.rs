@@ -29,6 +29,7 @@ use crate::application::{ConfigNotice, Error, ValidationReport};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, ConfigValue, Configuration, Document};
 use crate::controls::ServiceStore;
+use crate::history::Histories;
 use crate::internal::{BeanInternals, BeansInternals, HealthInternals};
 use crate::listener::{BoxFuture, ListenerDef};
 use crate::listener_container::{ContainerSet, DeliveryObserver, WeakContainerSet};
@@ -497,20 +498,14 @@ impl ApplicationBuilder {
             }
         }
 
-        // If there are several data sources, planning has already checked that one is named
-        // `primary`.
-        let store = beans
-            .all_named::<dyn ServiceStore>()
-            .max_by_key(|(name, _)| *name == PRIMARY_DATA_SOURCE)
-            .map(|(_, store)| store.into_arc());
-
         let containers = ContainerSet::default();
         let launcher = Arc::new(Launcher {
             membership: Membership::new(
-                store,
+                of_primary_data_source::<dyn ServiceStore>(&beans),
                 &containers,
                 configuration.application.version.clone(),
             ),
+            histories: Histories::new(of_primary_data_source(&beans)),
             containers,
             document,
             listener_ids: self.listener_ids(),
@@ -847,4 +842,12 @@ fn report_asynchronous_failures(factories: &[NamedFactory], beans: &Beans) {
             }
         });
     }
+}
+
+/// Returns the interface `T` of the data source that the instances of the service share. If there
+/// are several data sources, planning has already checked that one is named `primary`.
+fn of_primary_data_source<T: ?Sized + Send + Sync + 'static>(beans: &Beans) -> Option<Arc<T>> {
+    let all = beans.all_named::<T>();
+    let (_, bean) = all.max_by_key(|(name, _)| *name == PRIMARY_DATA_SOURCE)?;
+    Some(bean.into_arc())
 }

@@ -464,10 +464,10 @@ impl Application {
             check.stop().await;
         }
         self.service.stop(deadline.left_for_closing()).await;
-        self.launcher
-            .membership
-            .leave(deadline.left_for_closing())
-            .await;
+        tokio::join!(
+            self.launcher.membership.leave(deadline.left_for_closing()),
+            self.launcher.histories.flush(deadline.left_for_closing()),
+        );
 
         self.beans.close(deadline.left_for_closing()).await;
         let templates: Vec<_> = self.beans.all::<JmsTemplate>().collect();

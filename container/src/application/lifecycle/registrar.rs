@@ -20,13 +20,15 @@ use crate::application::plan::factories::{NamedFactory, vm_name};
 use crate::application::plan::{PlanInputs, PlannedListener, plan_additional_listeners};
 use crate::beans::Beans;
 use crate::config::{ConfigError, Document};
+use crate::controls::service_of;
+use crate::history::{Histories, Ring};
 use crate::internal::{BeanInternals, ListenerContainerInternals};
 use crate::listener::ListenerDef;
 use crate::listener_container::{
     ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, StopReport, WeakContainerSet,
 };
 use crate::sends::SendTable;
-use crate::service::Membership;
+use crate::service::{Membership, instance_name};
 
 /// How long startup waits for a remote broker that neither accepts nor refuses a subscription.
 const REMOTE_SUBSCRIPTION_WAIT: Duration = Duration::from_secs(5);
@@ -167,6 +169,7 @@ pub(super) struct Launcher {
     pub(super) jobs: JobTasks,
     pub(super) sends: Arc<SendTable>,
     pub(super) membership: Membership,
+    pub(super) histories: Histories,
 }
 
 impl Launcher {
@@ -238,6 +241,18 @@ impl Launcher {
 
         self.sends.observe(&settings.send_chain, &settings.factory);
         self.membership.apply_controls(key, settings);
+        if let Some(retention) = settings.options.history {
+            let listener = &planned.listener;
+            let clock = self.clock.clone();
+            let ring = Ring::new(
+                service_of(listener),
+                listener.id,
+                instance_name(),
+                retention,
+                clock,
+            );
+            settings.history = Some(self.histories.add(ring));
+        }
         if let Some(job) = &planned.job {
             settings.job = Some(create_job(planned.listener.id, job, settings)?);
         }

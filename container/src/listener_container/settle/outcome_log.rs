@@ -1,14 +1,18 @@
-//! The log event that says what has become of each message that a worker has taken.
+//! Says what has become of each message that a worker has taken, in a log event and in the
+//! listener's history.
 //!
 //! The event has no error text, because an error can quote the payload.
 
-use corriere_core::Delivery;
 use corriere_core::client::LossWatch;
 use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::CauseKind;
+use corriere_core::{Delivery, identity};
+use corriere_templates::send_middleware::Outputs;
 use tracing::level_filters::LevelFilter;
 
+use crate::history::{Details, Output};
 use crate::listener::{Bypass, Invocation};
+use crate::listener_container::state::Shared;
 use crate::listener_container::state::window::{CallNotes, Handling, Job, Window};
 use crate::settlement::{Custody, DeliveryOutcome, Report};
 
@@ -26,8 +30,8 @@ fn may_be_enabled() -> bool {
 /// Records what the handler call that has just returned did with its messages. This must happen
 /// before settlement, after which a skipped message looks the same as a handled message.
 #[inline]
-pub(crate) fn note_call(window: &Window, invocation: &Invocation) {
-    if may_be_enabled()
+pub(crate) fn note_call(shared: &Shared, window: &Window, invocation: &Invocation) {
+    if (may_be_enabled() || shared.settings.history.is_some())
         && let Some(job) = window.lock().newest()
     {
         job.notes = Some(notes_of(job.deliveries(), invocation));
@@ -77,19 +81,24 @@ fn notes_of(deliveries: &[Delivery], invocation: &Invocation) -> CallNotes {
 
 /// Logs the outcome of each message of `job`.
 #[inline]
-pub(super) fn log(listener: &str, job: &Job, report: &Report) {
+pub(super) fn log(shared: &Shared, job: &Job, report: &Report) {
     let Some(notes) = &job.notes else { return };
+    let error = match report {
+        Report::Failed(failure) => Some(failure.text.as_str()),
+        Report::Requeued(Some(failure)) => Some(failure.text.as_str()),
+        Report::Requeued(None) | Report::Handled(_) => None,
+    };
     for (position, delivery) in job.deliveries().iter().enumerate() {
         let handling = notes.each.get(position).copied().unwrap_or(notes.first);
-        write(listener, job, delivery, outcome(job, handling, report));
+        write(shared, job, delivery, outcome(job, handling, report), error);
     }
 }
 
 /// Logs the messages of a worker that has been aborted.
-pub(crate) fn log_abandoned(listener: &str, jobs: &[Job]) {
+pub(crate) fn log_abandoned(shared: &Shared, jobs: &[Job]) {
     for job in jobs {
         for delivery in job.deliveries() {
-            write(listener, job, delivery, "unsettled");
+            write(shared, job, delivery, "unsettled", None);
         }
     }
 }
@@ -137,19 +146,51 @@ fn outcome_of_failure(job: &Job, outcome: DeliveryOutcome) -> &'static str {
     }
 }
 
-fn write(listener: &str, job: &Job, delivery: &Delivery, outcome: &str) {
+fn write(shared: &Shared, job: &Job, delivery: &Delivery, outcome: &str, error: Option<&str>) {
     let notes = job.notes.as_ref();
+    let attempt = notes
+        .and_then(|notes| notes.attempt)
+        .unwrap_or(delivery.delivery_count());
+    let duration = job.started_at.elapsed();
+    let is_dead_letter = notes.is_some_and(|notes| notes.is_dead_letter);
+
     // Log the ids as strings, because they come from the sender and cannot be trusted. A `tracing`
     // subscriber quotes and escapes a string, but not a field that is logged with `%`.
     tracing::debug!(
         target: TARGET,
-        listener,
+        listener = shared.listener.id,
         message_id = delivery.headers().jms_message_id(),
         correlation_id = delivery.headers().correlation_id.as_deref(),
-        attempt = notes.and_then(|notes| notes.attempt).unwrap_or(delivery.delivery_count()),
-        duration_ms = job.started_at.elapsed().as_millis() as u64,
+        attempt,
+        duration_ms = duration.as_millis() as u64,
         outcome,
-        dead_letter = notes.is_some_and(|notes| notes.is_dead_letter).then_some(true),
+        dead_letter = is_dead_letter.then_some(true),
         "attempt ended"
     );
+
+    let Some(history) = &shared.settings.history else {
+        return;
+    };
+    let key = identity::history_key(delivery.message());
+    let message_id = delivery.headers().jms_message_id();
+    let sent = job.outputs.as_ref().map(Outputs::sent).unwrap_or_default();
+    let details = Details {
+        message_id: message_id.filter(|id| Some(id) != key.as_ref()),
+        key,
+        instance: history.instance.clone(),
+        attempt,
+        duration_us: duration.as_micros() as u64,
+        outcome: outcome.to_owned(),
+        error: error.map(str::to_owned),
+        is_dead_letter,
+        batch_size: job.deliveries().len(),
+        outputs: sent
+            .sends
+            .iter()
+            .chain(&sent.reply)
+            .map(Output::from)
+            .collect(),
+        omitted_outputs: sent.omitted,
+    };
+    history.record(delivery.message(), details);
 }

@@ -108,21 +108,22 @@ pub(crate) fn prepare(
     }
 
     let span = shared.settings.send_chain.run(destination, &mut reply)?;
-    let observation = SendObservation::start(span, destination, &reply);
+    let mut observation = SendObservation::start(span, destination, &reply);
     match session.prepare_reply(
         destination,
         reply,
         &options.or(&shared.settings.reply_options),
     ) {
-        Ok((id, Some(output))) => Ok(Some((
-            output,
-            SentReply {
+        Ok((id, Some(output))) => {
+            observation.note_reply(&id);
+            let sent = SentReply {
                 observation,
                 id,
                 rejection: None,
                 is_input_settled: delivery.is_settled(),
-            },
-        ))),
+            };
+            Ok(Some((output, sent)))
+        }
         Ok((id, None)) => {
             observation.finish(&Ok(id));
             Ok(None)

@@ -21,7 +21,7 @@ use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
 /// Reports the outcome of one handler call.
 #[inline]
 pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
-    outcome_log::log(shared.listener.id, &job, report);
+    outcome_log::log(shared, &job, report);
     if let Some(call) = job.call.take() {
         if !matches!(report, Report::Handled(_)) {
             report_lost_reply(shared, &job, &call);
@@ -88,7 +88,7 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
 
 /// Reports the messages that an aborted worker has left without an outcome.
 pub(crate) fn report_abandoned(shared: &Shared, jobs: &[Job]) {
-    outcome_log::log_abandoned(shared.listener.id, jobs);
+    outcome_log::log_abandoned(shared, jobs);
     for job in jobs {
         if let Some(call) = &job.call {
             report_lost_reply(shared, job, call);

@@ -20,6 +20,7 @@ use corriere_core::internal::{ClockInternals, ConnectionFactoryInternals, Delive
 use corriere_core::panic::catch_panic;
 use corriere_core::provider::{AckKind, Capability, Cause, CauseKind};
 use corriere_core::{Clock, Delivery, JmsError, Session};
+use corriere_templates::send_middleware::Outputs;
 use futures_util::future::{Either, select, try_join_all};
 use parking_lot::MutexGuard;
 use tracing::{Instrument, Span};
@@ -326,6 +327,11 @@ impl<'a> Settler<'a> {
                     sending.submit_in(own, position, outputs, true);
                 } else {
                     sending.submit(position, outputs);
+                }
+                if let Some(recorded) = &job.outputs
+                    && let Some(id) = sending.take_new_reply_id()
+                {
+                    recorded.change_reply_id(id);
                 }
             }
             if let (Some(transaction), Some((job, _))) = (shared, machine.oldest(1).next()) {
@@ -776,6 +782,7 @@ impl<'a> Settler<'a> {
         let inputs = self.shared.settings.send_chain.inputs(&scope.deliveries);
         let session = scope.deliveries[0].session();
         inputs
+            .collecting(scope.outputs)
             .scope(run_hook(session, access, code))
             .instrument(scope.span)
             .await
@@ -803,6 +810,7 @@ impl<'a> Settler<'a> {
             let scope = Scope {
                 deliveries: call.invocation.deliveries().to_vec(),
                 span: job.span.clone(),
+                outputs: job.outputs.clone(),
             };
             (call, scope)
         })
@@ -832,6 +840,7 @@ impl Drop for Settler<'_> {
 struct Scope {
     deliveries: Vec<Delivery>,
     span: Span,
+    outputs: Option<Outputs>,
 }
 
 /// Returns the deliveries of `len` messages of the window, from `position` on.

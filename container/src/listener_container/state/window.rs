@@ -16,6 +16,7 @@ use corriere_core::client::{
 use corriere_core::internal::{ClockInternals, JmsErrorInternals};
 use corriere_core::provider::ConsumerProblem;
 use corriere_core::{Delivery, JmsError, MessageId, Session};
+use corriere_templates::send_middleware::Outputs;
 use corriere_templates::telemetry::SendObservation;
 use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
@@ -60,9 +61,11 @@ pub(crate) struct Job {
     pub(crate) transaction: Option<Box<RunTransaction>>,
     /// The failed attempt, which is set when the message is released after a failure.
     pub(crate) failed_attempt: Option<Box<FailedAttempt>>,
-    /// The details for the log of outcomes. They are set when the handler returns, if that log may
-    /// be enabled.
+    /// The details for the log of outcomes and the history. They are set when the handler returns,
+    /// if either may need them.
     pub(crate) notes: Option<CallNotes>,
+    /// The messages that the call has sent, if the listener keeps a history.
+    pub(crate) outputs: Option<Outputs>,
 }
 
 impl Job {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use corriere_core::client::{LossWatch, Output};
 use corriere_core::internal::{DeliveryInternals, DestinationInternals};
 use corriere_core::{Delivery, Message};
+use corriere_templates::send_middleware::Outputs;
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
@@ -43,6 +44,7 @@ pub(crate) struct Admitted {
     pub(crate) thread: Option<Arc<ListenerThread>>,
     /// The permit that the call holds under `shared_concurrency`.
     permit: Option<Permit>,
+    outputs: Option<Outputs>,
 }
 
 /// Adds `delivery` to the worker's window of unsettled messages. The worker counts as busy from now
@@ -77,6 +79,7 @@ pub(crate) fn admit(
         is_dead_letter: false,
         thread: shared.listener.blocking.then(Arc::default),
         permit: admission.and_then(|admission| admission.begin(arrival.count)),
+        outputs: shared.settings.history.is_some().then(Outputs::default),
     };
 
     let job = Job {
@@ -90,6 +93,7 @@ pub(crate) fn admit(
         transaction: None,
         failed_attempt: None,
         notes: None,
+        outputs: admitted.outputs.clone(),
     };
     window.add(job, arrival);
 
@@ -178,6 +182,7 @@ pub(crate) async fn handle(
     drop(in_order);
 
     let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
+    let inputs = inputs.collecting(admitted.outputs.take());
     let outcome = {
         let handled = invocation.delivery().clone();
         // Pinning the future keeps each wrapper from storing and copying it.
@@ -223,7 +228,7 @@ pub(crate) async fn handle(
     if may_skip_manual_handler {
         acknowledge_if_skipped(&mut invocation);
     }
-    outcome_log::note_call(&settler.window, &invocation);
+    outcome_log::note_call(shared, &settler.window, &invocation);
 
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let should_yield = match outcome {

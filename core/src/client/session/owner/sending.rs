@@ -27,6 +27,7 @@ pub struct Sending<'a> {
     ///
     /// `None` if the sends do not belong to that transaction.
     guard: Option<SendGuard<'a>>,
+    new_reply_id: Option<MessageId>,
 }
 
 #[derive(Debug)]
@@ -44,6 +45,7 @@ impl<'a> Sending<'a> {
             session,
             sends: Vec::new(),
             guard: None,
+            new_reply_id: None,
         }
     }
 
@@ -84,6 +86,13 @@ impl<'a> Sending<'a> {
         }
     }
 
+    /// Returns the new id of the reply that was submitted last, if the reply could not keep its id.
+    /// That happens if it is sent again, or if a later send has overtaken it.
+    #[inline]
+    pub fn take_new_reply_id(&mut self) -> Option<MessageId> {
+        self.new_reply_id.take()
+    }
+
     fn push(
         &mut self,
         state: &mut SessionState,
@@ -93,9 +102,13 @@ impl<'a> Sending<'a> {
         may_block: bool,
     ) {
         for output in outputs {
-            let receipt = self
-                .session
-                .submit_output(state, output, transaction, may_block);
+            let receipt = self.session.submit_output(
+                state,
+                output,
+                transaction,
+                may_block,
+                &mut self.new_reply_id,
+            );
             let temporary = output
                 .message
                 .headers()
@@ -272,6 +285,7 @@ impl SessionInner {
         output: &Output,
         transaction: Option<&TransactionId>,
         may_block: bool,
+        new_reply_id: &mut Option<MessageId>,
     ) -> Receipt {
         if self.check_usable("send").is_err() {
             let error = self
@@ -303,7 +317,9 @@ impl SessionInner {
         if sequence <= state.last_sequence {
             let headers = Arc::make_mut(&mut message).headers_mut();
             let id = producer.next_message_id();
-            if !output.is_reply {
+            if output.is_reply {
+                *new_reply_id = Some(id.clone());
+            } else {
                 headers.preserved_id = headers.jms_message_id().map(Into::into);
             }
             sequence = id.sequence;
