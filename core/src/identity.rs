@@ -29,6 +29,11 @@ use crate::schedule::{JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, Schedule};
 /// If a row is published twice, the two messages have different `JMSMessageID`s but the same key.
 pub const MESSAGE_KEY: &str = "corriereMessageKey";
 
+/// Precedes the original's [`history_key`] in the [`MESSAGE_KEY`] of a copy.
+const COPY_MARK: &str = " corriere-copy-of ";
+/// The length of the longest key that a copy refers to. Its own key must fit a database's index.
+const MAX_ORIGINAL_KEY_BYTES: usize = 128;
+
 /// Returns the deduplication key of `message`, or `None` if the message has no id.
 ///
 /// Only duplicates of the message have the same key. Applications store the key.
@@ -84,17 +89,21 @@ pub fn sender_key(message: &Message) -> Option<String> {
 /// Returns the id that the send of `message` has returned to its sender, if the message has an id.
 ///
 /// The history links a send to the attempts at its message by this key. An outbox changes the
-/// `JMSMessageID`, but keeps the former id as the [`MESSAGE_KEY`]. Unlike [`sender_key`], the
-/// result is never a key that the application has chosen, and has no prefix.
+/// `JMSMessageID`, but keeps the former id as the [`MESSAGE_KEY`]. Unlike [`sender_key`], this
+/// function ignores a key that does not look like an id, and adds no prefix.
 #[must_use]
 pub fn history_key(message: &Message) -> Option<String> {
     if let Some(key) = message
         .properties()
         .get(MESSAGE_KEY)
         .and_then(Value::as_str)
-        && key.starts_with("ID:")
     {
-        return Some(key.to_owned());
+        if let Some((_, original)) = key.split_once(COPY_MARK) {
+            return Some(original.to_owned());
+        }
+        if key.starts_with("ID:") {
+            return Some(key.to_owned());
+        }
     }
     let headers = message.headers();
     if let Some(id) = &headers.preserved_id {
@@ -102,6 +111,19 @@ pub fn history_key(message: &Message) -> Option<String> {
     }
     let id = headers.message_id.as_ref()?;
     Some(id.before_resend().as_ref().unwrap_or(id).to_string())
+}
+
+/// Extends `key`, which is the new [`MESSAGE_KEY`] of a copy of `original`, so that the copy has
+/// the same [`history_key`]. An id that is too long or is not printable ASCII is left out.
+#[must_use]
+pub fn key_of_copy(key: String, original: &Message) -> String {
+    let fits = |id: &String| {
+        id.len() <= MAX_ORIGINAL_KEY_BYTES && id.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    match history_key(original) {
+        Some(id) if fits(&id) => format!("{key}{COPY_MARK}{id}"),
+        _ => key,
+    }
 }
 
 /// Lets a received message keep its identity when it is sent again, although the send gives it a

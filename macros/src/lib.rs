@@ -247,8 +247,8 @@ pub fn scheduled(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// If the bean consists only of its settings, apply the attribute to a struct that derives
 /// `Deserialize`. The struct's fields are then the keys of the bean's table.
 ///
-/// Otherwise, apply the attribute to an `impl` block with a `new` constructor, or to a function that
-/// returns the bean. The constructor may be async and may return a `Result`. An error aborts
+/// Otherwise, apply the attribute to an `impl` block with a `new` constructor, or to a function
+/// that returns the bean. The constructor may be async and may return a `Result`. An error aborts
 /// startup.
 #[cfg_attr(not(doctest), doc = include_str!("examples/bean.md"))]
 ///

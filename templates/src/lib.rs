@@ -2,6 +2,7 @@
 //! for mapping between message bodies and application types.
 
 pub mod converter;
+mod handler_call;
 #[doc(hidden)]
 pub mod internal;
 pub mod outboxes;

@@ -44,7 +44,7 @@ async fn on_order(
         .send_in(&mut transaction, &email("outbox", order))
         .await?;
     anyhow::ensure!(
-        order % 5 != 0 || delivery.delivery_count() > 1,
+        !order.is_multiple_of(5) || delivery.delivery_count() > 1,
         "the warehouse is down"
     );
     transaction.commit().await?;
@@ -137,7 +137,7 @@ async fn each_timeline_has_its_own_emails(broker: &str, database: &str, orders: 
     let queue = name("orders");
     let place = async |order: u32| {
         let mut send = template.to(queue.as_str());
-        if order % 2 == 0 {
+        if order.is_multiple_of(2) {
             send = send.correlation_id("customer-7");
         }
         send.convert_and_send(&order).await.unwrap().to_string()

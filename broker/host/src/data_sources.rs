@@ -66,8 +66,8 @@ pub(crate) fn check(table: &EmbeddedBrokerConfig, plan: &Planned<'_>, problems: 
     }
 }
 
-/// Says how to give the broker of `table` a store. The store that [`add_store`] chose for an earlier
-/// configuration comes first, because another store would start empty.
+/// Says how to give the broker of `table` a store. The store that [`add_store`] chose for an
+/// earlier configuration comes first, because another store would start empty.
 fn advice(table: &EmbeddedBrokerConfig, configuration: &Configuration) -> String {
     if let Some(directory) = existing_directories(configuration).next() {
         let mut advice = format!(

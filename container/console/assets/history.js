@@ -36,19 +36,23 @@ export function mergeCoverage(all) {
     listeners: all.flatMap((it) => it.listeners),
     only_instance: all[0].only_instance,
     gaps: all.flatMap((it) => it.gaps),
+    unwritten: sum(all, (it) => it.unwritten),
     dropped_payloads: sum(all, (it) => it.dropped_payloads),
   };
 }
 
 /** Says what an answer covers. An empty answer must not look like proof that nothing has run. */
-export function coverageNote({ since, listeners, only_instance, gaps, dropped_payloads }, isEmpty) {
+export function coverageNote({ since, listeners, only_instance, gaps, unwritten, dropped_payloads }, isEmpty) {
   const scope = `The history covers ${listeners.join(", ")} in ${only_instance ? `this process only (${only_instance})` : "all instances"}`;
   const describeGap = (it) => `${plural(it.records, "record")} of ${it.listener} between ${dateTime(it.from)} and ${dateTime(it.until)}`;
-  const latest = gaps.toSorted((a, b) => b.until - a.until);
+  const older = sum(gaps.filter((it) => it.until < since), (it) => it.records);
+  const latest = gaps.filter((it) => it.until >= since).toSorted((a, b) => b.until - a.until);
   const further = latest.length > MAX_SHOWN_GAPS ? `, and ${plural(latest.length - MAX_SHOWN_GAPS, "earlier gap")}` : "";
   return [
     h("p.hint", isEmpty ? [h("strong", `No record since ${dateTime(since)}. It may still have run.`), ` ${scope}.`] : `${scope}, since ${dateTime(since)}.`),
-    gaps.length > 0 && notice("warning", "The history has gaps", `It has dropped ${latest.slice(0, MAX_SHOWN_GAPS).map(describeGap).join("; ")}${further}.`),
+    older > 0 && h("p.hint", `It has dropped ${plural(older, "older record")} before their time.`),
+    latest.length > 0 && notice("warning", "The history has gaps", `It has dropped ${latest.slice(0, MAX_SHOWN_GAPS).map(describeGap).join("; ")}${further}.`),
+    unwritten > 0 && h("p.hint", `This process has yet to write its latest ${plural(unwritten, "record")}.`),
     dropped_payloads > 0 && h("p.hint", `The payload of ${plural(dropped_payloads, "record")} was too large to keep. Only an id finds such a record.`),
   ];
 }

@@ -1,7 +1,7 @@
 //! The table in which the instances of a service share the history of their listeners.
 //!
 //! The table has a connection of its own, so that a lock on it never takes a connection that the
-//! service needs. Nothing connects, and the table is not created, until a listener uses it.
+//! service needs. Nothing connects unless a listener has the setting `history`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,8 +42,8 @@ const COLUMNS: &str = "listener, ended_at, expires_at, key_hash, dropped_bytes, 
 const MAX_ROWS: i64 = 1_000_000;
 /// The number of rows that one statement deletes.
 const PRUNED_ROWS: usize = 1_000;
-/// The time limit for a database that does not answer. The server itself ends a slow statement
-/// earlier, so that abandoned statements do not pile up behind a lock.
+/// The time limit for a database that does not answer. The server itself ends a wait for a lock
+/// earlier, so that abandoned statements do not pile up behind that lock.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -63,7 +63,9 @@ impl SqlHistory {
         if source.dialect() == Dialect::Sqlite {
             let url = source.driver_url();
             let (file, options) = url.split_once('?').unwrap_or((url, ""));
-            source = DataSource::from_url(&format!("{file}.history?{options}"))?;
+            // Without its `mode`, the URL lets the driver create the file.
+            let options = Vec::from_iter(options.split('&').filter(|it| !it.starts_with("mode=")));
+            source = DataSource::from_url(&format!("{file}.history?{}", options.join("&")))?;
         }
         Ok(Self {
             source,
@@ -81,9 +83,16 @@ impl SqlHistory {
     async fn run(&self, statement: Option<Statement<'_>>) -> Result<Vec<AnyRow>> {
         let run = async {
             let mut idle = self.connection.lock().await;
-            let mut connection = match idle.take() {
+            let mut reused = idle.take();
+            // Without this check, a restart of the database would cost the next batch of records.
+            if let Some(connection) = &mut reused
+                && connection.ping().await.is_err()
+            {
+                reused = None;
+            }
+            let mut connection = match reused {
                 Some(connection) => connection,
-                None => self.connect().await?,
+                None => self.open().await?,
             };
             let rows = match statement {
                 Some(statement) => self.run_on(&mut connection, statement).await?,
@@ -120,7 +129,7 @@ impl SqlHistory {
     }
 
     /// Opens a connection, and checks that the table can be read.
-    async fn connect(&self) -> Result<AnyConnection> {
+    async fn open(&self) -> Result<AnyConnection> {
         let mut connection = self.source.connect_read_committed().await?;
         let limits = match self.source.dialect() {
             Dialect::Postgres => None,
@@ -155,7 +164,7 @@ impl SqlHistory {
         transaction.commit().await
     }
 
-    async fn select_ids(&self, select: Statement<'_>) -> Result<Vec<i64>> {
+    async fn select_numbers(&self, select: Statement<'_>) -> Result<Vec<i64>> {
         let rows = self.fetch(select).await?;
         Ok(rows
             .iter()
@@ -179,7 +188,7 @@ impl SqlHistory {
 
 #[async_trait]
 impl HistoryTable for SqlHistory {
-    async fn open(&self) -> Result<()> {
+    async fn connect(&self) -> Result<()> {
         self.run(None).await.map(drop)
     }
 
@@ -212,7 +221,7 @@ impl HistoryTable for SqlHistory {
                  ORDER BY id LIMIT {PRUNED_ROWS}) surplus \
              ORDER BY id LIMIT {PRUNED_ROWS}"
         ));
-        let ids = self.select_ids(select.bind(column(now))).await?;
+        let ids = self.select_numbers(select.bind(column(now))).await?;
         if ids.is_empty() {
             return Ok(false);
         }
@@ -239,7 +248,7 @@ impl HistoryTable for SqlHistory {
                 .bind(id_column(scan.before))
         };
         let select = format!("SELECT id {rows} ORDER BY id DESC LIMIT {max_examined}");
-        let ids = self.select_ids(of_listener(&select)).await?;
+        let ids = self.select_numbers(of_listener(&select)).await?;
         let Some(&oldest) = ids.last() else {
             return Ok(Candidates::default());
         };
@@ -287,15 +296,16 @@ impl HistoryTable for SqlHistory {
         self.select_records(select.bind(key_hash)).await
     }
 
-    async fn oldest(&self, listener: &str) -> Result<(Option<Timestamp>, Option<Timestamp>)> {
-        let select = self.statement(
-            "SELECT (SELECT ended_at FROM corriere_history WHERE listener = ? ORDER BY id LIMIT 1), \
-             (SELECT ended_at FROM corriere_history ORDER BY id LIMIT 1)",
-        );
-        let rows = self.fetch(select.bind(listener_column(listener))).await?;
-        let row = rows.first().context("the query has returned no row")?;
-        let time = |index| anyhow::Ok(row.try_get::<Option<i64>, _>(index)?.map(timestamp));
-        Ok((time(0)?, time(1)?))
+    async fn oldest(&self, listener: Option<&str>) -> Result<Option<Timestamp>> {
+        let select = match listener {
+            Some(listener) => self
+                .statement(
+                    "SELECT ended_at FROM corriere_history WHERE listener = ? ORDER BY id LIMIT 1",
+                )
+                .bind(listener_column(listener)),
+            None => self.statement("SELECT ended_at FROM corriere_history ORDER BY id LIMIT 1"),
+        };
+        Ok(self.select_numbers(select).await?.pop().map(timestamp))
     }
 
     async fn disconnect(&self) {

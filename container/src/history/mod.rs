@@ -9,6 +9,8 @@
 mod record;
 mod ring;
 mod table;
+#[cfg(test)]
+mod tests;
 mod writer;
 
 use std::sync::Arc;

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_core::codec::message::{decode_message, encode_message};
+use corriere_core::identity::MESSAGE_KEY;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Message, Timestamp};
 use corriere_templates::send_middleware::SentMessage;
 use serde::de::DeserializeOwned;
@@ -123,7 +125,10 @@ impl Record {
         let payload_bytes = message.body().size() + message.properties().size();
         let (encoded, dropped_bytes) = match encode_whole(message, payload_bytes) {
             Some(encoded) => (encoded, 0),
-            None => (encode_ids(message), payload_bytes.max(1) as i64),
+            None => (
+                encode_ids(message, details.key.as_deref()),
+                payload_bytes.max(1) as i64,
+            ),
         };
         Self {
             listener: Arc::clone(listener),
@@ -213,7 +218,7 @@ fn encode_whole(message: &Message, payload_bytes: usize) -> Option<Vec<u8>> {
 }
 
 /// Encodes an empty message that has the ids, the destination and the time of `message`.
-fn encode_ids(message: &Message) -> Vec<u8> {
+fn encode_ids(message: &Message, key: Option<&str>) -> Vec<u8> {
     let original = message.headers();
     let mut empty = Message::new(Body::Empty);
     let headers = empty.headers_mut();
@@ -224,6 +229,12 @@ fn encode_ids(message: &Message) -> Vec<u8> {
     headers.correlation_id = original.correlation_id.clone().filter(|id| is_short(id));
     let id = original.jms_message_id().filter(|id| is_short(id));
     headers.preserved_id = id.map(Into::into);
+    if let Some(key) = key
+        && headers.preserved_id.as_deref() != Some(key)
+    {
+        let properties = empty.properties_mut_unchecked();
+        properties.set_unchecked(MESSAGE_KEY, key.into());
+    }
 
     let mut encoded = Vec::new();
     encode_message(&mut encoded, &empty).expect("the ids are short");

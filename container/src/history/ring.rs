@@ -8,19 +8,20 @@ use std::time::Duration;
 use corriere_core::{Clock, Message, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::record::{Details, Gap, Record, gap_hash};
 use super::table::{Candidates, HistoryTable, Scan};
 
 const MAX_BYTES: usize = 16 << 20;
-/// While a ring keeps overflowing, its gap is written once it has this length.
-const MAX_UNWRITTEN_GAP: Duration = Duration::from_secs(60);
+/// The time between two rows for the gap of a ring that keeps overflowing.
+const GAP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The latest records of one listener, oldest first. A full ring drops its oldest records.
 pub struct Ring {
-    pub(crate) id: &'static str,
+    pub(crate) listener_id: &'static str,
     /// The [`Record::listener`] of the records.
-    pub(crate) listener: Arc<str>,
+    pub(crate) qualified_name: Arc<str>,
     /// The name of this process among the instances of the service.
     pub(crate) instance: String,
     pub(crate) retention: Duration,
@@ -40,6 +41,7 @@ struct State {
     last_id: u64,
     /// The losses that the table does not know yet.
     gap: Option<Gap>,
+    gap_taken_at: Option<Instant>,
     /// The number of records that have ever been dropped before they expired.
     dropped: u64,
 }
@@ -61,8 +63,8 @@ impl Ring {
         clock: Clock,
     ) -> Self {
         Self {
-            id,
-            listener: format!("{service} {id}").into(),
+            listener_id: id,
+            qualified_name: format!("{service} {id}").into(),
             instance,
             retention,
             opened_at: clock.now(),
@@ -79,7 +81,7 @@ impl Ring {
     }
 
     /// Makes the ring a queue for `table`, whose writer waits for `has_records`.
-    pub(super) fn feed(&mut self, table: Arc<dyn HistoryTable>, has_records: Arc<Notify>) {
+    pub(super) fn attach_table(&mut self, table: Arc<dyn HistoryTable>, has_records: Arc<Notify>) {
         self.sink = Some((table, has_records));
     }
 
@@ -91,7 +93,8 @@ impl Ring {
     /// Records an attempt at `message` that has just ended.
     pub(crate) fn record(&self, message: &Message, details: Details) {
         let now = self.clock.now();
-        let record = Record::of_attempt(&self.listener, now, self.retention, message, details);
+        let record =
+            Record::of_attempt(&self.qualified_name, now, self.retention, message, details);
         let record = Arc::new(record);
 
         let mut state = self.state.lock();
@@ -121,12 +124,14 @@ impl Ring {
         let end = state.entries.partition_point(|it| it.id < scan.before);
         let start = end.saturating_sub(scan.limit.min(scan.max_examined));
         let entries = state.entries.range(start..end).rev();
-        let records = Vec::from_iter(entries.map(Entry::numbered));
-        Candidates {
-            next: records.last().map(|(id, _)| *id).filter(|_| start > 0),
-            records,
-            excluded: 0,
+        let mut candidates = Candidates {
+            records: entries.map(Entry::numbered).collect(),
+            ..Candidates::default()
+        };
+        if start > 0 {
+            candidates.next = candidates.records.last().map(|(id, _)| *id);
         }
+        candidates
     }
 
     /// Reads the ring like [`HistoryTable::find`].
@@ -142,12 +147,20 @@ impl Ring {
 
     /// Returns the [`Record::key_hash`] of the listener's gaps.
     pub(crate) fn gap_hash(&self) -> i64 {
-        gap_hash(&self.listener)
+        gap_hash(&self.qualified_name)
     }
 
     /// Returns the losses that are not in a table.
     pub(crate) fn gap(&self) -> Option<Gap> {
         self.state.lock().gap
+    }
+
+    /// Returns the number of records that wait for the table.
+    pub(crate) fn unwritten(&self) -> u64 {
+        match self.sink {
+            Some(_) => self.state.lock().entries.len() as u64,
+            None => 0,
+        }
     }
 
     /// Returns the number of records that have ever been dropped before they expired.
@@ -164,12 +177,18 @@ impl Ring {
         self.state.lock().pop()
     }
 
-    /// Takes the gap, unless it is short and may still grow. A flood then leaves few rows.
+    /// Takes the gap, unless it may still grow and another has just been taken.
     pub(super) fn take_gap(&self) -> Option<Gap> {
         let mut state = self.state.lock();
-        let has_ended = state.entries.is_empty();
-        let is_long = |gap: &mut Gap| gap.until.since(gap.from) >= MAX_UNWRITTEN_GAP;
-        state.gap.take_if(|gap| has_ended || is_long(gap))
+        let is_too_soon = state
+            .gap_taken_at
+            .is_some_and(|it| it.elapsed() < GAP_INTERVAL);
+        if is_too_soon && !state.entries.is_empty() {
+            return None;
+        }
+        let gap = state.gap.take()?;
+        state.gap_taken_at = Some(Instant::now());
+        Some(gap)
     }
 
     /// Puts back a gap that could not be written.
@@ -187,7 +206,7 @@ impl Ring {
         self.dropped_records.increment(1);
         state.dropped += 1;
         state.add_gap(Gap {
-            listener: self.id,
+            listener: self.listener_id,
             from: record.ended_at,
             until: record.ended_at,
             records: 1,
@@ -199,7 +218,7 @@ impl fmt::Debug for Ring {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The records are left out, because they contain payloads.
         f.debug_struct("Ring")
-            .field("listener", &self.listener)
+            .field("listener", &self.qualified_name)
             .finish_non_exhaustive()
     }
 }

@@ -14,8 +14,9 @@ use super::Record;
 /// Each method has a time limit, is cancel safe, and connects if necessary.
 #[async_trait]
 pub trait HistoryTable: Debug + Send + Sync {
-    /// Checks that the table can be reached, and creates it if it is missing.
-    async fn open(&self) -> Result<()>;
+    /// Connects unless the connection works. It then checks that the table can be read, and creates
+    /// the table if it is missing.
+    async fn connect(&self) -> Result<()>;
 
     /// Inserts `records`. After an error, they may or may not have been inserted.
     async fn insert(&self, records: &[Arc<Record>]) -> Result<()>;
@@ -30,8 +31,8 @@ pub trait HistoryTable: Debug + Send + Sync {
     /// Returns the newest `limit` records of any listener that have `key_hash`, with their ids.
     async fn find(&self, key_hash: i64, limit: usize) -> Result<Vec<(u64, Arc<Record>)>>;
 
-    /// Returns the time of the oldest record of `listener`, and that of the whole table.
-    async fn oldest(&self, listener: &str) -> Result<(Option<Timestamp>, Option<Timestamp>)>;
+    /// Returns the time of the oldest record of `listener`, or of any listener if it is `None`.
+    async fn oldest(&self, listener: Option<&str>) -> Result<Option<Timestamp>>;
 
     /// Closes the connection until it is needed again.
     async fn disconnect(&self);

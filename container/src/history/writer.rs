@@ -51,12 +51,13 @@ impl Writer {
     /// Begins to empty `ring`. A listener that is registered again gets its former ring instead.
     pub(super) fn add(&self, mut ring: Ring) -> Arc<Ring> {
         let mut rings = self.rings.lock();
-        let is_same =
-            |it: &&Arc<Ring>| it.listener == ring.listener && it.retention == ring.retention;
+        let is_same = |it: &&Arc<Ring>| {
+            it.qualified_name == ring.qualified_name && it.retention == ring.retention
+        };
         if let Some(former) = rings.iter().find(is_same) {
             return Arc::clone(former);
         }
-        ring.feed(Arc::clone(&self.table), Arc::clone(&self.has_records));
+        ring.attach_table(Arc::clone(&self.table), Arc::clone(&self.has_records));
         let ring = Arc::new(ring);
         rings.push(Arc::clone(&ring));
         ring
@@ -76,7 +77,7 @@ impl Writer {
         loop {
             let wait = async {
                 sleep_until(next_turn).await;
-                if !needs_pruning && !self.needs_writing() {
+                if !needs_pruning {
                     self.wait_while_idle().await;
                 }
             };
@@ -104,25 +105,28 @@ impl Writer {
 
     /// Waits for a record, or until it is time to prune.
     async fn wait_while_idle(&self) {
-        if timeout(IDLE_TIMEOUT, self.has_records.notified())
-            .await
-            .is_err()
-        {
+        if timeout(IDLE_TIMEOUT, self.wait_for_record()).await.is_err() {
             self.table.disconnect().await;
-            _ = timeout(
-                IDLE_PRUNING_INTERVAL - IDLE_TIMEOUT,
-                self.has_records.notified(),
-            )
-            .await;
+            _ = timeout(IDLE_PRUNING_INTERVAL - IDLE_TIMEOUT, self.wait_for_record()).await;
+        }
+    }
+
+    async fn wait_for_record(&self) {
+        // A notification can be left over from a record that has been written since.
+        while !self.needs_writing() {
+            self.has_records.notified().await;
         }
     }
 
     /// Returns whether more records may need pruning.
     async fn insert_and_prune(&self) -> Result<bool> {
-        self.insert_batch().await?;
+        // The records wait in their rings for as long as the table is known to be unusable.
+        self.table.connect().await?;
+        // Prune even if the insert fails, because the cause can be a full table.
+        let inserted = self.insert_batch().await;
         let pruned = self.table.prune(self.clock.now());
         let pruned = self.stopping.run_until_cancelled(pruned).await;
-        pruned.unwrap_or(Ok(false))
+        inserted.and(pruned.unwrap_or(Ok(false)))
     }
 
     async fn flush(&self) -> Result<()> {
@@ -136,9 +140,6 @@ impl Writer {
     }
 
     async fn insert_batch(&self) -> Result<()> {
-        // The records wait in their rings for as long as the table is known to be unusable.
-        self.table.open().await?;
-
         let batch = Batch::take(self.rings());
         let records = batch.records();
         if records.is_empty() {
@@ -209,7 +210,8 @@ impl Batch {
     fn records(&self) -> Vec<Arc<Record>> {
         let attempts = self.attempts.iter().map(|(_, record)| Arc::clone(record));
         let gaps = self.gaps.iter();
-        let gaps = gaps.map(|(ring, gap)| Record::of_gap(&ring.listener, ring.retention, *gap));
+        let gaps =
+            gaps.map(|(ring, gap)| Record::of_gap(&ring.qualified_name, ring.retention, *gap));
         attempts.chain(gaps.map(Arc::new)).collect()
     }
 
@@ -247,7 +249,7 @@ impl Warnings {
             Some(error) => tracing::warn!(
                 dropped_records,
                 error = format!("{error:#}"),
-                "cannot write the history; messages are not affected"
+                "cannot write or prune the history; messages are not affected"
             ),
             None => tracing::warn!(
                 dropped_records,

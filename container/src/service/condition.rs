@@ -4,7 +4,8 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use corriere_core::{Body, Message, identity};
+use corriere_core::schedule::JOB_ID;
+use corriere_core::{Body, Message, Value, identity};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -154,7 +155,14 @@ fn is_found_by(message: &Message, text: &str) -> bool {
         || message.group_id() == Some(text)
         || message.headers().correlation_id.as_deref() == Some(text)
         || message.headers().jms_message_id().as_deref() == Some(text)
-        || (text.starts_with("ID:") && identity::history_key(message).as_deref() == Some(text))
+        || (text.starts_with("ID:") && was_sent_as(message, text))
+}
+
+/// Returns whether the send of `message` has returned `id`. An outbox and the listing of a
+/// scheduler show the message under another id.
+fn was_sent_as(message: &Message, id: &str) -> bool {
+    message.properties().get(JOB_ID).and_then(Value::as_str) == Some(id)
+        || identity::history_key(message).as_deref() == Some(id)
 }
 
 /// A JSON value that is neither an object nor an array.

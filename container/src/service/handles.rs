@@ -138,10 +138,11 @@ impl Service {
     /// ```
     /// use corriere::service::{Service, ServiceError};
     ///
-    /// async fn was_mailed(service: &Service, order_id: &str) -> Result<bool, ServiceError> {
-    ///     let timeline = service.timeline(order_id).await?;
-    ///     let mut attempts = timeline.attempts();
-    ///     Ok(attempts.any(|it| it.listener == "on_email" && it.outcome == "handled"))
+    /// async fn print_timeline(service: &Service, message_id: &str) -> Result<(), ServiceError> {
+    ///     for attempt in service.timeline(message_id).await?.attempts() {
+    ///         println!("{}: {}", attempt.listener, attempt.outcome);
+    ///     }
+    ///     Ok(())
     /// }
     /// ```
     ///

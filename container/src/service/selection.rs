@@ -92,6 +92,8 @@ impl Selection {
     /// Keeps the messages that have `text` anywhere in their payload, or as their message id,
     /// correlation id or group. The search is case-sensitive. The text must have 1 to 1,000 bytes.
     ///
+    /// The search also finds a message by the id that an outbox or a delayed send has returned.
+    ///
     /// A search for `shop-42` also finds `shop-420`. To delete one customer's messages, use
     /// [`Self::field`], [`Self::property`] or [`Self::group`].
     pub fn search(self, text: impl Into<String>) -> Self {

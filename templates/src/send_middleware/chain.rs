@@ -8,8 +8,8 @@ use corriere_core::panic::catch_panic_sync;
 use corriere_core::{Delivery, Destination, Message, identity};
 use tracing::Span;
 
-use super::inputs::Inputs;
 use super::{Outgoing, SendMiddleware, SendMiddlewareError, SendRejection};
+use crate::handler_call::Inputs;
 use crate::telemetry::{record_error, trace_send};
 
 /// A middleware and the name under which errors report it.

@@ -1,8 +1,6 @@
 //! Middleware for outgoing messages.
 
 mod chain;
-mod inputs;
-mod outputs;
 mod propagate_headers;
 
 use std::error::Error as StdError;
@@ -11,10 +9,8 @@ use corriere_core::{Destination, Message};
 use tracing::Span;
 
 pub use self::chain::{SendChain, SendLayer, SendObserver};
-pub use self::inputs::{Inputs, with_current_input};
-pub(crate) use self::outputs::PendingOutput;
-pub use self::outputs::{Outputs, SentMessage, SentMessages};
 pub use self::propagate_headers::PropagateHeaders;
+pub use crate::handler_call::{Inputs, Outputs, SentMessage, SentMessages, with_current_input};
 
 /// The reason why a [`SendMiddleware`] rejects a message. Any error or string converts into it.
 pub type SendRejection = Box<dyn StdError + Send + Sync>;

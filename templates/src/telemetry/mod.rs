@@ -12,7 +12,7 @@ use tracing::field::{Empty, display};
 use tracing::level_filters::LevelFilter;
 use tracing::{Span, info_span};
 
-use crate::send_middleware::{Inputs, PendingOutput};
+use crate::handler_call::{Inputs, PendingOutput};
 
 /// The `tracing` target of the spans for sending and processing messages.
 pub const SPAN_TARGET: &str = "corriere::messaging";

@@ -31,7 +31,9 @@ async fn bank(redactor: Option<Redactor>, count: usize) -> (Application, String)
         let sent = template.to("payments").property("iban", SECRET);
         key = sent.convert_and_send(&payment).await.unwrap().to_string();
     }
-    wait_for_attempts(&history(&app, "file"), count).await;
+    for listener in ["pay", "file"] {
+        wait_for_attempts(&history(&app, listener), count).await;
+    }
     (app, key)
 }
 

@@ -101,7 +101,8 @@ async fn outputs_of_a_failed_attempt_appear_if_one_of_them_ran(app: TestApp) {
     assert_eq!(outline(&timeline(&app, &id).await), expected);
 }
 
-/// A full queue rejects the replies of several calls. Each reply then gets a new id to be sent again.
+/// A full queue rejects the replies of several calls. Each reply then gets a new id to be sent
+/// again.
 #[tokio::test]
 async fn resent_replies_with_one_correlation_id_keep_their_own_timelines() {
     let config =
@@ -134,6 +135,32 @@ async fn resent_replies_with_one_correlation_id_keep_their_own_timelines() {
         assert_eq!(bodies[0], bodies[1]);
     }
     app.stop().await;
+}
+
+#[corriere::test]
+async fn key_of_a_reminder_finds_it_while_it_is_scheduled(app: TestApp) {
+    let app = shop(app).await;
+    let template = app.application().template().unwrap();
+    let reminder = template.to("emails").delay(secs(60));
+    let key = reminder
+        .convert_and_send("Reminder")
+        .await
+        .unwrap()
+        .to_string();
+
+    let listener = app.application().service().listener("send_email").unwrap();
+    let found = listener
+        .messages(State::Scheduled)
+        .search(&key)
+        .list()
+        .await;
+    assert_eq!(found.unwrap().messages.len(), 1);
+    app.advance(secs(60));
+    app.idle().await;
+    assert_eq!(
+        outline(&timeline(&app, &key).await),
+        ["0 send_email handled"]
+    );
 }
 
 #[corriere::test]

@@ -1,5 +1,8 @@
 //! Tests the history in a database, and that a problem with its table harms nothing else.
 
+use std::sync::Mutex;
+
+use corriere::ApplicationBuilder;
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere::service::HistoryPage;
@@ -18,6 +21,8 @@ on_each_database! {
     expired_records_are_pruned,
     locked_table_causes_only_a_gap,
     dropped_table_causes_only_a_gap,
+    timeline_continues_through_the_copies_that_a_saga_stores,
+    closure_listeners_of_two_services_keep_their_own_records,
 }
 
 /// Sends the e-mail through the outbox, so that the tests also see whether the outbox goes on.
@@ -34,25 +39,29 @@ async fn on_order(
     Ok(transaction.commit().await?)
 }
 
-/// Starts an instance that has a broker of its own. Any instance can publish a row of the outbox, so
-/// place orders only while one instance runs.
+/// Starts an instance that has a broker of its own. Any instance can publish a row of the outbox,
+/// so place orders only while one instance runs.
 async fn shop(database: &str, retention: &str) -> Application {
-    let name = corriere::core::ConnectionId::unique()
-        .to_string()
-        .replace(':', "-");
+    let listeners = [
+        ListenerDef::new("on_order", on_order).queue("orders"),
+        mailer(),
+    ];
+    let builder = shop_builder(database, retention).listeners(listeners);
+    builder.start().await.unwrap()
+}
+
+fn shop_builder(database: &str, retention: &str) -> ApplicationBuilder {
+    let name = corriere::core::ConnectionId::unique().to_string();
     Application::without_config()
-        .set("broker.name", name)
+        .set("broker.name", name.replace(':', "-"))
         .set("broker.persistent", false)
         .set("data_sources.database.url", database)
         .set("data_sources.database.broker_id", "shop")
         .set("listener_containers.default.history", retention)
-        .listeners([
-            ListenerDef::new("on_order", on_order).queue("orders"),
-            ListenerDef::new("on_email", async |_: Value| {}).queue("emails"),
-        ])
-        .start()
-        .await
-        .unwrap()
+}
+
+fn mailer() -> ListenerDef {
+    ListenerDef::new("on_email", async |_: Value| {}).queue("emails")
 }
 
 /// Sends `payloads` to `queue`, waits for as many e-mails, and returns the key of the first send.
@@ -125,7 +134,8 @@ async fn instances_share_a_history_that_survives_a_restart(database: &str) {
     let first = shop(database, "1h").await;
     let key = place_order(&first, 4711).await;
     let second = shop(database, "1h").await;
-    // The last records are written while the instance stops.
+    wait_for_attempts(&history(&second, "on_email"), 1).await;
+    wait_for_attempts(&history(&second, "on_order"), 1).await;
     first.stop().await;
 
     let restarted = shop(database, "1h").await;
@@ -193,6 +203,23 @@ async fn search_reaches_each_match_behind_many_records(database: &str) {
     app.stop().await;
 }
 
+/// A lock that lets readers pass keeps the records waiting in the process.
+#[tokio::test(flavor = "multi_thread")]
+async fn answer_counts_the_records_that_wait_for_the_table() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = format!("sqlite:{}/shop.db", directory.path().display());
+    let app = start_with_a_record(&database).await;
+    let emails = history(&app, "on_email");
+    assert_eq!(emails.list().await.unwrap().coverage.unwritten, 0);
+
+    let mut operator = Operator::connect(&database).await;
+    operator.lock().await;
+    send(&app, "emails", &vec![json!("burst"); 2_000]).await;
+    let page = wait_for_page(&emails, |it| it.coverage.unwritten > 0).await;
+    assert_eq!(page.attempts.len(), 1);
+    app.stop().await;
+}
+
 async fn expired_records_are_pruned(database: &str) {
     let app = shop(database, "1h").await;
     let mut emails = vec![json!("old"); 1_100];
@@ -217,6 +244,109 @@ async fn expired_records_are_pruned(database: &str) {
     app.stop().await;
 }
 
+#[derive(Serialize, Deserialize)]
+struct Parcel {
+    failures: u32,
+}
+
+static PACKING_ATTEMPTS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+#[corriere::saga(header = "parcel")]
+impl Parcel {
+    #[start(queue = "opened")]
+    async fn opened(failures: u32) -> Self {
+        Self { failures }
+    }
+
+    /// `test` tells the tests apart that run at the same time.
+    #[on(queue = "packed")]
+    async fn packed(&mut self, test: String, saga: &mut Saga<Self>) -> anyhow::Result<()> {
+        let mut attempts = PACKING_ATTEMPTS.lock().unwrap();
+        let earlier = attempts.iter().filter(|it| **it == test).count();
+        attempts.push(test);
+        anyhow::ensure!(earlier >= self.failures as usize, "no tape");
+        saga.send("emails", "packed");
+        Ok(())
+    }
+}
+
+async fn timeline_continues_through_the_copies_that_a_saga_stores(database: &str) {
+    let builder = shop_builder(database, "1h")
+        .set(
+            "listener_containers.default.redelivery.initial_delay",
+            "1ms",
+        )
+        .listeners([Parcel::OPENED, Parcel::PACKED, mailer()]);
+    let app = builder.start().await.unwrap();
+    let template = app.template().unwrap();
+    let to = |queue| template.to(queue).property("parcel", 7);
+    let early = to("packed")
+        .convert_and_send(database)
+        .await
+        .unwrap()
+        .to_string();
+    wait_for_attempts(&history(&app, "parcel_packed"), 1).await;
+    to("opened").convert_and_send(&1).await.unwrap();
+
+    wait_for_attempts(&history(&app, "on_email"), 1).await;
+    wait_for_page(&history(&app, "parcel_packed"), |it| {
+        it.attempts[0].outcome == "handled"
+    })
+    .await;
+    let mut entries = outline(&app.service().timeline(&early).await.unwrap());
+    entries.dedup();
+    let expected = [
+        "0 parcel_packed stored",
+        "0 parcel_packed retrying",
+        "0 parcel_packed handled",
+        "1 on_email handled",
+    ];
+    assert_eq!(entries, expected);
+    app.stop().await;
+}
+
+/// Two services can have their listeners in files with the same path, such as `src/main.rs`.
+async fn closure_listeners_of_two_services_keep_their_own_records(database: &str) {
+    let app = shop(database, "1h").await;
+    send(&app, "emails", &[json!("secret")]).await;
+    wait_for_attempts(&history(&app, "on_email"), 1).await;
+    app.stop().await;
+
+    let other = shop_builder(database, "1h").listeners([mailer().queue("newsletters")]);
+    let other = other.start().await.unwrap();
+    assert!(all_attempts(&history(&other, "on_email")).await.is_empty());
+    other.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sqlite_file_is_created_although_the_applications_file_must_exist() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("shop.db");
+    std::fs::write(&file, "").unwrap();
+    let database = format!("sqlite:{}?mode=rw", file.display());
+    start_with_a_record(&database).await.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn connection_that_was_closed_while_idle_costs_no_record_on_postgres() {
+    let database = Database::shared_postgres().create_unique();
+    let app = start_with_a_record(&database).await;
+    let terminate = "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity \
+        WHERE datname = current_database() AND pid <> pg_backend_pid()";
+    Operator::connect(&database).await.execute(terminate).await;
+
+    send(&app, "emails", &[json!("after the restart")]).await;
+    let is_known = |it: &HistoryPage| it.attempts.len() as u64 + dropped_records(it) == 2;
+    // Reading would replace the connection before the writer uses it.
+    tokio::time::sleep(secs(1)).await;
+    assert_eq!(
+        dropped_records(&wait_for_page(&history(&app, "on_email"), is_known).await),
+        0
+    );
+    app.stop().await;
+}
+
 fn dropped_records(page: &HistoryPage) -> u64 {
     page.coverage.gaps.iter().map(|gap| gap.records).sum()
 }
@@ -238,7 +368,7 @@ async fn start_with_a_record(database: &str) -> Application {
 async fn lose_a_record(app: &Application, log: &LogCapture) {
     place_order(app, 2).await;
     wait_until("the history warns", || {
-        log.lines_with("cannot write the history") > 0
+        log.lines_with("cannot write or prune the history") > 0
     })
     .await;
     assert_eq!(app.health().readiness().await.status, HealthStatus::Up);
@@ -248,10 +378,15 @@ async fn lose_a_record(app: &Application, log: &LogCapture) {
 async fn expect_recovery(app: &Application, database: &str) {
     place_order(app, 3).await;
     let other = shop(database, "1h").await;
-    let orders = history(&other, "on_order");
-    wait_for_attempts(&orders.clone().field("/id", 3), 1).await;
-    let page = wait_for_page(&orders.field("/id", 2), |it| dropped_records(it) > 0).await;
-    assert_eq!((page.attempts.len(), dropped_records(&page)), (0, 1));
+    // Order 2 has two records, of which the failed insert had at least one.
+    let mut dropped = 0;
+    for listener in ["on_order", "on_email"] {
+        let attempts = history(&other, listener);
+        wait_for_attempts(&attempts.clone().field("/id", 3), 1).await;
+        let is_explained = |it: &HistoryPage| it.attempts.len() as u64 + dropped_records(it) == 1;
+        dropped += dropped_records(&wait_for_page(&attempts.field("/id", 2), is_explained).await);
+    }
+    assert!(dropped > 0);
     other.stop().await;
 }
 
@@ -360,6 +495,29 @@ async fn application_without_a_history_creates_no_table_on_postgres() {
             expected
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn statements_of_the_guide_erase_records_on_postgres() {
+    let database = Database::shared_postgres().create_unique();
+    let app = shop(&database, "1h").await;
+    send(
+        &app,
+        "emails",
+        &[json!("ada@example.com"), json!("alan@example.com")],
+    )
+    .await;
+    let emails = history(&app, "on_email");
+    wait_for_attempts(&emails, 2).await;
+
+    let mut operator = Operator::connect(&database).await;
+    let page = include_str!("../../../docs/guide/history.md");
+    for (rest, remaining) in page.split("```sql").skip(1).zip([1, 0]) {
+        operator.execute(rest.split_once("```").unwrap().0).await;
+        wait_for_attempts(&emails, remaining).await;
+    }
+    app.stop().await;
 }
 
 /// Returns the number of pages that pruning reads to delete 1,000 expired rows, which are followed

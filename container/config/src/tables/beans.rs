@@ -18,8 +18,8 @@ pub struct BeanConfig {
     /// Where the table is defined.
     #[key(computed = TableReader::table_location)]
     pub location: Location,
-    /// The type name registered with `#[corriere::bean]`. All other keys in the table are passed to
-    /// the bean's constructor.
+    /// The type name registered with `#[corriere::bean]`. All other keys in the table are the
+    /// bean's settings.
     #[key(name = "type", expects = "the type name of a `#[corriere::bean]`")]
     #[key(equivalent = "`@Bean`, `@ConfigurationProperties`")]
     pub bean_type: Setting<String>,

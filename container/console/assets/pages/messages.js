@@ -71,7 +71,7 @@ export function messageListPage() {
   };
 }
 
-/** Returns nothing for a queue without a listener that has no messages, or has just been emptied. */
+/** Returns nothing for an empty queue that has no listener. */
 const findQueue = async (name) => (await get("messages")).find((it) => it.name === name);
 
 function unlisted({ advice, listeners }, state) {
@@ -188,7 +188,8 @@ function matchesIn({ rows, isOpen, counted, obstacle }) {
 }
 
 function tally(all) {
-  const [places, histories] = [all.filter((it) => !it.isHistory), all.filter((it) => it.isHistory)];
+  const places = all.filter((it) => !it.isHistory);
+  const histories = all.filter((it) => it.isHistory);
   if (histories.length === 0) return tallyMessages(places);
   const attempts = plural(sum(histories, (it) => it.rows.length), "attempt");
   const unfinished = plural(sum(places, (it) => matchesIn(it).count), "unfinished message");

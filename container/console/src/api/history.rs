@@ -197,13 +197,16 @@ async fn read(
 
     let mut views = Vec::new();
     let mut is_complete = true;
+    let mut dropped_payloads = 0;
     for (position, attempt) in (0..).zip(std::mem::take(&mut page.attempts)) {
         if views.len() as u64 == limit {
             // The id of an attempt is the cursor of the attempts after it.
             page.next = page.attempts.last().map(|it| it.id.clone());
             page.examined = position;
+            page.coverage.dropped_payloads = dropped_payloads;
             break;
         }
+        dropped_payloads += u64::from(attempt.dropped_payload_bytes.is_some());
         let view = viewer.examine(&attempt.message).await;
         if conditions.iter().all(|condition| view.meets(condition)) {
             page.attempts.push(attempt);
@@ -252,6 +255,7 @@ fn describe_coverage(coverage: &Coverage) -> Value {
         "listeners": coverage.listeners,
         "only_instance": coverage.only_instance,
         "gaps": Vec::from_iter(gaps),
+        "unwritten": coverage.unwritten,
         "dropped_payloads": coverage.dropped_payloads,
     })
 }

@@ -1,11 +1,13 @@
 //! Starts listeners, both at startup and while the application runs.
 
 use std::fmt;
+use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use corriere_config::internal::DocumentInternals;
 use corriere_core::Clock;
+use corriere_core::Destination;
 use corriere_core::provider::Capability;
 use corriere_templates::MessageConverter;
 use futures_util::future::try_join_all;
@@ -21,7 +23,7 @@ use crate::application::plan::{PlanInputs, PlannedListener, plan_additional_list
 use crate::beans::Beans;
 use crate::config::{ConfigError, Document};
 use crate::controls::service_of;
-use crate::history::{Histories, Ring};
+use crate::history::{Histories, Ring, hash};
 use crate::internal::{BeanInternals, ListenerContainerInternals};
 use crate::listener::ListenerDef;
 use crate::listener_container::{
@@ -245,7 +247,7 @@ impl Launcher {
             let listener = &planned.listener;
             let clock = self.clock.clone();
             let ring = Ring::new(
-                service_of(listener),
+                &history_owner(listener, &settings.destination),
                 listener.id,
                 instance_name(),
                 retention,
@@ -277,6 +279,16 @@ impl Launcher {
             }
         }
     }
+}
+
+/// Returns the name that tells the records of `listener` from those of other services.
+fn history_owner(listener: &ListenerDef, destination: &Destination) -> String {
+    let service = service_of(listener);
+    // A listener without an attribute knows only its file, and every service has a `src/main.rs`.
+    if Path::new(service).extension().is_some() {
+        return format!("{service} {:x}", hash(&destination.to_string()));
+    }
+    service.to_owned()
 }
 
 /// Waits briefly for a listener to subscribe to its remote broker.

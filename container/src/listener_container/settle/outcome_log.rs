@@ -90,7 +90,7 @@ pub(super) fn log(shared: &Shared, job: &Job, report: &Report) {
     };
     for (position, delivery) in job.deliveries().iter().enumerate() {
         let handling = notes.each.get(position).copied().unwrap_or(notes.first);
-        write(shared, job, delivery, outcome(job, handling, report), error);
+        report_attempt(shared, job, delivery, outcome(job, handling, report), error);
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) fn log(shared: &Shared, job: &Job, report: &Report) {
 pub(crate) fn log_abandoned(shared: &Shared, jobs: &[Job]) {
     for job in jobs {
         for delivery in job.deliveries() {
-            write(shared, job, delivery, "unsettled", None);
+            report_attempt(shared, job, delivery, "unsettled", None);
         }
     }
 }
@@ -146,7 +146,13 @@ fn outcome_of_failure(job: &Job, outcome: DeliveryOutcome) -> &'static str {
     }
 }
 
-fn write(shared: &Shared, job: &Job, delivery: &Delivery, outcome: &str, error: Option<&str>) {
+fn report_attempt(
+    shared: &Shared,
+    job: &Job,
+    delivery: &Delivery,
+    outcome: &str,
+    error: Option<&str>,
+) {
     let notes = job.notes.as_ref();
     let attempt = notes
         .and_then(|notes| notes.attempt)

@@ -189,7 +189,7 @@ pub(crate) async fn handle(
         let called = pin!(Next::new(&chain.layers, &shared.listener).run(&mut invocation));
         let called = pin!(HANDLED_MESSAGE.scope(handled, called));
         let called = pin!(async {
-            if inputs.is_empty() && span.is_none() {
+            if inputs.has_no_effect() && span.is_none() {
                 called.await
             } else {
                 inputs.clone().scope(called).instrument(span.clone()).await

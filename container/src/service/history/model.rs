@@ -36,7 +36,7 @@ pub struct Attempt {
     /// The message as the listener got it. No redactor has been applied.
     pub message: Message,
     /// The size in bytes of a payload that was too large to keep. The limit is 16 KiB, with the
-    /// properties. `message` then has no body and no properties.
+    /// properties. `message` then has only its ids, its destination and its time.
     pub dropped_payload_bytes: Option<u64>,
     /// The number of sends that a timeline cannot follow, because the call made more than 32.
     pub omitted_outputs: u64,
@@ -81,7 +81,7 @@ impl Attempt {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Coverage {
-    /// The time from which the records are complete, apart from `gaps`.
+    /// The time from which the records are complete, apart from `gaps` and `unwritten`.
     pub since: Timestamp,
     /// The ids of the listeners whose records were read.
     pub listeners: Vec<&'static str>,
@@ -90,6 +90,9 @@ pub struct Coverage {
     pub only_instance: Option<String>,
     /// The periods in which records were dropped, oldest first for each listener.
     pub gaps: Vec<Gap>,
+    /// The number of this instance's latest records that wait to be written to the data source.
+    /// The answer lacks them. Other instances can have such records too.
+    pub unwritten: u64,
     /// The number of examined records that lack their payload, because it was too large. A search
     /// finds such a record only by its ids.
     pub dropped_payloads: u64,

@@ -1,6 +1,7 @@
 //! Reads records from the table, or from the rings if there is no table.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::Timestamp;
 
@@ -23,17 +24,17 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Returns `None` if `rings` is empty.
-    pub(super) fn new(locks: &'a QueryLocks, rings: Vec<Arc<Ring>>) -> Option<Self> {
+    /// Creates a reader for `rings`, which must not be empty.
+    pub(super) fn new(locks: &'a QueryLocks, rings: Vec<Arc<Ring>>) -> Self {
         // The rings of an application share their table and their clock.
-        let first = rings.first()?;
-        Some(Self {
+        let first = &rings[0];
+        Self {
             locks,
             table: first.table().cloned(),
             instance: first.instance.clone(),
             now: first.clock.now(),
             rings,
-        })
+        }
     }
 
     /// Reads a part of the records of `ring`.
@@ -41,23 +42,22 @@ impl<'a> Reader<'a> {
         let Some(table) = self.table.clone() else {
             return Ok(ring.scan(&scan));
         };
-        let listener = Arc::clone(&ring.listener);
+        let listener = Arc::clone(&ring.qualified_name);
         self.query(async move { table.scan(&listener, &scan).await })
             .await
     }
 
-    /// Returns the newest `limit` attempts at the message with `key`, oldest first. The flag says
-    /// whether there may be more.
-    pub(super) async fn find(&self, key: &str, limit: usize) -> Result<(Vec<Attempt>, bool)> {
+    /// Returns the newest `limit` attempts at the message with `key`, oldest first.
+    pub(super) async fn find(&self, key: &str, limit: usize) -> Result<Vec<Attempt>> {
         let mut records = self.find_records(hash(key), limit).await?;
-        let has_more = records.len() >= limit;
         records.sort_by_key(|(id, record)| (record.ended_at, *id));
-        let attempts = records
-            .iter()
-            .filter_map(|(id, record)| self.decode(*id, record));
+        // Each ring has returned up to `limit` records.
+        let newest = records.iter().skip(records.len().saturating_sub(limit));
+        let attempts = newest.filter_map(|(id, record)| self.decode(*id, record));
         // Different keys can have the same hash.
-        let attempts = attempts.filter(|attempt| attempt.key.as_deref() == Some(key));
-        Ok((attempts.collect(), has_more))
+        Ok(attempts
+            .filter(|it| it.key.as_deref() == Some(key))
+            .collect())
     }
 
     /// Returns the attempt in `record`, unless it has expired or belongs to another listener.
@@ -70,22 +70,24 @@ impl<'a> Reader<'a> {
         let ring = self
             .rings
             .iter()
-            .find(|it| it.listener == record.listener)?;
-        Attempt::decode(id, ring.id, record)
+            .find(|it| it.qualified_name == record.listener)?;
+        Attempt::decode(id, ring.listener_id, record)
     }
 
     pub(super) async fn coverage(&self, dropped_payloads: u64) -> Result<Coverage> {
         let mut coverage = Coverage {
             since: Timestamp(0),
-            listeners: self.rings.iter().map(|ring| ring.id).collect(),
+            listeners: self.rings.iter().map(|ring| ring.listener_id).collect(),
             only_instance: self.table.is_none().then(|| self.instance.clone()),
             gaps: Vec::new(),
+            unwritten: self.rings.iter().map(|ring| ring.unwritten()).sum(),
             dropped_payloads,
         };
 
         for ring in &self.rings {
             let stored = self.find_records(ring.gap_hash(), MAX_GAPS).await?;
-            let mut gaps = Vec::from_iter(stored.iter().filter_map(|(_, it)| it.gap(ring.id)));
+            let mut gaps =
+                Vec::from_iter(stored.iter().filter_map(|(_, it)| it.gap(ring.listener_id)));
             gaps.extend(ring.gap());
             gaps.sort_by_key(|gap| gap.from);
 
@@ -110,13 +112,19 @@ impl<'a> Reader<'a> {
     async fn recorded_since(&self, ring: &Ring) -> Result<Timestamp> {
         let Some(table) = self.table.clone() else {
             // A full ring drops its oldest records.
-            return Ok(ring.gap().map_or(ring.opened_at, |gap| gap.until));
+            return Ok(ring.gap().map_or(ring.opened_at, |gap| {
+                gap.until.saturating_add(Duration::from_millis(1))
+            }));
         };
 
-        let listener = Arc::clone(&ring.listener);
-        let (of_listener, of_table) = self
-            .query(async move { table.oldest(&listener).await })
-            .await?;
+        let listener = Arc::clone(&ring.qualified_name);
+        let oldest = async move {
+            Ok([
+                table.oldest(Some(&listener)).await?,
+                table.oldest(None).await?,
+            ])
+        };
+        let [of_listener, of_table] = self.query(oldest).await?;
         // This process has recorded since it started, but the table may have been dropped or pruned
         // since then.
         let by_this_process = ring.opened_at.max(of_table.unwrap_or(self.now));

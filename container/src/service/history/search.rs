@@ -95,7 +95,7 @@ impl History {
     /// Returns [`ServiceError::Refused`] if the listener keeps no history. Also fails if a
     /// condition is invalid, or if the data source is unavailable.
     pub async fn list(&self) -> Result<HistoryPage> {
-        self.list_before(u64::MAX).await
+        self.list_below_id(u64::MAX).await
     }
 
     /// Returns the next page. Pass the [`HistoryPage::next`] of the previous page as `cursor`. You
@@ -108,7 +108,7 @@ impl History {
         let before = cursor.parse().map_err(|_| {
             ServiceError::Invalid("the cursor is not that of a previous page".to_owned())
         })?;
-        self.list_before(before).await
+        self.list_below_id(before).await
     }
 
     /// Returns the attempt with this [`Attempt::id`], whatever the conditions are.
@@ -137,7 +137,7 @@ impl History {
         })
     }
 
-    async fn list_before(&self, before: u64) -> Result<HistoryPage> {
+    async fn list_below_id(&self, before: u64) -> Result<HistoryPage> {
         self.conditions.iter().try_for_each(Condition::check)?;
         let components = ServiceComponents::of(&self.components)?;
         let (ring, reader) = self.open(&components)?;
@@ -165,7 +165,11 @@ impl History {
                     continue;
                 };
                 dropped_payloads += u64::from(attempt.dropped_payload_bytes.is_some());
-                if self.conditions.iter().all(|it| meets(&attempt, it)) {
+                if self
+                    .conditions
+                    .iter()
+                    .all(|it| it.matches(&attempt.message))
+                {
                     attempts.push(attempt);
                 }
             }
@@ -207,7 +211,7 @@ impl History {
             ))
         })?;
         let reader = Reader::new(&components.locks, vec![Arc::clone(&ring)]);
-        Ok((ring, reader.expect("there is a ring")))
+        Ok((ring, reader))
     }
 }
 
@@ -219,10 +223,4 @@ pub impl History {
         self.conditions.push(condition);
         self
     }
-}
-
-fn meets(attempt: &Attempt, condition: &Condition) -> bool {
-    // A message without its payload also lacks the property that can hold its key.
-    let is_key = matches!(condition, Condition::Search(text) if attempt.key.as_ref() == Some(text));
-    is_key || condition.matches(&attempt.message)
 }

@@ -22,12 +22,13 @@ pub(in crate::service) async fn timeline(
     let rings = listeners
         .iter()
         .filter_map(|it| it.settings().history.clone());
-    let reader = Reader::new(&components.locks, rings.collect()).ok_or_else(|| {
+    let rings = Vec::from_iter(rings);
+    if rings.is_empty() {
         let reason = "no listener keeps a history; set `history`, for example to `\"24h\"`";
-        ServiceError::Refused(reason.to_owned())
-    })?;
+        return Err(ServiceError::Refused(reason.to_owned()));
+    }
     let mut walk = Walk {
-        reader,
+        reader: Reader::new(&components.locks, rings),
         visited: HashSet::new(),
         is_truncated: false,
     };
@@ -76,8 +77,11 @@ impl Walk<'_> {
         if !self.visited.insert(key.to_owned()) {
             return Ok(Vec::new());
         }
-        let (attempts, has_more) = self.reader.find(key, MAX_ATTEMPTS).await?;
-        self.is_truncated |= has_more;
+        let mut attempts = self.reader.find(key, MAX_ATTEMPTS + 1).await?;
+        if attempts.len() > MAX_ATTEMPTS {
+            attempts.remove(0);
+            self.is_truncated = true;
+        }
 
         let entry = |attempt| TimelineEntry {
             depth,

@@ -513,6 +513,7 @@ impl SagaInstance {
         // This transaction records the original's deduplication key in the inbox. The copies need a
         // new key, or the inbox would skip them as duplicates.
         let name = format!("{QUEUED_PREFIX}{number:012} {}", ConnectionId::unique());
+        let name = identity::key_of_copy(name, message);
         self.hold(name.clone(), NEVER, method, queue, message.clone(), &name)?;
 
         // The copy itself must not expire, because the instance would wait for it forever.

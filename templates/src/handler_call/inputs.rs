@@ -20,7 +20,7 @@ pub struct Inputs {
 }
 
 impl Inputs {
-    pub(super) fn of(deliveries: &[Delivery]) -> Self {
+    pub(crate) fn of(deliveries: &[Delivery]) -> Self {
         let messages = deliveries.iter().map(|delivery| delivery.message().clone());
         Self {
             messages: Some(messages.collect()),
@@ -56,7 +56,7 @@ impl Inputs {
     /// Returns `true` if a scope with these inputs would have no effect.
     #[must_use]
     #[inline]
-    pub fn is_empty(&self) -> bool {
+    pub fn has_no_effect(&self) -> bool {
         self.messages.is_none() && self.outputs.is_none()
     }
 
@@ -71,7 +71,7 @@ impl Inputs {
         CURRENT.sync_scope(self, run)
     }
 
-    pub(super) fn messages(&self) -> &[Message] {
+    pub(crate) fn messages(&self) -> &[Message] {
         self.messages.as_deref().unwrap_or_default()
     }
 }
@@ -79,8 +79,8 @@ impl Inputs {
 /// Makes the message that the calling handler is processing available inside `future`.
 ///
 /// Use this function when a handler spawns a task that sends messages. `propagate_headers` and send
-/// middleware can then read the handler's incoming message from that task. If the handler awaits the
-/// task, the listener's history also links the sends. Outside a handler, the function has no
+/// middleware can then read the handler's incoming message from that task. If the handler awaits
+/// the task, the listener's history also links the sends. Outside a handler, the function has no
 /// effect.
 ///
 /// ```
