@@ -105,7 +105,11 @@ async fn run_remote(
     input: &Input,
     mut signal: impl Future<Output = &'static str> + Unpin,
 ) -> Result<(), RunError> {
-    let app = application(arguments, "remote.toml")?.url(escape_placeholders(url));
+    let mut app = application(arguments, "remote.toml")?.url(escape_placeholders(url));
+    // With a data source, each console shows all workers and their shared history.
+    if arguments.console.is_some() && url.starts_with("postgres") {
+        app = app.set("data_sources.database.url", escape_placeholders(url));
+    }
     let app = match arguments.role {
         Role::Publisher => app.listeners([]).set("beans.mailer.sink", "count"),
         Role::All | Role::Worker => app.middleware(remote::ReportOutcome),
