@@ -38,6 +38,8 @@ mod docs;
 
 /// Chooses the size of a costly test. A plain `cargo test` uses `short`.
 /// `cargo xtask test-extended` sets `CORRIERE_FULL_COUNTS`, and so uses `full`.
+///
+/// The short form may drop repetitions, but no case.
 pub fn short_or_full<T>(short: T, full: T) -> T {
     if std::env::var_os("CORRIERE_FULL_COUNTS").is_some() {
         full

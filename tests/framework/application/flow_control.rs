@@ -10,7 +10,6 @@ use corriere::core::{
 use corriere::prelude::*;
 use corriere_tests::client_helpers::{next, or_timeout, queue, wait_until};
 use corriere_tests::log_capture::LogCapture;
-use corriere_tests::short_or_full;
 
 use crate::application;
 
@@ -104,10 +103,7 @@ async fn last_stage(_delivery: Delivery) {}
 async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_limit() {
     const COUNT: u64 = 40;
     for is_remote in [false, true] {
-        for ack in ["auto", "transacted", "dups_ok", "client"]
-            .into_iter()
-            .take(short_or_full(2, 4))
-        {
+        for ack in ["auto", "transacted", "dups_ok", "client"] {
             for (mode, size) in [("persistent", 100_000), ("non_persistent", 30_000)] {
                 // The last producer waits for almost the whole run, which is long on a busy
                 // machine.

@@ -48,13 +48,18 @@ use super::attempts::InFlight;
 use super::format::change::{AppendMeta, Change, Entry, LargeFile};
 use super::format::lsn::Lsn;
 
+#[cfg(not(test))]
+type References = BTreeMap<StoredId, Reference>;
+#[cfg(test)]
+type References = tests::counting_map::CountingMap;
+
 /// An in-memory index of the store's live messages and transactions. It is built by applying
 /// journal records in LSN order.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     /// The index entries held in memory, keyed by message id. Ids roughly follow journal order, so
     /// new entries go at the end of the map, and iteration visits the journal almost sequentially.
-    references: BTreeMap<StoredId, Reference>,
+    references: References,
     /// Queues and durable subscriptions.
     queues: BTreeMap<u32, Queue>,
     queue_numbers: HashMap<Destination, u32, DefaultHashBuilder>,

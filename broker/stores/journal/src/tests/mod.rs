@@ -195,6 +195,8 @@ fn tail_at(end: Lsn, epoch: u64) -> Tail {
 
 /// Chooses the size of a costly test. A plain `cargo test` uses `short`.
 /// `cargo xtask test-extended` sets `CORRIERE_FULL_COUNTS`, and so uses `full`.
+///
+/// The short form may drop repetitions, but no case.
 pub(crate) fn short_or_full<T>(short: T, full: T) -> T {
     if std::env::var_os("CORRIERE_FULL_COUNTS").is_some() {
         full

@@ -1,5 +1,6 @@
 //! Tests that compare the index with a naive model across checkpoints and restarts.
 
+pub(super) mod counting_map;
 mod model;
 mod steps;
 
@@ -455,8 +456,8 @@ fn remove(name: u8) -> Entry {
 }
 
 #[test]
-fn removing_a_subscription_stays_fast_when_other_destinations_have_large_backlogs() {
-    let messages: u64 = short_or_full(10_000, 100_000);
+fn removing_a_subscription_does_not_scan_the_backlogs_of_other_destinations() {
+    let messages: u64 = 1_000;
     let mut index = Index::default();
     index.add_segment(Lsn(0));
     index.apply(create(0));
@@ -468,13 +469,12 @@ fn removing_a_subscription_stays_fast_when_other_destinations_have_large_backlog
         });
     }
 
-    // This loop would time out if each removal were linear.
-    for stored in messages + 1..=2 * messages {
-        index.apply(create(1));
-        index.apply(published(stored, 1));
-        index.apply(remove(1));
-        assert!(index.purge_orphans(2));
-    }
+    index.apply(create(1));
+    index.apply(published(messages + 1, 1));
+    let before = index.references.work();
+    index.apply(remove(1));
+    assert!(index.purge_orphans(2));
+    assert_eq!(index.references.work() - before, 1);
 
     assert_eq!(index.messages() as u64, messages);
     assert!(!index.purge_orphans(1));

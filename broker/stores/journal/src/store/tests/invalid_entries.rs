@@ -248,8 +248,13 @@ fn resized_segment_never_causes_silent_message_loss() {
             4_097,
             5_000,
             8_192,
-            // Reading a gigabyte of zeros takes seconds.
-            short_or_full(1 << 20, 1 << 30),
+            1 << 20,
+            // Reading a gigabyte of zeros takes seconds, so the short form tries only one segment.
+            if segment == 0 {
+                1 << 30
+            } else {
+                short_or_full(0, 1 << 30)
+            },
             (1 << 30) + 1,
             1 << 40,
         ] {
