@@ -1,9 +1,18 @@
 //! `corriere migrate --drain`: moves the backlog of a running ActiveMQ into a running Corriere
 //! broker.
 //!
-//! Each batch is imported through the admin API, and removed from ActiveMQ once Corriere has stored
-//! it. Its duplicate ids make a repetition harmless, so the command keeps no state of its own. An
-//! import bypasses routing, so a message reaches only the queue or subscription that held it.
+//! The drain imports each batch of messages through the admin API. It removes the batch from
+//! ActiveMQ only after Corriere has stored the batch. Each message has a duplicate id, by which
+//! Corriere deduplicates a repeated import, so the command keeps no state between runs. An import
+//! bypasses routing, so a message reaches only the queue or subscription that held it.
+//!
+//! - A *pass* visits the whole backlog once. A pass is *busy* if it moves a message, and *idle*
+//!   otherwise.
+//! - A *survey* reads ActiveMQ's advisories to learn which queues, consumers and clients exist.
+//! - A *job* is a message in ActiveMQ's scheduler. A *delivery* of a job is the message that the
+//!   scheduler sends when the job comes due.
+//! - A *section* is the record in an import that names the queue, subscription or schedule to which
+//!   the following messages belong.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -33,7 +42,8 @@ use crate::terminal::{Terminal, progress};
 /// The limit on passes that move messages. Messages can arrive during a pass, as dead letters or
 /// from the scheduler.
 const MAX_BUSY_PASSES: u32 = 5;
-/// The time that ActiveMQ gets to notice that the connections of a killed run have ended.
+/// The wait after an idle pass that has left something behind. If an earlier drain was killed,
+/// ActiveMQ needs this time to notice that the connections of that drain have ended.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const SURVEY_FAILURE: &str = "cannot read ActiveMQ's advisories";
 const RESUME_WARNING: &str = "Corriere is not empty. If an earlier drain was interrupted, its last batch arrives twice \
@@ -142,10 +152,10 @@ impl Options {
         let mut drain = Drain {
             source,
             api,
-            only: self.queue,
+            selected_queues: self.queue,
             bar,
             rows: BTreeMap::new(),
-            single_jobs: HashSet::new(),
+            one_time_jobs: HashSet::new(),
             not_copied: BTreeSet::new(),
         };
         let result = Box::pin(drain.run()).await;
@@ -190,8 +200,9 @@ fn password(user: &str) -> Result<String> {
     ))?)
 }
 
-/// Returns the job id and the timestamp, which a job shares with its delivery. The id alone is not
-/// enough, because ActiveMQ can reuse it, and applications can copy it to other messages.
+/// Returns the key that matches a job with its delivery: the job id and the timestamp, which both
+/// messages share. The id alone is not enough, because ActiveMQ can reuse an id, and applications
+/// can copy an id to other messages.
 fn job_key(message: &Message) -> Option<(String, u64)> {
     match (
         message.property::<String>(JOB_ID),
@@ -229,6 +240,7 @@ impl fmt::Display for Part {
     }
 }
 
+/// The line of the final report that describes one [`Part`].
 #[derive(Debug, Default, Serialize)]
 struct Row {
     source: String,
@@ -246,18 +258,20 @@ struct Row {
 struct Drain {
     source: Source,
     api: Api,
-    /// The queues to which the user has limited the drain.
-    only: Vec<String>,
+    /// The queues that the user has named with `--queue`. If the list is empty, the whole backlog
+    /// is drained.
+    selected_queues: Vec<String>,
     bar: ProgressBar,
     rows: BTreeMap<Part, Row>,
-    /// The [`job_key`] of each job with a single delivery that this run has copied.
-    single_jobs: HashSet<(String, u64)>,
-    /// The empty queues and subscriptions that Corriere does not get, each with advice. They do not
-    /// fail the drain.
+    /// The [`job_key`] of each non-recurring job that this run has read from ActiveMQ.
+    one_time_jobs: HashSet<(String, u64)>,
+    /// The empty queues and subscriptions that are not created on Corriere, each with advice for
+    /// the user. They cause a warning, but do not fail the drain.
     not_copied: BTreeSet<(Part, &'static str)>,
 }
 
 impl Drain {
+    /// Repeats passes until two in a row are idle, or until [`MAX_BUSY_PASSES`] have been busy.
     async fn run(&mut self) -> Result<()> {
         let (mut busy_passes, mut was_idle) = (0, false);
         while busy_passes < MAX_BUSY_PASSES {
@@ -269,8 +283,9 @@ impl Drain {
                 (busy_passes, was_idle) = (busy_passes + 1, false);
                 continue;
             }
-            // One idle pass proves nothing. Reading a queue makes ActiveMQ move its expired
-            // messages to a dead-letter queue, which that pass may already have visited.
+            // One idle pass does not prove that ActiveMQ is empty. Reading a queue makes ActiveMQ
+            // move the queue's expired messages to a dead-letter queue, which the pass may already
+            // have visited.
             if was_idle {
                 return Ok(());
             }
@@ -289,37 +304,46 @@ impl Drain {
     }
 
     async fn pass(&mut self) -> Result<()> {
-        // Schedules come first, and queues last, because each can add messages to the later parts.
-        if self.only.is_empty() {
-            // Nothing is moved if the broker cannot be surveyed.
+        // Schedules are moved first, then subscriptions, then queues. An earlier part can add
+        // messages to a later part: a job can come due, and an expired message can move to a
+        // dead-letter queue.
+        if self.selected_queues.is_empty() {
+            // This survey is only a check. If ActiveMQ cannot be surveyed, the pass fails before it
+            // moves anything.
             self.survey().await?;
             let result = self.move_schedules().await;
-            self.record(&Part::Schedules, result)?;
+            self.report_failure(&Part::Schedules, result)?;
             let result = self.move_subscriptions().await;
-            self.record(&Part::Subscriptions, result)?;
+            self.report_failure(&Part::Subscriptions, result)?;
         }
 
         let survey = self.survey().await?;
         let mut queues = survey.queues.clone();
-        if !self.only.is_empty() {
-            queues = self.only.iter().map(|name| name.as_str().into()).collect();
+        if !self.selected_queues.is_empty() {
+            queues = self
+                .selected_queues
+                .iter()
+                .map(|name| name.as_str().into())
+                .collect();
         }
 
         queues.sort();
         for name in queues {
             let result = self.move_queue(&name, &survey).await;
-            self.record(&Part::Queue(name), result)?;
+            self.report_failure(&Part::Queue(name), result)?;
         }
         let result = self.check_transactions().await;
-        self.record(&Part::Transactions, result)
+        self.report_failure(&Part::Transactions, result)
     }
 
+    /// Surveys ActiveMQ. If ActiveMQ does not list its queues, an empty survey is enough, provided
+    /// that the user has named the queues with `--queue`.
     async fn survey(&self) -> Result<Survey> {
         if let Some(survey) = self.source.survey().await.context(SURVEY_FAILURE)? {
             return Ok(survey);
         }
         ensure!(
-            !self.only.is_empty(),
+            !self.selected_queues.is_empty(),
             "ActiveMQ does not list its queues: enable `advisorySupport`, or name each queue with --queue"
         );
         Ok(Survey {
@@ -335,9 +359,10 @@ impl Drain {
         })
     }
 
-    /// Notes why `part` is incomplete. Fails instead if a broker is unreachable, because every
-    /// other part would too.
-    fn record(&mut self, part: &Part, result: Result<()>) -> Result<()> {
+    /// If `result` is an error, notes it in the report as the reason why `part` is incomplete.
+    /// Returns the error instead if a broker is unreachable, because every other part would fail
+    /// too.
+    fn report_failure(&mut self, part: &Part, result: Result<()>) -> Result<()> {
         let Err(error) = result else { return Ok(()) };
         let is_unreachable = match error.downcast_ref::<ProviderError>() {
             Some(error) => {
@@ -352,6 +377,8 @@ impl Drain {
         Ok(())
     }
 
+    /// Fails if ActiveMQ has prepared XA transactions, which only their transaction manager can
+    /// complete.
     async fn check_transactions(&self) -> Result<()> {
         let prepared = self.source.prepared_transactions().await?;
         if let Some(first) = prepared.first() {
@@ -365,10 +392,11 @@ impl Drain {
 
     async fn move_queue(&mut self, name: &Arc<str>, survey: &Survey) -> Result<()> {
         let part = Part::Queue(Arc::clone(name));
-        // Half of a surrogate pair is read as U+FFFD, so an earlier pass has opened another queue
-        // with a name like this.
-        let namesakes = survey.queues.iter().filter(|other| *other == name);
-        let is_ambiguous = name.contains(char::REPLACEMENT_CHARACTER) && namesakes.count() > 1;
+        // A Java name can contain half of a surrogate pair, which is read as U+FFFD. Opening the
+        // queue under that altered name creates a second queue on ActiveMQ. A name that is listed
+        // twice therefore means that an earlier pass has opened the wrong queue.
+        let same_name = survey.queues.iter().filter(|other| *other == name);
+        let is_ambiguous = name.contains(char::REPLACEMENT_CHARACTER) && same_name.count() > 1;
         ensure!(
             !is_ambiguous,
             "the name is not valid Unicode: move the messages to another queue, and delete this one"
@@ -379,8 +407,8 @@ impl Drain {
         };
         let mut reader = self.source.queue(name).await?;
         let result = match Destination::queue(name) {
-            // A wildcard consumer leaves an empty queue with such a name, but a producer can also
-            // send to one.
+            // A wildcard consumer leaves behind an empty queue whose name is the wildcard. That
+            // queue still has to be checked, because a producer can also send to it.
             _ if is_pattern(name) => {
                 expect_empty(
                     &mut reader,
@@ -419,7 +447,7 @@ impl Drain {
         let survey = self.survey().await?;
         for subscription in self.source.subscriptions().await? {
             let result = self.move_subscription(&subscription, &survey).await;
-            self.record(&Part::Subscription(subscription), result)?;
+            self.report_failure(&Part::Subscription(subscription), result)?;
         }
         Ok(())
     }
@@ -429,7 +457,8 @@ impl Drain {
         subscription: &Subscription,
         survey: &Survey,
     ) -> Result<()> {
-        // A connector with link stealing would disconnect the client instead of rejecting the
+        // Reading a subscription requires a login with the subscriber's client id. If the connector
+        // allows link stealing, ActiveMQ would disconnect the subscriber instead of rejecting that
         // login.
         ensure!(
             !survey.client_ids.contains(&subscription.client_id),
@@ -440,8 +469,8 @@ impl Drain {
             .as_deref()
             .filter(|selector| !selector.trim().is_empty());
 
-        // Half of a surrogate pair is read as U+FFFD. ActiveMQ would take that for a changed
-        // subscription, and empty it.
+        // Half of a surrogate pair is read as U+FFFD. If the drain subscribed with the altered
+        // text, ActiveMQ would treat the subscription as changed, and would delete its messages.
         let settings = [
             &*subscription.client_id,
             &*subscription.name,
@@ -476,7 +505,8 @@ impl Drain {
             .iter()
             .any(|prefix| subscription.name.starts_with(*prefix))
         {
-            // No MQTT client would read the copy, and it would collect messages forever.
+            // No MQTT client would read a copy of this subscription on Corriere, so the copy would
+            // collect messages forever.
             let advice = "its MQTT client gets nothing until it subscribes again";
             self.skip(
                 &mut reader,
@@ -507,8 +537,8 @@ impl Drain {
         Ok(())
     }
 
-    /// Creates the queue or subscription even if it is empty, because it must receive what is
-    /// published from now on.
+    /// Creates the queue or subscription on Corriere, once per run. An empty one is created too,
+    /// because it must receive the messages that are sent from now on.
     fn create(&mut self, part: &Part, section: &Record) -> Result<()> {
         if !self.row(part).is_created {
             import(&self.api, Some(section), Vec::new())?;
@@ -517,37 +547,39 @@ impl Drain {
         Ok(())
     }
 
-    /// Moves messages until the source is empty, or until only messages that arrived after `start`
-    /// follow.
+    /// Moves the messages of `reader` until none is left. Stops early after a batch whose messages
+    /// all reached ActiveMQ after `survey_time`, so that an active producer cannot keep the pass
+    /// from ending.
     async fn move_messages(
         &mut self,
         reader: &mut Reader,
         part: &Part,
         section: &Record,
-        start: Timestamp,
+        survey_time: Timestamp,
     ) -> Result<()> {
         self.create(part, section)?;
         while !reader.is_empty().await? {
-            let (mut has_moved, mut omission) = (false, None);
+            let (mut has_moved, mut omission_reason) = (false, None);
             loop {
                 let mut batch = reader.next_batch().await?;
                 if matches!(part, Part::Queue(_)) {
                     self.match_deliveries_to_jobs(&mut batch.transfers);
                 }
-                omission = omission.or(batch.omission);
+                omission_reason = omission_reason.or(batch.omission);
                 if batch.transfers.is_empty() {
                     break;
                 }
                 self.store(part, section, batch.transfers)?;
                 reader.acknowledge();
                 has_moved = true;
-                if reader.batch_arrival() > start {
+                if reader.batch_arrival() > survey_time {
                     return Ok(reader.pause().await?);
                 }
             }
             if !has_moved {
-                // The last messages may have expired.
-                let reason = omission
+                // Nothing was moved, although the reader was not empty. That is no failure if the
+                // remaining messages have expired in the meantime.
+                let reason = omission_reason
                     .as_deref()
                     .unwrap_or("ActiveMQ does not dispatch the remaining messages");
                 return expect_empty(reader, reason).await;
@@ -556,13 +588,16 @@ impl Drain {
         Ok(())
     }
 
-    /// Makes Corriere skip the delivery of a job that came due on ActiveMQ after Corriere had
-    /// stored it. A queue and its schedule share their duplicate ids, and the duplicate id of a job
-    /// is its job id.
+    /// Prevents a job from being delivered by both brokers.
+    ///
+    /// A job can come due on ActiveMQ after Corriere has stored its copy. ActiveMQ's delivery then
+    /// appears among the `transfers` of a queue. This method gives that delivery the job's
+    /// duplicate id, which is the job id. Corriere then skips the delivery, because a queue and its
+    /// schedule share their duplicate ids.
     fn match_deliveries_to_jobs(&mut self, transfers: &mut [Transfer]) {
         for transfer in transfers {
             if let Some(key) = job_key(&transfer.message)
-                && self.single_jobs.remove(&key)
+                && self.one_time_jobs.remove(&key)
             {
                 transfer.duplicate_id = key.0;
             }
@@ -583,7 +618,7 @@ impl Drain {
                 if let Ok(Some(schedule)) = Schedule::of(&job.message)
                     && !schedule.is_recurring()
                 {
-                    self.single_jobs.extend(job_key(&job.message));
+                    self.one_time_jobs.extend(job_key(&job.message));
                 }
                 let destination = job
                     .message
@@ -621,6 +656,7 @@ impl Drain {
         Ok(())
     }
 
+    /// Imports `transfers` into Corriere, and counts them in the report and the progress bar.
     fn store(&mut self, part: &Part, section: &Record, transfers: Vec<Transfer>) -> Result<()> {
         let count = transfers.len() as u64;
         import(&self.api, Some(section), transfers)?;

@@ -1,11 +1,20 @@
-//! The messages that topics retain for retroactive consumers.
+//! The messages that topics retain for retroactive consumers, which subscribe after the messages
+//! were published.
+//!
+//! A topic retains two kinds of message:
+//!
+//! - A *recent* message is one of the last few messages, which the topic's policy asks to keep.
+//!   Recent messages are only a cache: when memory runs short, the oldest are dropped.
+//! - A *flagged* message was published with the `RETAIN` property. A topic has at most one, and it
+//!   is never dropped to make room for another topic's message. The store keeps a copy of the
+//!   message and a *fact*, a keyed record that describes the copy. Once the copy is stored, the
+//!   message can be paged out and loaded on demand.
+//!
+//! A flagged message is *incoming* while it is being stored and has not been published yet. A
+//! *replay* copies the flagged messages to a new subscription, in batches.
 //!
 //! Consumers cannot free retained messages, so these messages must not count towards the limit that
-//! blocks producers. They have separate budgets.
-//!
-//! The *recent* messages that a policy retains are a cache, from which the oldest are dropped. A
-//! *flagged* message, which was published with the `RETAIN` property, never makes way for another
-//! topic's. It is stored with a fact that describes it, and is then paged out and loaded on demand.
+//! blocks producers. Each kind has a memory budget of its own instead.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -34,13 +43,13 @@ use crate::machine::facts::{FactKey, Fields};
 use crate::machine::ids::QueueKey;
 use crate::status::traffic::RetainedStatus;
 
-/// The memory for recent messages, and that for flagged ones, is `memory_limit / BUDGET_DIVISOR`
-/// bytes.
+/// Recent messages and flagged messages each have a memory budget of `memory_limit /
+/// BUDGET_DIVISOR` bytes.
 const BUDGET_DIVISOR: u64 = 8;
-/// The number of users who can all reach their limit of flagged messages.
+/// All users together may retain this many times the flagged bytes that one user may retain.
 const FULL_USERS: u64 = 4;
 
-/// The most topics that one call expires.
+/// The maximum number of flagged messages that one call of [`RetainedMessages::expire`] removes.
 const MAX_EXPIRED_TOPICS: usize = 512;
 /// The size at which a batch of a replay ends early.
 const BATCH_BYTES: u64 = 256 * 1024;
@@ -51,11 +60,11 @@ pub(crate) struct ReplayBatch {
     pub(crate) messages: Vec<(Arc<str>, Arc<Message>)>,
     /// The topics whose messages must be loaded before the replay can continue.
     pub(crate) paged_out: Vec<Arc<str>>,
-    /// `None` if the replay is complete.
+    /// The replay from which the next batch continues, or `None` if the replay is complete.
     pub(crate) rest: Option<Replay>,
     /// The size of the messages, including those that must be loaded.
     pub(crate) bytes: u64,
-    /// What the copies of those messages add to the store.
+    /// The bytes that the subscription's copies of the messages add to the store.
     pub(crate) store_bytes: u64,
     /// Whether the next message must wait for a write.
     pub(crate) is_blocked: bool,
@@ -65,7 +74,9 @@ pub(crate) struct ReplayBatch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RetainedIds {
-    /// The id with which the message was routed. It tells whether a filter was bound before that.
+    /// The id with which the message was routed. Ids increase, so comparing this id with
+    /// [`Replay::last_id`] tells whether the message was routed before the replay's filter was
+    /// bound.
     pub(crate) routed: StoredId,
     /// The id of the retained copy.
     pub(crate) stored: StoredId,
@@ -85,17 +96,19 @@ struct Flagged {
     debit: Option<Arc<Debit>>,
 }
 
+/// Everything that one topic retains.
 #[derive(Debug)]
 struct History {
     topic: Destination,
     flagged: Option<Flagged>,
-    /// The flagged messages that are being stored and have not been published, oldest first. Each
-    /// has whether its fact is still in the right order with the others.
+    /// The incoming messages, oldest first. The `bool` is `true` while the message's fact is in the
+    /// right order in the store. [`RetainedMessages::note_late_write`] clears it.
     incoming: Vec<(RetainedIds, bool)>,
     /// The recent messages and their positions, oldest first.
     recent: VecDeque<(u64, Arc<Message>)>,
 }
 
+/// A read of a paged-out flagged message from the store, and the subscriptions that wait for it.
 #[derive(Debug)]
 struct Load {
     topic: Arc<str>,
@@ -106,12 +119,15 @@ struct Load {
 #[derive(Debug, Default)]
 pub(crate) struct RetainedMessages {
     topics: BTreeMap<Arc<str>, Box<History>>,
+    /// The position of the newest retained message, in the order of publication.
     last_number: u64,
-    /// The topic of each recent message by its position, and the size of all.
+    /// The topic of each recent message, keyed by the message's position. The first entry is the
+    /// next to be dropped.
     recent: BTreeMap<u64, Arc<str>>,
     recent_bytes: u64,
-    /// The size of the flagged messages, in total and for each sender.
+    /// The total size of the flagged messages, including those that are paged out.
     flagged_bytes: u64,
+    /// The share of `flagged_bytes` that each user has sent.
     user_bytes: LookupMap<Box<str>, u64>,
     /// The expirations and topics of the flagged messages that have a time to live.
     expiring: BTreeSet<(Timestamp, Arc<str>)>,
@@ -120,7 +136,9 @@ pub(crate) struct RetainedMessages {
     pageable_bytes: u64,
     loads: LookupMap<StoredId, Load>,
     loading_bytes: u64,
+    /// The number of late writes so far. See [`Self::note_late_write`].
     write_count: u64,
+    /// Whether a stored message can be read back. If not, flagged messages are never paged out.
     can_load: bool,
     budget_bytes: u64,
     /// The size of the flagged messages that one user may have.
@@ -130,7 +148,8 @@ pub(crate) struct RetainedMessages {
 impl RetainedMessages {
     pub(crate) fn new(memory_limit: u64, can_load: bool) -> Self {
         let budget_bytes = memory_limit / BUDGET_DIVISOR;
-        // Only the description of a stored message stays in memory.
+        // A user may retain more if messages can be paged out, because only the description of a
+        // paged-out message stays in memory.
         let user_limit = if can_load { memory_limit } else { budget_bytes };
         Self {
             can_load,
@@ -179,8 +198,9 @@ impl RetainedMessages {
         Err(ProviderError::QuotaExceeded { reason })
     }
 
-    /// Fails if `subject` alone needs more than the whole budget. Waiting cannot cure that, so the
-    /// error is not one that clients retry as back pressure.
+    /// Fails if `bytes` exceeds the whole budget. `subject` names what needs the bytes, for the
+    /// error message. Waiting cannot make room, so the error is not of a kind that clients retry as
+    /// back pressure.
     pub(crate) fn check_size(
         subject: &str,
         bytes: u64,
@@ -198,7 +218,8 @@ impl RetainedMessages {
     }
 
     /// Returns whether there is room for a flagged message that can no longer be rejected, such as
-    /// a will or a commit.
+    /// an MQTT will or a message of a committed transaction. Such a message may exceed the normal
+    /// limits, up to `OVERDRAFT_FACTOR` times. This allowance is the *overdraft*.
     pub(crate) fn fits_overdraft(&self, topic: &Destination, message: &Message) -> bool {
         self.fits(
             topic,
@@ -224,13 +245,14 @@ impl RetainedMessages {
             .saturating_sub(self.flagged(topic.name()).map_or(0, |it| it.size))
     }
 
-    /// Returns what the flagged message of `topic` has added to a nearly full store.
+    /// Returns the charge to the sender's store account for the flagged message of `topic`. A
+    /// message is charged only while the store is nearly full.
     pub(crate) fn debit(&self, topic: &Destination) -> Option<Arc<Debit>> {
         self.flagged(topic.name())?.debit.clone()
     }
 
-    /// Returns the operations that store the flagged `message`. One without a body deletes the
-    /// topic's message.
+    /// Returns the operations that store the flagged `message`. If `message` has an empty body, the
+    /// operations delete the topic's flagged message instead.
     pub(crate) fn store_operations(
         topic: &Destination,
         message: &Message,
@@ -297,8 +319,8 @@ impl RetainedMessages {
         Ok(())
     }
 
-    /// Makes the flagged `message` the retained message of `topic`. One without a body only removes
-    /// the previous one.
+    /// Makes `message` the flagged message of `topic`. If `message` has an empty body, the topic's
+    /// previous flagged message is only removed.
     pub(crate) fn set_flagged(
         &mut self,
         topic: &Destination,
@@ -333,16 +355,17 @@ impl RetainedMessages {
         self.history_mut(topic).flagged = Some(flagged);
     }
 
-    /// Returns the operation that deletes the message's fact, unless an incoming message has
-    /// replaced that already.
+    /// Removes the flagged message of the topic `name` from memory, and returns the operation that
+    /// deletes its fact. Returns `None` if the topic has an incoming message, because the write of
+    /// that message replaces the fact.
     fn remove_flagged(&mut self, name: &str) -> Option<StoreOperation> {
         let history = self.topics.get_mut(name)?;
         let flagged = history.flagged.take()?;
         let (topic, is_replaced) = (history.topic.clone(), !history.incoming.is_empty());
         self.flagged_bytes -= flagged.size;
-        let left = self.user_bytes.remove(&flagged.user).unwrap_or(0) - flagged.size;
-        if left > 0 {
-            self.user_bytes.insert(flagged.user, left);
+        let remaining_bytes = self.user_bytes.remove(&flagged.user).unwrap_or(0) - flagged.size;
+        if remaining_bytes > 0 {
+            self.user_bytes.insert(flagged.user, remaining_bytes);
         }
         if let Some(expiration) = flagged.expiration {
             self.expiring.remove(&(expiration, topic.shared_name()));
@@ -386,8 +409,9 @@ impl RetainedMessages {
         self.history_mut(topic).incoming.push((ids, true));
     }
 
-    /// Returns the ids of the message that is being published, if its fact has been written in the
-    /// right order.
+    /// Returns the ids under which the message `routed` was stored while it was incoming. Returns
+    /// `None` if the message is not the oldest incoming message, or if a late write has overtaken
+    /// it. The caller must then write the message.
     pub(crate) fn written_ids(&self, topic: &str, routed: StoredId) -> Option<RetainedIds> {
         match self.topics.get(topic)?.incoming.first() {
             Some(&(ids, true)) if ids.routed == routed => Some(ids),
@@ -395,9 +419,12 @@ impl RetainedMessages {
         }
     }
 
-    /// Notes that a fact is written for a message that has been published. It has overtaken any
-    /// incoming messages, so they must be written again for the store to end with the one that is
-    /// published last.
+    /// Notes a *late write*: the fact of a message is written when the message is published, rather
+    /// than beforehand.
+    ///
+    /// The late write overwrites the facts of the topic's incoming messages, although those
+    /// messages will be published later. The store must end up with the message that is published
+    /// last, so each incoming message is marked to be written again.
     pub(crate) fn note_late_write(&mut self, topic: &str) {
         self.write_count += 1;
         if let Some(history) = self.topics.get_mut(topic) {
@@ -407,13 +434,14 @@ impl RetainedMessages {
         }
     }
 
-    /// Returns how often [`Self::note_late_write`] has been called.
+    /// Returns the number of late writes so far. A send compares the number before and after it
+    /// enqueues its messages, to learn whether its confirmation must wait for a late write.
     pub(crate) fn write_count(&self) -> u64 {
         self.write_count
     }
 
-    /// Ends the write of a flagged message. If that has failed, a published message stays in
-    /// memory.
+    /// Ends the write of a flagged message. If the write has succeeded, the message can be paged
+    /// out from now on. If the write has failed, a message that was published stays in memory.
     pub(crate) fn end_write(&mut self, topic: &Destination, ids: RetainedIds, is_stored: bool) {
         let Some(history) = self.topics.get_mut(topic.name()) else {
             return;
@@ -432,6 +460,7 @@ impl RetainedMessages {
         self.page_out_excess();
     }
 
+    /// Pages out the oldest stored flagged messages until the rest fit in the budget.
     pub(crate) fn page_out_excess(&mut self) {
         while self.pageable_bytes > self.budget_bytes
             && let Some((topic, size)) = self.pageable.pop_front()
@@ -448,8 +477,9 @@ impl RetainedMessages {
         }
     }
 
-    /// Makes `waiter` wait for the messages of `topics`. Returns the ids to load, or `None` if too
-    /// much is being loaded.
+    /// Makes the subscription `waiter` wait for the flagged messages of `topics` to be loaded.
+    /// Returns the ids that are not being loaded yet, which the caller must load. Returns `None`,
+    /// and changes nothing, if the loads in progress already exceed the budget.
     pub(crate) fn begin_loads(
         &mut self,
         topics: Vec<Arc<str>>,
@@ -481,9 +511,11 @@ impl RetainedMessages {
         Some(new_ids)
     }
 
-    /// Ends the load of `stored`, if it is a retained message, and adds the subscriptions that can
-    /// continue to `waiters`. `body` is `None` if the load has failed. Returns the topic if it has
-    /// no retained message because of that.
+    /// Ends the load of `stored`, and adds the subscriptions that were waiting for it to `waiters`.
+    /// Does nothing if `stored` is not a retained message that is being loaded.
+    ///
+    /// `body` is `None` if the load has failed. If the topic loses its flagged message as a result,
+    /// the topic is returned.
     pub(crate) fn end_load(
         &mut self,
         stored: StoredId,
@@ -505,11 +537,13 @@ impl RetainedMessages {
             return None;
         }
         if !history.incoming.is_empty() {
-            // The store has already replaced the message.
+            // The load has failed because an incoming message has already replaced this message in
+            // the store.
             return None;
         }
 
-        // The fact stays, because the next start may be able to read the message.
+        // The message is removed only from memory. Its fact stays in the store, because the broker
+        // may be able to read the message after a restart.
         let topic = history.topic.clone();
         self.remove_flagged(&load.topic);
         Some(topic)
@@ -537,10 +571,13 @@ impl RetainedMessages {
             .push_back((number, Arc::clone(message)));
         let fits = self.recent_bytes <= self.budget_bytes;
         while self.recent_bytes > self.budget_bytes
-            && let Some((_, oldest)) = self.recent.pop_first()
+            && let Some((_, oldest_topic)) = self.recent.pop_first()
         {
-            let count = self.topics.get(&oldest).map_or(0, |it| it.recent.len());
-            self.keep_recent(&oldest, count.saturating_sub(1));
+            let count = self
+                .topics
+                .get(&oldest_topic)
+                .map_or(0, |it| it.recent.len());
+            self.keep_recent(&oldest_topic, count.saturating_sub(1));
         }
         fits
     }
@@ -620,8 +657,10 @@ impl RetainedMessages {
     }
 
     /// Returns the retained messages of all topics that match `destination`, in publication order,
-    /// and whether those are all. If any flagged message is paged out, the flagged ones are left to
-    /// a [`Replay`].
+    /// and whether the list is complete.
+    ///
+    /// If any matching flagged message is paged out, the list has only the recent messages. A
+    /// [`Replay`] must then deliver all of the flagged messages.
     pub(crate) fn matching(&self, destination: &Destination) -> (Vec<Arc<Message>>, bool) {
         let flagged = self
             .histories(destination)
@@ -656,7 +695,8 @@ impl RetainedMessages {
         found.into_iter().map(|(_, message)| message).collect()
     }
 
-    /// Returns the next flagged messages of `replay`.
+    /// Returns the next batch of flagged messages for `replay`. The batch visits at most
+    /// `max_topics` topics, in the order of their names.
     pub(crate) fn continue_replay(&self, replay: &Replay, max_topics: usize) -> ReplayBatch {
         let mut batch = ReplayBatch {
             cost: NAME_COST,
@@ -673,17 +713,18 @@ impl RetainedMessages {
                 break;
             }
             batch.cost += NAME_COST;
-            let wants = |ids: RetainedIds| {
+            let is_wanted = |ids: RetainedIds| {
                 ids.routed <= replay.last_id && replay.filter.includes(&history.topic)
             };
-            let flagged = history.flagged.as_ref().filter(|it| wants(it.ids));
-            // An incoming message that was routed before the filter was bound can reach it only
-            // through the replay. A later one could overtake the copy of the message that it
+            let flagged = history.flagged.as_ref().filter(|it| is_wanted(it.ids));
+            // The replay waits for the topic's oldest incoming message in two cases. If that
+            // message was routed before the filter was bound, only the replay can deliver it. If it
+            // was routed later, it could overtake the replayed copy of the message that it
             // replaces.
             let awaits_write = history
                 .incoming
                 .first()
-                .is_some_and(|(ids, _)| flagged.is_some() || wants(*ids));
+                .is_some_and(|(ids, _)| flagged.is_some() || is_wanted(*ids));
             if awaits_write {
                 (batch.is_blocked, is_complete) = (true, false);
                 break;
@@ -702,7 +743,9 @@ impl RetainedMessages {
                             (history.topic.shared_name(), Arc::clone(body)),
                         );
                     }
-                    // The search goes on only to load the rest of the batch at once.
+                    // An earlier message is paged out, so this message must wait for a later batch.
+                    // The loop continues only to find the other paged-out messages, so that all of
+                    // them are loaded together.
                     Some(_) => {}
                 }
             }
@@ -744,7 +787,8 @@ impl RetainedMessages {
             .filter(move |it| destination.includes(&it.topic))
     }
 
-    /// Returns the topics that share the prefix of `destination` and whose names follow `after`.
+    /// Returns the topics that may match `destination`, judging only by the part of its name before
+    /// the first wildcard. If `after` is set, the list starts after that topic name.
     fn candidates<'a>(
         &'a self,
         destination: &'a Destination,
@@ -772,7 +816,8 @@ impl RetainedMessages {
     }
 }
 
-/// Includes the topic's name, which the message alone may keep in memory.
+/// Returns the size that a flagged message counts towards the limits. The size includes the topic's
+/// name, because the message may be the only reason why the name stays in memory.
 fn flagged_size(topic: &Destination, message: &Message) -> u64 {
     (topic.name().len() + message.size()) as u64
 }

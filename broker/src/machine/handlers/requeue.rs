@@ -1,4 +1,14 @@
 //! Handlers that requeue and remove messages.
+//!
+//! To *requeue* a message is to take it back from a consumer so that it can be delivered again,
+//! possibly after a redelivery delay. A requeued message goes one of two ways:
+//!
+//! - It becomes *available* in its queue, where any consumer can receive it.
+//! - It is *reserved* for one consumer. That consumer receives no new messages until the reserved
+//!   message has been redelivered, which keeps the messages in order.
+//!
+//! A message's *delivery state* is what the store keeps about its deliveries, such as the number of
+//! failures. Throughout this file, `at` identifies a message by its queue and its position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +41,8 @@ impl Machine {
             .unwrap_or_default()
     }
 
-    /// Returns whether the consumer of a released message must wait for its redelivery.
+    /// Returns whether a consumer that gives back the message `at` because of `cause` must wait for
+    /// the redelivery before it receives other messages.
     pub(super) fn blocks_consumer(
         &self,
         at: EntryKey,
@@ -98,20 +109,25 @@ impl Machine {
     /// Requeues the messages that a consumer prefetched but never passed to the application. A
     /// message that was being redelivered to this consumer stays reserved for the consumer.
     pub(super) fn recall_prefetched(&mut self, key: ConsumerKey) {
-        let mut previous = 0;
+        let mut previous_number = 0;
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
-            && let Some((number, at)) = consumer.next_prefetched(previous)
+            && let Some((number, at)) = consumer.next_prefetched(previous_number)
         {
-            previous = number;
+            previous_number = number;
             let reserve_for = consumer.recall(number).then_some(key);
             self.unmark(key, at);
             self.requeue(at, reserve_for);
         }
     }
 
-    /// Returns to their queues the reserved messages that come after one of `leaders` in its group,
-    /// such as the rest of a failed batch. The leaders wait there, and a reserved message is
-    /// dispatched without regard to its queue.
+    /// Cancels the reservations of the consumer `key` that would break the order of a message
+    /// group.
+    ///
+    /// `leaders` are failed messages that were requeued without a reservation, so they wait in
+    /// their queues. A *follower* is a reserved message that comes after a leader in the same
+    /// group, such as the rest of a failed batch. A reserved message is dispatched regardless of
+    /// the order of its queue, so a follower would overtake its leader. Each follower therefore
+    /// returns to its queue too.
     pub(super) fn unreserve_followers(&mut self, key: ConsumerKey, leaders: &[EntryKey]) {
         let Some(consumer) = self.clients.consumer(key).expected() else {
             return;
@@ -121,20 +137,20 @@ impl Machine {
         }
 
         let group_of = |at: EntryKey| Some((at.queue, self.destinations.entry(at)?.group()));
-        let mut first_leaders = BTreeMap::new();
+        let mut first_positions = BTreeMap::new();
         for leader in leaders {
             if let Some(group) = group_of(*leader) {
-                let first = first_leaders.entry(group).or_insert(leader.position);
+                let first = first_positions.entry(group).or_insert(leader.position);
                 *first = leader.position.min(*first);
             }
         }
 
-        let follows = |at: &EntryKey| {
+        let is_follower = |at: &EntryKey| {
             group_of(*at)
-                .and_then(|group| first_leaders.get(&group))
+                .and_then(|group| first_positions.get(&group))
                 .is_some_and(|first| *first < at.position)
         };
-        let followers: Vec<_> = consumer.reserved().filter(follows).collect();
+        let followers: Vec<_> = consumer.reserved().filter(is_follower).collect();
         for at in followers {
             self.cancel_reservation(at, Some(key));
             if let Some(queue) = self.destinations.queue_mut(at.queue).expected() {
@@ -147,7 +163,7 @@ impl Machine {
     }
 
     /// Removes a message if it has expired, a newer value has replaced it, or its subscription is
-    /// closed. Returns `true` if the message was removed.
+    /// closed. Returns `true` if the message is gone, whether or not this call removed it.
     fn remove_if_obsolete(&mut self, at: EntryKey) -> bool {
         let Some(queue) = self.destinations.queue(at.queue) else {
             return true;
@@ -167,6 +183,8 @@ impl Machine {
         true
     }
 
+    /// Starts the timers of a requeued message. Then reserves the message for the consumer
+    /// `reserve_for`, or makes it available in its queue if there is no such consumer.
     fn await_redelivery(&mut self, at: EntryKey, reserve_for: Option<ConsumerKey>) {
         let Some(queue) = self.destinations.queue_mut(at.queue).expected() else {
             return;
@@ -189,8 +207,12 @@ impl Machine {
         }
     }
 
-    /// Makes a listener that has a queue to itself wait for the retries that its predecessor has
-    /// left, so that a restart, a pause or a failover keeps the order.
+    /// Reserves a queue's delayed retries for the listener that now receives all of the queue's
+    /// messages.
+    ///
+    /// An earlier consumer may have left these retries behind at a restart, a pause or a failover.
+    /// The listener has to wait for them, or it would receive later messages first. This applies
+    /// only to a listener whose policy keeps ungrouped messages in order.
     pub(super) fn hand_over_retries(&mut self, queue_key: QueueKey) {
         let Some(queue) = self.destinations.queue_mut(queue_key) else {
             return;
@@ -212,6 +234,7 @@ impl Machine {
         for (position, entry) in queue.backlog().unreserved_delays() {
             let is_selected = match entry.body() {
                 Some(body) => entry.matches(consumer.selector(), body),
+                // The body is paged out, so a selector cannot be checked against it.
                 None => consumer.selector().is_none(),
             };
             if is_selected && entry.would_block(policy) {
@@ -225,8 +248,10 @@ impl Machine {
         self.schedule_consumer(key);
     }
 
-    /// Makes the only consumer of a queue wait for the messages that its predecessor was waiting
-    /// for. A client that opens a consumer for each transaction would otherwise receive the later
+    /// Reserves for the new consumer `key` the delayed messages that a closed consumer was waiting
+    /// for. Does so only if `key` is the queue's only consumer.
+    ///
+    /// A client that opens a consumer for each transaction would otherwise receive the later
     /// messages first.
     pub(super) fn inherit_delays(&mut self, key: ConsumerKey, destination: &Destination) {
         let Some(Target::Queue(queue_key)) = self.destinations.find(destination) else {
@@ -244,11 +269,11 @@ impl Machine {
             return;
         };
 
-        let waits = consumer
+        let blocks_on_failure = consumer
             .policy(queue_key)
             .is_some_and(|it| it.blocks_consumer(CauseKind::Failure, false));
         // A selector cannot be checked against a body that is paged out.
-        if consumer.selector().is_some() || !waits {
+        if consumer.selector().is_some() || !blocks_on_failure {
             return;
         }
 
@@ -259,12 +284,15 @@ impl Machine {
         }
     }
 
+    /// Handles the timer that ends the delay of the message `at`.
     pub(super) fn on_redelivery_due(&mut self, at: EntryKey) {
         self.context.budget().charge(TIMER_COST);
+        // If the entry is a scheduled message, the scheduler takes over.
         if self.scheduler().wake(at, EntryState::Delayed) {
             return;
         }
-        // While this timer was held back, the message may have been redelivered and delayed again.
+        // A timer can be handled late. In the meantime, the message may have been redelivered and
+        // delayed again.
         if self
             .destinations
             .entry(at)
@@ -287,11 +315,17 @@ impl Machine {
         }
     }
 
+    /// Persists the delivery state of a message, if the message is stored.
+    ///
+    /// One input, such as a rollback, can change very many states. The states beyond a limit become
+    /// *late* states, which [`Self::write_late_states`] writes in batches so that other clients'
+    /// writes are not held up.
     pub(super) fn store_delivery_state(&mut self, at: EntryKey) {
         let Some((stored, state)) = self.delivery_state_of(at) else {
             return;
         };
-        // Without its hold, a restart would deliver a parked or superseded message.
+        // A hold marks a message as parked or superseded. A state with a hold is never deferred,
+        // because a restart would deliver the message if the hold was not stored.
         if state.hold.is_some()
             || !self
                 .late_states
@@ -302,13 +336,13 @@ impl Machine {
         }
     }
 
-    /// Writes one batch of late delivery states, or answers the requests that have waited for the
-    /// last one.
+    /// Writes the next batch of late delivery states. If the current round has no state left to
+    /// write, answers the requests that were waiting for the round instead.
     pub(super) fn write_late_states(&mut self) {
-        let mark = self.writes.mark();
+        let mark_before = self.writes.mark();
         while let Some(at) = self.late_states.pop() {
-            // The message may have been consumed in the meantime. An entry with a delivery state is
-            // never unloaded.
+            // A missing entry was removed in the meantime, for example because it was consumed. It
+            // cannot merely be on disk, because an entry with a delivery state is never unloaded.
             if self.destinations.entry(at).is_none() {
                 continue;
             }
@@ -321,7 +355,7 @@ impl Machine {
                 break;
             }
         }
-        if self.writes.mark() != mark {
+        if self.writes.mark() != mark_before {
             self.late_states.set_writing(true);
             return self.writes.on_complete(OnStored::LateStates);
         }
@@ -333,7 +367,8 @@ impl Machine {
         }
     }
 
-    /// Returns `None` if the message is not stored.
+    /// Returns the stored id of a message and the delivery state to persist for it, or `None` if
+    /// the message is not stored.
     fn delivery_state_of(&self, at: EntryKey) -> Option<(StoredId, DeliveryState)> {
         let queue = self.destinations.queue(at.queue).expected()?;
         let entry = queue.stored_entry(at.position)?;
@@ -399,7 +434,8 @@ impl Machine {
         })
     }
 
-    /// Frees the entries that a discarded backlog has in memory. Its paged-out part costs nothing.
+    /// Frees the entries that a discarded backlog has in memory. The paged-out part of the backlog
+    /// needs no work here.
     pub(super) fn free_backlog(&mut self, key: QueueKey, mut backlog: Backlog) {
         backlog.pages().cancel_timer(key, &mut self.timers);
         while let Some((position, entry)) = backlog.pop() {
@@ -408,7 +444,7 @@ impl Machine {
         }
     }
 
-    /// Deletes a message and reports it.
+    /// Deletes a message, and reports it as discarded for `reason`.
     pub(super) fn discard(&mut self, at: EntryKey, reason: DiscardReason) {
         self.report_discards_from(at.queue, reason, 1);
         let removal = match reason {

@@ -1,5 +1,12 @@
-//! Chooses where a transaction puts its messages: into the outbox, or into queues in the same
-//! database.
+//! Chooses where a database transaction writes the messages that it sends.
+//!
+//! Normally a message becomes a row of the *outbox* table. After the commit, a background task
+//! called the *relay* publishes the row to the broker.
+//!
+//! If the queues are in the same database, the route is *direct*: the transaction inserts the
+//! message straight into the queues. A direct route still uses the outbox for a composite
+//! destination, and for a topic message that has to wait for a subscription or for an earlier
+//! message.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
@@ -18,6 +25,7 @@ use super::row::{self, NewRow, WITHDRAWAL};
 use crate::database::Driver;
 use crate::database::failover::in_time;
 
+/// The routes of this process. A send that has only a template finds its route in this list.
 static RUNNING: Mutex<Vec<Weak<Route>>> = Mutex::new(Vec::new());
 
 /// The path that messages take from a data source to its broker.
@@ -30,9 +38,11 @@ pub(crate) struct Route {
     /// Whether a handler's transaction has turned out to have a stricter isolation level than read
     /// committed. Such a transaction cannot delete its message.
     pub(crate) has_strict_isolation: AtomicBool,
-    /// Cancelled when the application's subscriptions exist, so that the relay may begin to
-    /// publish.
+    /// A one-time signal that the application's subscriptions exist, so that the relay may begin to
+    /// publish. Cancelling the token gives the signal; it does not stop anything.
     pub(super) opened: CancellationToken,
+    /// The listeners whose subscriptions the broker has refused. A topic message that one of these
+    /// listeners would miss waits in the outbox.
     pub(super) holds: Holds,
     /// Notified when this process is about to write a message, so that a relay that polls slowly
     /// returns to its normal interval.
@@ -84,7 +94,7 @@ impl Route {
             || self
                 .test_factory
                 .get()
-                .is_some_and(|own| own.is_same(factory))
+                .is_some_and(|test_factory| test_factory.is_same(factory))
     }
 
     /// Returns whether the queues are in this database.
@@ -106,9 +116,9 @@ impl Route {
         let queues = self.queues.as_ref()?;
         let destination = message.headers().destination.as_ref()?;
         // Only the outbox can keep a message until a subscription exists.
-        let must_wait = destination.is_topic()
+        let awaits_subscription = destination.is_topic()
             && (!self.opened.is_cancelled() || self.holds.listener_for(destination).is_some());
-        if must_wait || destination.is_composite() {
+        if awaits_subscription || destination.is_composite() {
             None
         } else {
             Some(queues)
@@ -119,6 +129,9 @@ impl Route {
     ///
     /// The message's headers must already be set. Messages without a group stay in order if they
     /// have the same destination and `sender`.
+    ///
+    /// A message with the [`WITHDRAWAL`] property is not sent. It is a request to delete the outbox
+    /// row whose key is the property's value.
     pub(crate) async fn send<DB: Driver>(
         &self,
         connection: &mut DB::Connection,
@@ -158,8 +171,9 @@ impl Route {
     }
 }
 
-/// Returns whether `message` is for a topic, and must stay behind an earlier message that is
-/// waiting in the outbox.
+/// Returns whether `message` is for a topic, and an earlier message with the same group key is
+/// still in the outbox. `message` must then go into the outbox too, or it would overtake the
+/// earlier message.
 async fn follows_outbox_row<DB: Driver>(
     connection: &mut DB::Connection,
     namespace: &Namespace,
@@ -179,7 +193,8 @@ async fn follows_outbox_row<DB: Driver>(
         return Ok(false);
     }
 
-    // PostgreSQL counts the selected rows as affected.
-    let earlier = "SELECT 1 FROM corriere_outbox WHERE message_group = ? LIMIT 1";
-    Ok(DB::execute(connection, namespace.sql(earlier), &[&group], None).await? > 0)
+    // `execute` returns the number of affected rows. For a `SELECT`, PostgreSQL reports the number
+    // of selected rows.
+    let select_earlier = "SELECT 1 FROM corriere_outbox WHERE message_group = ? LIMIT 1";
+    Ok(DB::execute(connection, namespace.sql(select_earlier), &[&group], None).await? > 0)
 }

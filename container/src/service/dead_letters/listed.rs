@@ -1,5 +1,8 @@
-//! Implements `Source` for dead letters, so that they are searched and paged like the messages in
-//! other states.
+//! Lets the service search and page through a listener's dead letters.
+//!
+//! The service lists messages through the `Source` trait, whatever their state. This module adapts
+//! a `LetterSource`, which reads dead letters, to that trait. The adapter only lists. The `run`
+//! module retries and deletes dead letters.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +15,9 @@ use super::source;
 use crate::service::model::Operation;
 use crate::service::source::{Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Query, Source};
 
+/// The dead letters of one listener, as a read-only [`Source`].
 pub(super) struct Listed {
+    /// The listener to which the dead letters belong.
     pub(super) owner: Arc<Owner>,
     pub(super) letters: Box<dyn source::LetterSource>,
     pub(super) backend: Backend,
@@ -33,8 +38,9 @@ impl Source for Listed {
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
         let mut examine =
             |position, id, letter: &_| builder.examine(position, self.owner.describe(id, letter));
-        let visited = self.letters.visit(&filter, query.after, &mut examine).await;
-        let is_truncated = visited.map_err(|problem| problem.of(self.owner.id))?;
+        // `visit` returns whether the broker may have ended the list early.
+        let result = self.letters.visit(&filter, query.after, &mut examine).await;
+        let is_truncated = result.map_err(|problem| problem.of(self.owner.id))?;
         Ok(Listing {
             is_truncated,
             ..builder.finish()
@@ -42,6 +48,8 @@ impl Source for Listed {
     }
 
     async fn apply(&self, operation: Operation, _ids: &[String]) -> anyhow::Result<u64> {
+        // No caller should get here, because `operations` offers only `List`. A retry or a deletion
+        // first has to take each letter exclusively, which this adapter cannot do.
         anyhow::bail!("`{operation}` must take the dead letters, so that no other action gets them")
     }
 }

@@ -1,4 +1,8 @@
-//! The commands that the provider has not completed yet.
+//! Tracks the commands that a connection has submitted to the provider.
+//!
+//! A command is *pending* from its submission until the connection takes its result. The provider
+//! delivers that result through the command's `Receipt`. This module also adds up the memory that
+//! pending commands use, so that the connection can stop reading from a client that has too many.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -15,7 +19,8 @@ const COMMAND_OVERHEAD_BYTES: usize = 512;
 /// The result of a command.
 pub type Outcome = Result<Confirmation, ProviderError>;
 
-/// What a pending command holds, and for how long. The default describes a small command.
+/// The memory that a pending command uses, and whether the command can stay pending indefinitely.
+/// The default describes a small command that has a timeout.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cost {
     /// The decoded size of the command's message or other data, in bytes.
@@ -27,23 +32,31 @@ pub struct Cost {
     pub has_no_timeout: bool,
 }
 
-/// The submitted commands of a connection. `T` tells the protocol what to do when a command
-/// completes.
+/// The pending commands of a connection.
+///
+/// Each command is stored with an *operation* of type `T`, which tells the protocol what to do when
+/// the command completes.
 #[derive(Debug)]
 pub struct Pending<T> {
     commands: Commands<T>,
+    /// The estimated memory of the pending asynchronous sends.
     async_send_bytes: usize,
+    /// The estimated memory of all other pending commands.
     request_bytes: usize,
+    /// The number of pending commands that flow control may block indefinitely.
     without_timeout: usize,
 }
 
 #[derive(Debug)]
 enum Commands<T> {
+    /// Only the oldest command is polled, so results are reported in submission order.
     InOrder(VecDeque<((T, Cost), Receipt)>),
     AnyOrder {
-        /// The commands that were complete when they were added, which spares them an allocation
-        /// and a waker. They are all older than those in `waiting`.
+        /// The commands that were already complete when they were added. Keeping them out of
+        /// `waiting` saves an allocation and a waker for each. Every command in `completed` is
+        /// older than every command in `waiting`.
         completed: VecDeque<((T, Cost), Outcome)>,
+        /// The other commands. `Join` attaches the operation and the cost to the receipt's result.
         waiting: FuturesUnordered<Join<Ready<(T, Cost)>, Receipt>>,
     },
 }
@@ -75,13 +88,13 @@ impl<T> Pending<T> {
     }
 
     pub(super) fn push(&mut self, operation: T, mut receipt: Receipt, cost: Cost) {
-        *self.total_for(cost) += cost.bytes + COMMAND_OVERHEAD_BYTES;
+        *self.counter_for(cost) += cost.bytes + COMMAND_OVERHEAD_BYTES;
         self.without_timeout += usize::from(cost.has_no_timeout);
         match &mut self.commands {
             Commands::InOrder(queue) => queue.push_back(((operation, cost), receipt)),
             Commands::AnyOrder { completed, waiting } => {
-                // A waiting command may have completed in the meantime, and must then be reported
-                // first.
+                // The new command can go into `completed` only if `waiting` is empty. A command in
+                // `waiting` may have completed in the meantime, and must then be reported first.
                 if waiting.is_empty()
                     && let Some(outcome) = (&mut receipt).now_or_never()
                 {
@@ -96,7 +109,8 @@ impl<T> Pending<T> {
         }
     }
 
-    /// Returns `None` if no command is pending.
+    /// Removes the next completed command, and returns its operation and its result. Returns
+    /// `Ready(None)` if no command is pending.
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<(T, Outcome)>> {
         if self.is_empty() {
             return Poll::Ready(None);
@@ -114,11 +128,12 @@ impl<T> Pending<T> {
         let Some(((operation, cost), outcome)) = completed else {
             return Poll::Ready(None);
         };
-        *self.total_for(cost) -= cost.bytes + COMMAND_OVERHEAD_BYTES;
+        *self.counter_for(cost) -= cost.bytes + COMMAND_OVERHEAD_BYTES;
         self.without_timeout -= usize::from(cost.has_no_timeout);
         Poll::Ready(Some((operation, outcome)))
     }
 
+    /// Like [`Self::poll_next`], but returns `None` instead of waiting for a command to complete.
     pub(super) fn try_next(&mut self) -> Option<(T, Outcome)> {
         match self.poll_next(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(completed) => completed,
@@ -127,6 +142,7 @@ impl<T> Pending<T> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
+        // Every command adds at least `COMMAND_OVERHEAD_BYTES`, even if it has no data.
         self.bytes() == 0
     }
 
@@ -153,7 +169,8 @@ impl<T> Pending<T> {
         }
     }
 
-    fn total_for(&mut self, cost: Cost) -> &mut usize {
+    /// Returns the byte counter to which a command with this `cost` is charged.
+    fn counter_for(&mut self, cost: Cost) -> &mut usize {
         if cost.is_async_send {
             &mut self.async_send_bytes
         } else {

@@ -1,4 +1,12 @@
-//! Transport connectors and network connectors.
+//! Translates the connectors of an `activemq.xml` into Corriere's configuration.
+//!
+//! - A *transport connector* is an address on which ActiveMQ accepts clients. It becomes a URL in
+//!   `broker.listen`.
+//! - A *network connector* forwards messages to other brokers, its *peers*. It becomes one
+//!   `[broker.bridges.NAME]` table for each peer.
+//!
+//! Differences from ActiveMQ go into the migration report. `Translator::change` reports a
+//! difference on which the user must decide, and `Translator::note` reports a harmless difference.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -9,8 +17,8 @@ use super::output::{array, check, quote};
 use super::translator::{Access, Translator, encode, everything, split_list};
 use super::xml::Element;
 
-/// URL options that only tune the Java implementation, without their `transport.` or `wireFormat.`
-/// prefix.
+/// The URL options that only tune the Java implementation, and are therefore dropped without a
+/// report. The names are listed without their `transport.` or `wireFormat.` prefix.
 const TUNING_OPTIONS: &str = "backlog cacheEnabled cacheSize closeAsync connectionTimeout daemon ioBufferSize keepAlive \
     initialReconnectDelay maxReconnectAttempts maxReconnectDelay useExponentialBackOff backOffMultiplier randomize \
     reuseAddress socketBufferSize soLinger soTimeout soWriteTimeout tcpNoDelay threadName tightEncodingEnabled trace \
@@ -33,10 +41,11 @@ impl Translator {
         } else {
             String::new()
         };
+        // Corriere's own validation decides which URLs and options are supported.
         let accepts =
             |url: &str| check(&format!("[broker]\nlisten = [{}]\n{tls}", quote(url))).is_ok();
 
-        let mut openwire = Vec::new();
+        let mut openwire_connectors = Vec::new();
         for (connector, uri) in &connectors {
             let Some(url) = self.listen_url(connector, uri, verifies_clients, &accepts) else {
                 continue;
@@ -46,12 +55,13 @@ impl Translator {
                 .iter()
                 .any(|scheme| url.starts_with(scheme))
             {
-                openwire.push(*connector);
+                openwire_connectors.push(*connector);
             }
         }
-        // A broker announces only its first OpenWire address. The attributes of other connectors
-        // get reported.
-        let Some(first) = openwire.first() else {
+        // Corriere announces only its first OpenWire address, so only that connector's discovery
+        // settings are translated. The same attributes on other connectors stay unread, and are
+        // therefore reported as not translated.
+        let Some(first) = openwire_connectors.first() else {
             return;
         };
         if let Some(uri) = self.text(first, "discoveryUri")
@@ -64,8 +74,11 @@ impl Translator {
         }
     }
 
-    /// Adds `[broker.tls]` and returns it. Validation rejects it and the TLS addresses until the
-    /// files exist.
+    /// Adds the `[broker.tls]` table to the output, and returns the table's text.
+    ///
+    /// The table names PEM files. If a file is missing, the report tells the user how to export it
+    /// from the Java key store or trust store. Until the files exist, validation rejects the table
+    /// and every TLS address.
     fn tls(&mut self, broker: &Element, verifies_clients: bool) -> String {
         let source = broker.first("sslContext/sslContext").unwrap_or(broker);
         let (certificate, ca) = (
@@ -102,8 +115,8 @@ impl Translator {
         table
     }
 
-    /// Returns the path of a key store or trust store for use in a shell, or a placeholder if the
-    /// file does not give it.
+    /// Returns the path of a key store or trust store, quoted for a shell. Returns a placeholder if
+    /// the path cannot be determined from `activemq.xml`.
     fn store_path(&self, context: &Element, attribute: &str) -> String {
         match context
             .peek(attribute)
@@ -122,6 +135,11 @@ impl Translator {
         self.change(context, attribute, advice);
     }
 
+    /// Translates a transport connector's `uri` into a URL for `broker.listen`. Returns `None` if
+    /// the connector is left out.
+    ///
+    /// `verifies_clients` is whether any connector requires client certificates. `accepts` returns
+    /// whether a URL passes Corriere's validation.
     fn listen_url(
         &mut self,
         connector: &Element,
@@ -160,9 +178,12 @@ impl Translator {
         if verifies_clients && is_tls(uri) {
             options.push(format!("needClientAuth={}", needs_client_certificate(uri)));
         }
-        let is_available = accepts(&url("127.0.0.1", &options));
+        // If validation rejects the URL even without the connector's options, for example because
+        // the TLS files are missing, then it cannot tell which options are supported.
+        let can_check = accepts(&url("127.0.0.1", &options));
         let is_valid = |option: &str| accepts(&url("127.0.0.1", &[option.to_owned()]));
-        // Corriere's default also includes HTTP and WebSocket.
+        // An `auto` URL always gets an explicit list of protocols, because Corriere's default would
+        // also accept HTTP and WebSocket.
         let mut protocols = "openwire,stomp,amqp,mqtt".to_owned();
         for (name, value) in split_query(uri).1 {
             let plain = name.trim_start_matches("transport.");
@@ -175,7 +196,7 @@ impl Translator {
             } else if let Some(option) = spellings.into_iter().find(|it| is_valid(it)) {
                 options.push(option);
             } else {
-                let reason = if is_available {
+                let reason = if can_check {
                     "has no equivalent"
                 } else {
                     "cannot be checked yet"
@@ -189,7 +210,7 @@ impl Translator {
         }
         if scheme.starts_with("auto") {
             let (served, missing): (Vec<_>, Vec<_>) = split_list(&protocols)
-                .partition(|it| !is_available || is_valid(&format!("auto.protocols={it}")));
+                .partition(|it| !can_check || is_valid(&format!("auto.protocols={it}")));
             for protocol in missing {
                 self.change(
                     connector,
@@ -203,7 +224,9 @@ impl Translator {
         Some(url(self.listen_host(connector, host), &options))
     }
 
-    /// Returns `host` if other machines may reach the broker, and otherwise a loopback address.
+    /// Returns the host to listen on. A `host` that other machines can reach is replaced with a
+    /// loopback address, unless it is clear who may use the broker and the user has not chosen
+    /// `--access loopback`.
     fn listen_host<'a>(&mut self, connector: &Element, host: &'a str) -> &'a str {
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
         if host == "localhost" || address.is_ok_and(|it| it.is_loopback()) {
@@ -228,6 +251,8 @@ impl Translator {
         "127.0.0.1"
     }
 
+    /// Translates a `multicast://` discovery URI, and keeps only the options that Corriere
+    /// supports. Reports any other kind of URI, and returns `None` for it.
     fn multicast_url(&mut self, element: &Element, attribute: &str, uri: &str) -> Option<String> {
         let (address, options) = split_query(uri);
         if !address.starts_with("multicast://") || address.contains('@') {
@@ -280,7 +305,8 @@ impl Translator {
             }
             let (keys, is_list) = (self.bridge_keys(connector), peers.len() > 1);
             for (name, url) in peers {
-                // ActiveMQ ignores its own address, so that all brokers can have the same list.
+                // A list of peers can include this broker. ActiveMQ ignores its own address, so
+                // that all brokers can share one list.
                 if self.is_own_address(broker, &url) {
                     self.note(
                         connector,
@@ -293,8 +319,8 @@ impl Translator {
                     let advice = "if one of these addresses is this broker's, delete its bridge, which would repeat messages";
                     self.change(connector, "uri", advice);
                 }
-                // Two bridges would deliver a virtual topic's message twice, if one has the topics
-                // and one the queues.
+                // Connectors to the same peer share one bridge. With one bridge for the topics and
+                // another for the queues, a virtual topic's message would be delivered twice.
                 if let Some(earlier) = bridges.iter_mut().find(|it| it.url == url) {
                     if !earlier.keys.merge(&keys) {
                         let advice = format!(
@@ -327,15 +353,17 @@ impl Translator {
         } in bridges
         {
             let table = self.new_table("bridges", &name);
-            // Names only keep messages and demand from returning, which they cannot do after a
-            // single hop.
+            // A bridge is named after its peer so that messages and demand (the news that a
+            // consumer exists) do not travel back to a broker that they have passed. With a single
+            // hop they cannot travel back, so the name does not matter.
             if keys.max_hops > 1 && !url.starts_with("discovery:") {
                 let advice = format!(
                     "if {url} has bridges of its own, rename `[{table}]` to its `brokerName`"
                 );
                 self.change(connector, "uri", advice);
             }
-            // One setting, because a bridge without its filters would forward too much.
+            // The URL and the other keys form one setting, so that they are kept or commented out
+            // together. A bridge without its destination filters would forward too much.
             self.set(
                 connector,
                 &table,
@@ -348,7 +376,8 @@ impl Translator {
         }
     }
 
-    /// Returns whether the file shows that `url` leads to `broker` itself.
+    /// Returns whether `url` matches one of the transport connectors of `broker`. An address under
+    /// another host name is not recognized.
     fn is_own_address(&mut self, broker: &Element, url: &str) -> bool {
         let Some((_, host, port)) = split_address(url) else {
             return false;
@@ -366,7 +395,8 @@ impl Translator {
         false
     }
 
-    /// Returns a name and a URL for each bridge that `uri` stands for.
+    /// Returns a bridge name and a URL for each peer in a network connector's `uri`. The list is
+    /// empty if `uri` cannot be translated.
     fn peers(&mut self, connector: &Element, uri: &str) -> Vec<(String, String)> {
         let Some((scheme @ ("static" | "masterslave"), rest)) = uri.split_once(':') else {
             let agent = self.multicast_url(connector, "uri", uri);
@@ -377,6 +407,8 @@ impl Translator {
 
         let (members, options) = split_composite(rest);
         self.report_options(connector, options);
+        // Each group becomes one bridge, which fails over between the group's addresses. All
+        // members of `masterslave:` form one group. Each member of `static:` is a group of its own.
         let groups = if scheme == "masterslave" {
             vec![members]
         } else {
@@ -416,6 +448,8 @@ impl Translator {
         peers
     }
 
+    /// Reports that the options of `uri` are left out of the bridge's URL. Tuning options are not
+    /// reported.
     fn report_options(&mut self, connector: &Element, uri: &str) {
         for (name, _) in split_query(uri).1 {
             if !is_tuning(name) {
@@ -441,8 +475,9 @@ impl Translator {
             dynamic.clear();
         }
         let mut excluded = self.destinations(connector, "excludedDestinations");
-        // Without the patterns that cancel each other, a connector for queues can be merged with
-        // one for topics.
+        // Drop the included patterns that are excluded entirely, and then the exclusions that no
+        // longer affect anything. This lets a connector for queues be merged with a connector for
+        // topics.
         dynamic.retain(|it| {
             !excluded
                 .iter()
@@ -450,11 +485,13 @@ impl Translator {
         });
         excluded.retain(|it| overlaps_any(&dynamic, it));
 
-        // A message travels only as far as both it and the demand for it may. -1 means no limit.
-        let both = self.number(connector, "networkTTL").unwrap_or(1);
-        let [messages, consumers] =
-            ["messageTTL", "consumerTTL"].map(|name| self.number(connector, name).unwrap_or(both));
-        let hops = [messages, consumers]
+        // ActiveMQ has one hop limit for messages and another for the demand of consumers. A
+        // message travels only where demand has come from, so the lower limit applies. Both limits
+        // default to `networkTTL`, and -1 means no limit.
+        let network_ttl = self.number(connector, "networkTTL").unwrap_or(1);
+        let [message_ttl, consumer_ttl] = ["messageTTL", "consumerTTL"]
+            .map(|name| self.number(connector, name).unwrap_or(network_ttl));
+        let hops = [message_ttl, consumer_ttl]
             .into_iter()
             .filter(|it| *it >= 0)
             .min()
@@ -489,25 +526,30 @@ struct Bridge<'a> {
     connector: &'a Element,
     name: String,
     url: String,
-    /// The query of the URL.
+    /// The user name and password as a URL query, including the `?`. Empty if the connector has no
+    /// user.
     credentials: String,
     keys: BridgeKeys,
 }
 
+/// The keys of a `[broker.bridges.NAME]` table, other than `url`.
 #[derive(Clone)]
 struct BridgeKeys {
     is_duplex: bool,
+    /// The destinations that are forwarded while the peer has a consumer for them.
     dynamic: Vec<DestinationPattern>,
     excluded: Vec<DestinationPattern>,
+    /// The destinations that are forwarded even if the peer has no consumer for them.
     always: Vec<DestinationPattern>,
     max_hops: i64,
     prefetch: u64,
 }
 
 impl BridgeKeys {
-    /// Adds the destinations of another connector to the same broker. Returns whether one bridge
-    /// does what both did.
+    /// Merges in the keys of another connector that leads to the same peer. Returns whether the
+    /// merged bridge forwards exactly what the two connectors did.
     fn merge(&mut self, other: &Self) -> bool {
+        // Whether an exclusion of `a` would block a destination that `b` forwards.
         let restricts = |a: &Self, b: &Self| {
             a.excluded
                 .iter()
