@@ -163,11 +163,11 @@ fn make_new(message: &mut Message, target: &Destination) {
     for name in [JOB_ID, ORIGINAL_JOB_ID, NEXT_TIME] {
         message.properties_mut_unchecked().remove(name);
     }
+
+    message.adopt_properties();
     if let Some(schedule) = schedule {
         schedule.apply_to(message);
     }
-
-    message.adopt_properties();
 }
 
 /// Lets a copy from a list of scheduled messages keep its schedule when the application sends it.

@@ -145,7 +145,7 @@ pub struct Message {
     properties_are_read_only: bool,
     /// Whether the next send only returns the message to the queue that it was read from.
     is_returning: bool,
-    /// Whether this is a copy from a list of scheduled messages, whose schedule is still to come.
+    /// Whether this is a received message whose schedule no broker has acted on.
     is_still_scheduled: bool,
     /// Whether the message must wait for its retry in the broker instead of a database. See
     /// [`keep_in_broker`].
@@ -358,7 +358,8 @@ impl Message {
         std::mem::take(&mut self.is_returning)
     }
 
-    /// Marks a copy from a list of scheduled messages.
+    /// Marks a received message whose schedule no broker has acted on. It comes from a list of
+    /// scheduled messages, or the application has given it a new schedule.
     pub(crate) fn mark_still_scheduled(&mut self) {
         self.is_still_scheduled = true;
     }

@@ -206,6 +206,11 @@ impl Schedule {
 
     /// Replaces the scheduling properties of `message`, even if the message is read-only.
     pub fn apply_to(&self, message: &mut Message) {
+        // Forwarding removes the schedule of a received message, unless the message has this mark.
+        if message.has_received_properties() {
+            message.mark_still_scheduled();
+        }
+
         let repeats = (self.repeats > 0).then(|| match self.repeats {
             Self::FOREVER => Value::Int(-1),
             count => i32::try_from(count).map_or(Value::Long(count.into()), Value::Int),

@@ -84,3 +84,21 @@ async fn batch_with_one_id_for_all_its_messages_is_refused(app: TestApp) {
     let single = orders().duplicate_id("7").convert_and_send_batch(&[1]);
     single.await.unwrap();
 }
+
+#[corriere::test]
+async fn schedule_that_the_handler_sets_delays_the_forwarded_message(app: TestApp) {
+    let delay = async |mut message: Message| {
+        Schedule::after(secs(60)).apply_to(&mut message);
+        message
+    };
+    let listener = ListenerDef::new("delay", delay)
+        .queue("in")
+        .set("send_to", "out");
+    let app = app.listeners([listener]).start().await;
+    app.send("in", &7).await;
+    app.idle().await;
+    assert_eq!(pending(&app, "out"), 0);
+
+    app.advance(secs(60));
+    assert_eq!(app.take_one::<i64>("out").await, 7);
+}
