@@ -162,7 +162,9 @@ impl Subjects {
 
     /// Returns the subject on which a process answers while it reclaims a consumer's messages.
     pub(crate) fn reclaiming(&self, stream: &str, consumer: &str) -> String {
-        format!("{}.reclaiming", self.presence(stream, consumer))
+        // A further token would need another permission than `_INBOX.*.*`. No consumer has a slash
+        // in its name.
+        format!("{}/reclaiming", self.presence(stream, consumer))
     }
 
     /// Returns the subject under which a delayed message waits. NATS keeps one schedule for each

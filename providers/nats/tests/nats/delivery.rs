@@ -456,7 +456,7 @@ async fn start_waits_for_a_process_that_reclaims_until_that_process_freezes() {
     let consumer = consume(&holder, "q").await.unwrap();
     let _unacknowledged = next(&consumer).await;
     let reclaimer = native(&nats).await.client();
-    let subject = "_INBOX.corriere-queue-q.corriere-queue-q.reclaiming";
+    let subject = "_INBOX.corriere-queue-q.corriere-queue-q/reclaiming";
     let mut questions = reclaimer.subscribe(subject).await.unwrap();
     reclaimer.flush().await.unwrap();
 
@@ -468,6 +468,25 @@ async fn start_waits_for_a_process_that_reclaims_until_that_process_freezes() {
         reclaimer.publish(reply_to, "".into()).await.unwrap();
     }
     or_timeout(opening).await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn start_beside_unacknowledged_messages_needs_only_inboxes_of_three_tokens() {
+    let user = "{ user: shop, password: p, permissions: { subscribe: '_INBOX.*.*' } }";
+    let nats = Nats::start(
+        1,
+        &format!("no_auth_user: shop\nauthorization {{ users: [{user}] }}"),
+    );
+    let holder = connect(&nats.url()).await.unwrap();
+    send(&holder, "q", &Message::from_text("a")).await.unwrap();
+    let consumer = consume(&holder, "q").await.unwrap();
+    let _unacknowledged = next(&consumer).await;
+    holder.connection().close().await.unwrap();
+
+    let session = connect(&nats.url()).await.unwrap();
+    let consumer = consume(&session, "q").await.unwrap();
+    assert_eq!(next_text(&consumer).await, "a");
 }
 
 /// A second question could cross the end of another process's reclaim, and would then wait for 5 s.
@@ -487,7 +506,7 @@ async fn start_asks_only_once_if_nobody_reclaims() {
     let _second = consume(&session, "q").await.unwrap();
 
     let trace = std::fs::read_to_string(log).unwrap();
-    let question = "PUB _INBOX.corriere-queue-q.corriere-queue-q.reclaiming ";
+    let question = "PUB _INBOX.corriere-queue-q.corriere-queue-q/reclaiming ";
     assert_eq!(trace.matches(question).count(), 1);
 }
 
