@@ -42,12 +42,15 @@ async fn on_order(
 /// Starts an instance that has a broker of its own. Any instance can publish a row of the outbox,
 /// so place orders only while one instance runs.
 async fn shop(database: &str, retention: &str) -> Application {
-    let listeners = [
+    let builder = shop_builder(database, retention).listeners(listeners());
+    builder.start().await.unwrap()
+}
+
+fn listeners() -> [ListenerDef; 2] {
+    [
         ListenerDef::new("on_order", on_order).queue("orders"),
         mailer(),
-    ];
-    let builder = shop_builder(database, retention).listeners(listeners);
-    builder.start().await.unwrap()
+    ]
 }
 
 fn shop_builder(database: &str, retention: &str) -> ApplicationBuilder {
@@ -139,7 +142,10 @@ async fn instances_share_a_history_that_survives_a_restart(database: &str) {
     first.stop().await;
 
     let restarted = shop(database, "1h").await;
-    for app in [second, restarted] {
+    let web = shop_builder(database, "1h")
+        .listeners(listeners())
+        .send_only();
+    for app in [second, restarted, web.start().await.unwrap()] {
         let timeline = app.service().timeline(&key).await.unwrap();
         assert_eq!(
             outline(&timeline),

@@ -24,7 +24,7 @@ pub(in crate::service) async fn timeline(
         .filter_map(|it| it.settings().history.clone());
     let rings = Vec::from_iter(rings);
     if rings.is_empty() {
-        let reason = "no listener keeps a history; set `history`, for example to `\"24h\"`";
+        let reason = "this program declares no listener that keeps a history; set `history`, for example to `\"24h\"`";
         return Err(ServiceError::Refused(reason.to_owned()));
     }
     let mut walk = Walk {
