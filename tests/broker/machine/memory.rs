@@ -441,7 +441,8 @@ fn memory_counts_as_full_only_while_refusals_last_without_room_in_between() {
 #[test]
 fn refusals_of_an_oversized_message_do_not_count_as_full_memory() {
     let mut harness = with_memory_limit(16);
-    let (connection, orders) = (harness.connect(), queue("orders"));
+    let connection = harness.connect();
+    let orders = queue("orders");
     harness.send(connection, message(&orders, 2));
     for _ in 0..20 {
         assert!(is_refused(&mut harness, connection, large(&orders, 50_000)));

@@ -559,7 +559,8 @@ impl Drain {
     ) -> Result<()> {
         self.create(part, section)?;
         while !reader.is_empty().await? {
-            let (mut has_moved, mut omission_reason) = (false, None);
+            let mut has_moved = false;
+            let mut omission_reason = None;
             loop {
                 let mut batch = reader.next_batch().await?;
                 if matches!(part, Part::Queue(_)) {
