@@ -12,7 +12,10 @@ use crate::beans::Upcast;
 use crate::internal::ListenerErrorInternals;
 use crate::listener::{Disposition, ListenerError};
 
-/// The longest time that one call to a key store may take.
+/// The shortest time limit of one call to a key store. A listener's `timeout` is chosen for its
+/// handler, and can be too short for a healthy store.
+const MIN_CALL_TIME: Duration = Duration::from_secs(1);
+/// The longest time limit of one call to a key store.
 const MAX_CALL_TIME: Duration = Duration::from_secs(30);
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of failures in a row that degrade the listener's health.
@@ -23,7 +26,7 @@ const FAILURE_LIFETIME: Duration = Duration::from_mins(1);
 /// Stores the keys of the messages that `idempotent` listeners have processed, for deduplication.
 ///
 /// Each listener id has its own set of keys. The time limit of a call is the listener's `timeout`,
-/// and at most 30 s. Three failures in a row degrade the listener's health.
+/// but at least 1 s and at most 30 s. Three failures in a row degrade the listener's health.
 #[async_trait]
 pub trait KeyStore: Send + Sync + 'static {
     /// Returns whether `listener` has processed a message with this key.
@@ -83,7 +86,9 @@ impl WatchedKeyStore {
         Self {
             store,
             name: name.to_owned(),
-            time_limit: timeout.map_or(MAX_CALL_TIME, |timeout| timeout.min(MAX_CALL_TIME)),
+            time_limit: timeout
+                .unwrap_or(MAX_CALL_TIME)
+                .clamp(MIN_CALL_TIME, MAX_CALL_TIME),
             clock,
             lookups: Mutex::default(),
             inserts: Mutex::default(),

@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use corriere::middleware::{KeyStore, async_trait};
 use corriere::prelude::*;
@@ -13,6 +14,7 @@ use crate::listeners::support::Log;
 enum Fault {
     None,
     LookupFails,
+    LookupIsSlow,
     LookupHangs,
     KeyIsInvalid,
     InsertFails,
@@ -33,6 +35,10 @@ impl KeyStore for Store {
     async fn contains(&self, _: &str, _: &str) -> Result<bool, ListenerError> {
         match self.fault() {
             Fault::LookupFails => Err("connection refused".into()),
+            Fault::LookupIsSlow => {
+                tokio::time::sleep(Duration::from_millis(60)).await;
+                Ok(false)
+            }
             Fault::LookupHangs => pending().await,
             Fault::KeyIsInvalid => Err(ListenerError::dead_letter("the key is too long")),
             Fault::None | Fault::InsertFails | Fault::InsertHangs => Ok(false),
@@ -88,6 +94,15 @@ async fn failing_lookup_costs_no_attempt_and_degrades_health() {
         assert_eq!(log.wait_for(1).await, ["order"]);
         assert_eq!(problem(&app), "");
     }
+}
+
+#[tokio::test]
+async fn lookup_may_take_longer_than_a_short_timeout_of_the_handler() {
+    let (app, _) = start(Fault::LookupIsSlow).await;
+    app.send("in", "order").await;
+    app.idle().await;
+    let log: Bean<Log> = app.bean_by_type();
+    assert_eq!(log.all(), ["order"]);
 }
 
 #[tokio::test]
