@@ -27,9 +27,10 @@ async fn proxied(url: &str) -> (FaultProxy, String) {
     (proxy, url)
 }
 
-/// Publishes `rows` messages of `bytes` each. If the broker has groups, it repeats that with a
-/// group for each row.
-async fn check_backlog((proxy, url): (FaultProxy, String), rows: usize, bytes: usize) {
+/// Publishes one message for each of `sizes`, which are in bytes. If the broker has groups, it
+/// repeats that with a group for each row.
+async fn check_backlog((proxy, url): (FaultProxy, String), sizes: &[usize]) {
+    let rows = sizes.len();
     let directory = tempfile::tempdir().unwrap();
     let database = format!("sqlite:{}/db", directory.path().display());
     let builder = application_builder("")
@@ -55,8 +56,8 @@ async fn check_backlog((proxy, url): (FaultProxy, String), rows: usize, bytes: u
         let target = queue(&format!("distant_{rows}_{has_groups}"));
         send_text(&session, &target, "first").await;
         let mut transaction = pool.begin_write().await.unwrap();
-        for number in 0..rows {
-            let mut message = Message::from_text(number.to_string() + &" ".repeat(bytes));
+        for (number, size) in sizes.iter().enumerate() {
+            let mut message = Message::from_text(number.to_string() + &" ".repeat(*size));
             if has_groups {
                 let group = number.to_string();
                 message.set_property("JMSXGroupID", &*group).unwrap();
@@ -97,7 +98,7 @@ async fn check_backlog((proxy, url): (FaultProxy, String), rows: usize, bytes: u
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn backlog_reaches_a_distant_nats_once() {
     let nats = Nats::start(1, "");
-    check_backlog(proxied(&nats.url()).await, 300, 0).await;
+    check_backlog(proxied(&nats.url()).await, &[0; 300]).await;
 }
 
 /// Each backlog fills more than a batch, and none of its sends fails.
@@ -237,12 +238,14 @@ async fn batch_grows_although_the_confirmations_are_late() {
     or_timeout(app.stop()).await;
 }
 
-/// The proxy passes less than 1.6 MB/s.
+/// The proxy passes less than 1.6 MB/s. The first rows are smaller, so their answers promise a
+/// rate that the later rows do not reach.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 15 s; run `cargo xtask release-check slow`"]
 async fn backlog_of_large_messages_passes_a_slow_link_once() {
     let peer = Peer::corriere().await;
-    check_backlog(proxied(peer.url()).await, 500, 20_000).await;
+    let sizes = [vec![6_000; 100], vec![20_000; 500]].concat();
+    check_backlog(proxied(peer.url()).await, &sizes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -251,7 +254,7 @@ async fn backlog_of_a_thousand_rows_reaches_each_distant_broker_once() {
     let postgres = Peer::on_postgres(shared_postgres().create_unique());
     let corriere = Peer::corriere().await;
     for peer in [corriere, postgres, Peer::activemq(), Peer::rabbitmq()] {
-        check_backlog(proxied(peer.url()).await, 1_000, 0).await;
+        check_backlog(proxied(peer.url()).await, &[0; 1_000]).await;
     }
 
     // A client connects to the address that Kafka advertises.
@@ -264,8 +267,8 @@ async fn backlog_of_a_thousand_rows_reaches_each_distant_broker_once() {
          listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,PROXIED:PLAINTEXT"
     );
     let _kafka = Kafka::start(1, &std::env::temp_dir(), &config);
-    check_backlog((proxy, url), 1_000, 0).await;
+    check_backlog((proxy, url), &[0; 1_000]).await;
 
     let nats = Nats::start(1, "");
-    check_backlog(proxied(&nats.url()).await, 1_000, 0).await;
+    check_backlog(proxied(&nats.url()).await, &[0; 1_000]).await;
 }

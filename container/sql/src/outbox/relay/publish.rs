@@ -192,8 +192,9 @@ impl Batch<'_> {
             .profile()
             .can_pipeline_outputs
         {
-            // The answers to a full window should take half as long as a send may wait.
-            sends.window.on_answer(self.start.elapsed(), limit / 2);
+            // The answers to a full window may take half as long as a send may wait.
+            let periods = starting_period..=limit / 2;
+            sends.window.on_answer(self.start.elapsed(), periods);
         }
 
         let error = match answer {

@@ -4,6 +4,7 @@
 //! still gets the message, and the retry of the row becomes a duplicate. So the relay starts only
 //! as many sends as the broker has shown that it can answer in time.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,6 +14,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 pub(super) const INITIAL_SENDS: usize = 10;
 /// More sends than a batch has rows.
 const MAX_SENDS: usize = 10_000;
+/// The number of round trips that a window should cover, so that it grows quickly although the
+/// answers are late.
+const ROUND_TRIPS: u32 = 8;
 
 pub(super) struct SendWindow {
     slots: Semaphore,
@@ -21,6 +25,8 @@ pub(super) struct SendWindow {
 
 struct Progress {
     answers: u32,
+    /// How long the batch has waited for its first answer.
+    round_trip: Option<Duration>,
     /// The number of slots, whether they are free or not.
     size: usize,
 }
@@ -31,6 +37,7 @@ impl Default for SendWindow {
             slots: Semaphore::new(INITIAL_SENDS),
             progress: Mutex::new(Progress {
                 answers: 0,
+                round_trip: None,
                 size: INITIAL_SENDS,
             }),
         }
@@ -45,9 +52,15 @@ impl SendWindow {
     }
 
     /// Counts an answer that arrives when the batch has run for `elapsed`. The window grows to the
-    /// number of sends that the broker would answer in `period`, at its rate so far.
-    pub(super) fn on_answer(&self, elapsed: Duration, period: Duration) {
+    /// number of sends that the broker would answer in one period, at its rate so far.
+    ///
+    /// The period is the shortest of `periods`, unless the answers are late. A longer period leaves
+    /// less time for sends that turn out to be slower than the first ones.
+    pub(super) fn on_answer(&self, elapsed: Duration, periods: RangeInclusive<Duration>) {
         let mut progress = self.progress.lock();
+        let round_trip = *progress.round_trip.get_or_insert(elapsed);
+        let period = (round_trip * ROUND_TRIPS).clamp(*periods.start(), *periods.end());
+
         progress.answers += 1;
         let capacity = f64::from(progress.answers) * period.div_duration_f64(elapsed);
         let size = (capacity as usize).clamp(progress.size, MAX_SENDS);
