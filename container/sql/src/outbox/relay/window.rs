@@ -26,7 +26,7 @@ pub(super) struct SendWindow {
 struct Progress {
     answers: u32,
     /// How long the batch has waited for its first answer.
-    round_trip: Option<Duration>,
+    first_wait: Option<Duration>,
     /// The number of slots, whether they are free or not.
     size: usize,
 }
@@ -37,7 +37,7 @@ impl Default for SendWindow {
             slots: Semaphore::new(INITIAL_SENDS),
             progress: Mutex::new(Progress {
                 answers: 0,
-                round_trip: None,
+                first_wait: None,
                 size: INITIAL_SENDS,
             }),
         }
@@ -54,12 +54,12 @@ impl SendWindow {
     /// Counts an answer that arrives when the batch has run for `elapsed`. The window grows to the
     /// number of sends that the broker would answer in one period, at its rate so far.
     ///
-    /// The period is the shortest of `periods`, unless the answers are late. A longer period leaves
-    /// less time for sends that turn out to be slower than the first ones.
+    /// The period is [`ROUND_TRIPS`] times the wait for the first answer, within `periods`. A
+    /// longer period leaves less time for sends that turn out to be slower than the first ones.
     pub(super) fn on_answer(&self, elapsed: Duration, periods: RangeInclusive<Duration>) {
         let mut progress = self.progress.lock();
-        let round_trip = *progress.round_trip.get_or_insert(elapsed);
-        let period = (round_trip * ROUND_TRIPS).clamp(*periods.start(), *periods.end());
+        let first_wait = *progress.first_wait.get_or_insert(elapsed);
+        let period = (first_wait * ROUND_TRIPS).clamp(*periods.start(), *periods.end());
 
         progress.answers += 1;
         let capacity = f64::from(progress.answers) * period.div_duration_f64(elapsed);
