@@ -8,7 +8,7 @@ use corriere_core::provider::Credit;
 
 use crate::harness::Harness;
 use crate::histories::{assert_no_violation, assert_no_violation_on};
-use crate::operations::{AckAction, Operation, Pick, Policy, Target};
+use crate::operations::{AckAction, AdminKind, Operation, Pick, Policy, Target};
 
 const FIRST: Pick = Pick(0);
 
@@ -505,6 +505,77 @@ fn commit_that_a_full_store_fails_costs_the_message_of_a_closed_consumer_no_atte
         },
         Operation::FailBatches,
         Operation::Commit { session: FIRST },
+    ];
+    assert_no_violation(BrokerConfig::default(), &history);
+}
+
+#[test]
+fn poison_ack_waits_for_a_paged_out_body_and_fails_if_that_is_corrupt() {
+    for corrupt_bodies in [0, 1] {
+        let history = [
+            Operation::CorruptBodies {
+                count: corrupt_bodies,
+            },
+            subscribe(Credit::Window {
+                prefetch: 3,
+                extension: None,
+            }),
+            send(false, 10, false),
+            send(true, 10, false),
+            send(false, 10, false),
+            // This send needs the memory of the stored body.
+            Operation::Send {
+                session: Pick(1),
+                target: Target::A,
+                priority: 4,
+                persistent: false,
+                size: 2_947,
+                ttl_ms: None,
+                transacted: false,
+            },
+            Operation::Acknowledge {
+                subscription: FIRST,
+                skip: 0,
+                count: 2,
+                ack: AckAction::Poison,
+                transacted: false,
+            },
+        ];
+        let config = BrokerConfig {
+            send_timeout: Duration::from_secs(3),
+            ..small_memory()
+        };
+        assert_no_violation_on(Harness::with_paging(config, true), &history);
+    }
+}
+
+#[test]
+fn copy_with_the_same_id_can_pass_its_postponed_original() {
+    let history = [
+        send(false, 10, false),
+        Operation::Subscribe {
+            session: FIRST,
+            target: Target::A,
+            credit: Credit::Window {
+                prefetch: 1,
+                extension: None,
+            },
+            default_prefetch: false,
+            policy: Policy::Listener,
+            no_local: false,
+        },
+        Operation::Admin {
+            target: Target::A,
+            action: AdminKind::Copy,
+            to: Target::A,
+            every: 1,
+        },
+        acknowledge(AckAction::Redelivered, false),
+        Operation::Advance { millis: 100 },
+        acknowledge(AckAction::Redelivered, false),
+        acknowledge(AckAction::Postponed, false),
+        acknowledge(AckAction::ConversionFailed, false),
+        acknowledge(AckAction::ConversionFailed, false),
     ];
     assert_no_violation(BrokerConfig::default(), &history);
 }

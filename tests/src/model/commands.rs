@@ -307,17 +307,22 @@ impl Model {
                     return self.requests.expect_eventually(connection, request_id);
                 }
             }
-            Command::Acknowledge(ack) => match self.acknowledge(connection, ack) {
-                ExpectedResponse::Done => {
-                    self.current_ack = Some(request_id);
-                    self.requests.expect_eventually(connection, request_id);
-                    if matches!(ack.kind, AckKind::Poison { .. }) {
-                        self.requests.allow_loads();
+            Command::Acknowledge(ack) => {
+                let earlier = self.pending_enqueues.len();
+                match self.acknowledge(connection, ack) {
+                    ExpectedResponse::Done => {
+                        self.current_ack = Some(request_id);
+                        self.requests.expect_eventually(connection, request_id);
+                        if matches!(ack.kind, AckKind::Poison { .. }) {
+                            let moves = self.pending_enqueues[earlier..].iter();
+                            let stored = moves.filter_map(|it| it.source_entry.as_ref()?.stored);
+                            self.requests.allow_loads(stored.collect());
+                        }
+                        return;
                     }
-                    return;
+                    response => response,
                 }
-                response => response,
-            },
+            }
             Command::Begin { transaction } => self.begin(connection, transaction),
             Command::End { transaction } => self.dissociate(connection, transaction),
             Command::Prepare { transaction } => {

@@ -74,11 +74,12 @@ impl Model {
             violation!("{name} exceeds the credit of {subscription:?}");
         }
         // The model leaves open when a postponed message has its turn. Until then, the others pass
-        // it.
+        // it. An operator's copy has the same id, so the delivery count must match too.
         let has_turn = |entry: &Entry| {
             !entry.takes_turns
                 || entry.reserved_for.is_some()
-                || entry.id() == id_of(&dispatch.message)
+                || (entry.id() == id_of(&dispatch.message)
+                    && entry.delivery_count() == dispatch.delivery_count)
         };
         let Some(mut index) = self.next_matching(subscription, has_turn) else {
             violation!("{name} was dispatched although no message is ready");

@@ -178,7 +178,11 @@ impl Entry {
     /// Returns whether an operator sees the message as a retry.
     #[must_use]
     pub fn is_retry(&self) -> bool {
-        let has_failed = self.failed_deliveries > 0 || self.conversion_failed || self.was_delayed;
+        let failed_deliveries = match &self.pending_dead_letter {
+            Some((_, deliveries)) => *deliveries,
+            None => self.failed_deliveries,
+        };
+        let has_failed = failed_deliveries > 0 || self.conversion_failed || self.was_delayed;
         has_failed && self.holder.is_none() && !self.is_parked() && !self.is_quarantined
     }
 

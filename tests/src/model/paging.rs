@@ -66,6 +66,7 @@ impl Model {
                 entry.is_quarantined = true;
                 entry.reserved_for = None;
                 self.quarantined += 1;
+                self.requests.fail_load(*stored);
             } else if let Some((dlq_cause, deliveries)) = entry.pending_dead_letter.take() {
                 self.dead_letter(index, dlq_cause, deliveries);
             }

@@ -1,6 +1,7 @@
 //! Tracks pending requests and checks the content and timing of their responses.
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
+use corriere_broker_store::StoredId;
 use corriere_core::id::Xid;
 use corriere_core::provider::{Confirmation, ProviderError};
 
@@ -78,8 +79,10 @@ struct PendingRequest {
     connection: ConnectionKey,
     request_id: RequestId,
     state: State,
-    /// Whether the broker may have to load a message before it can write the request's store batch.
-    may_load: bool,
+    /// The messages that the broker may have to load before it can write the request's store batch.
+    may_load: Vec<StoredId>,
+    /// Whether one of those messages could not be loaded.
+    must_fail: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -140,10 +143,17 @@ impl PendingRequests {
         self.set(connection, request_id, State::AfterBatches(Vec::new()));
     }
 
-    /// Allows the latest request to wait for message loads as well.
-    pub(super) fn allow_loads(&mut self) {
+    /// Allows the latest request to wait for the loads of `messages` as well.
+    pub(super) fn allow_loads(&mut self, messages: Vec<StoredId>) {
         if let Some(request) = self.0.last_mut() {
-            request.may_load = true;
+            request.may_load = messages;
+        }
+    }
+
+    /// Expects an error for each request that waits for the load of `stored`.
+    pub(super) fn fail_load(&mut self, stored: StoredId) {
+        for request in &mut self.0 {
+            request.must_fail |= request.may_load.contains(&stored);
         }
     }
 
@@ -217,7 +227,12 @@ impl PendingRequests {
             State::AfterBatches(batches) if !batches.is_empty() => {
                 violation!("{request_id:?} completed before batches {batches:?}: {outcome:?}");
             }
-            State::AfterBatches(_) | State::AfterLoads if outcome.is_err() => {
+            State::AfterBatches(_) if request.must_fail && outcome.is_ok() => {
+                violation!("{request_id:?} succeeded although its message could not be loaded");
+            }
+            State::AfterBatches(_) | State::AfterLoads
+                if outcome.is_err() && !request.must_fail =>
+            {
                 violation!("{request_id:?}: expected success, got {outcome:?}");
             }
             State::Due(_) | State::AfterBatches(_) | State::AfterLoads | State::Dropped => Ok(()),
@@ -234,7 +249,9 @@ impl PendingRequests {
                     "{:?}: expected {response:?} in this step, got no response",
                     request.request_id
                 ),
-                State::AfterBatches(_) if is_idle && !(request.may_load && is_loading) => {
+                State::AfterBatches(_)
+                    if is_idle && (request.may_load.is_empty() || !is_loading) =>
+                {
                     violation!(
                         "{:?} is still pending although the store is idle",
                         request.request_id
@@ -262,7 +279,8 @@ impl PendingRequests {
             connection,
             request_id,
             state,
-            may_load: false,
+            may_load: Vec::new(),
+            must_fail: false,
         });
     }
 }
