@@ -308,13 +308,13 @@ impl Model {
                 }
             }
             Command::Acknowledge(ack) => {
-                let earlier = self.pending_enqueues.len();
+                let first_new_enqueue = self.pending_enqueues.len();
                 match self.acknowledge(connection, ack) {
                     ExpectedResponse::Done => {
                         self.current_ack = Some(request_id);
                         self.requests.expect_eventually(connection, request_id);
                         if matches!(ack.kind, AckKind::Poison { .. }) {
-                            let moves = self.pending_enqueues[earlier..].iter();
+                            let moves = self.pending_enqueues[first_new_enqueue..].iter();
                             let stored = moves.filter_map(|it| it.source_entry.as_ref()?.stored);
                             self.requests.allow_loads(stored.collect());
                         }

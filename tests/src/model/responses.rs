@@ -81,8 +81,8 @@ struct PendingRequest {
     state: State,
     /// The messages that the broker may have to load before it can write the request's store batch.
     may_load: Vec<StoredId>,
-    /// Whether one of those messages could not be loaded.
-    must_fail: bool,
+    /// Whether a message in `may_load` could not be loaded. The request must then fail.
+    has_failed_load: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -91,7 +91,8 @@ enum State {
     Due(ExpectedResponse),
     /// The request must not complete yet.
     Blocked,
-    /// The request must succeed, but only after the listed store batches are durable.
+    /// The request must complete after the listed store batches are durable. It must succeed,
+    /// unless one of its loads has failed.
     AfterBatches(Vec<BatchId>),
     /// The request must succeed by the time all pending message loads have finished.
     AfterLoads,
@@ -153,7 +154,7 @@ impl PendingRequests {
     /// Expects an error for each request that waits for the load of `stored`.
     pub(super) fn fail_load(&mut self, stored: StoredId) {
         for request in &mut self.0 {
-            request.must_fail |= request.may_load.contains(&stored);
+            request.has_failed_load |= request.may_load.contains(&stored);
         }
     }
 
@@ -227,12 +228,11 @@ impl PendingRequests {
             State::AfterBatches(batches) if !batches.is_empty() => {
                 violation!("{request_id:?} completed before batches {batches:?}: {outcome:?}");
             }
-            State::AfterBatches(_) if request.must_fail && outcome.is_ok() => {
-                violation!("{request_id:?} succeeded although its message could not be loaded");
-            }
-            State::AfterBatches(_) | State::AfterLoads
-                if outcome.is_err() && !request.must_fail =>
-            {
+            State::AfterBatches(_) if request.has_failed_load => match outcome {
+                Err(ProviderError::Store { .. }) => Ok(()),
+                _ => violation!("{request_id:?}: expected a store error, got {outcome:?}"),
+            },
+            State::AfterBatches(_) | State::AfterLoads if outcome.is_err() => {
                 violation!("{request_id:?}: expected success, got {outcome:?}");
             }
             State::Due(_) | State::AfterBatches(_) | State::AfterLoads | State::Dropped => Ok(()),
@@ -280,7 +280,7 @@ impl PendingRequests {
             request_id,
             state,
             may_load: Vec::new(),
-            must_fail: false,
+            has_failed_load: false,
         });
     }
 }
