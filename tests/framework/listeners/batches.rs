@@ -1,6 +1,6 @@
 //! Tests batch listeners.
 
-use corriere::core::{AcknowledgeMode, Release};
+use corriere::core::{AcknowledgeMode, Release, SendOptions};
 use corriere::prelude::*;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::provider::Cause;
@@ -109,6 +109,58 @@ async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
             mode == "transacted",
             "only a transaction undoes a failed batch"
         );
+    }
+}
+
+/// The first call ignores a send to a full queue, so its commit fails.
+#[jms_listener(queue = "in", ack = "transacted", auto_start = false, batch(size = 5))]
+async fn ignores_full_queue(batch: Batch<String>, session: Session, log: Bean<Log>) {
+    if log.all().is_empty() {
+        let options = SendOptions::default();
+        _ = session
+            .send(&queue("out"), &json("surplus"), &options)
+            .await;
+    }
+    log.add(batch.join(" "));
+}
+
+/// The embedded broker rejects the send at once, and a remote broker rejects only the commit.
+#[tokio::test]
+async fn failed_commit_returns_the_whole_batch_ahead_of_later_messages() {
+    for is_remote in [false, true] {
+        let name = format!("batch-commit-{is_remote}");
+        let server = Application::without_config()
+            .listeners([])
+            .set("broker.name", name.as_str())
+            .set("broker.policies.out.queue", "out")
+            .set("broker.policies.out.max_messages", 1)
+            .set("broker.policies.out.full_policy", "fail")
+            .set("broker.listen", vec!["tcp://127.0.0.1:0"]);
+        let server = server.start().await.unwrap();
+        let url = if is_remote {
+            server.listen_urls().remove(0)
+        } else {
+            format!("vm://{name}")
+        };
+        let app = Application::without_config()
+            .set("connection_factories.main.url", url)
+            .listeners([ignores_full_queue::DEF]);
+        let app = app.bean(Log::default()).start().await.unwrap();
+        let template = server.template().unwrap();
+        template.convert_and_send_to("out", "filler").await.unwrap();
+        let texts: Vec<_> = (0..12).map(|number| number.to_string()).collect();
+        for text in &texts {
+            template.convert_and_send_to("in", text).await.unwrap();
+        }
+
+        let registry = app.listener_registry();
+        registry.start("ignores_full_queue").await.unwrap();
+        let counts = || server.broker().unwrap().counts(&queue("in")).unwrap();
+        wait_until("the queue is empty", || counts().pending == 0).await;
+
+        let calls = app.bean_by_type::<Bean<Log>>().unwrap().all();
+        assert_eq!(calls[1..].join(" "), texts.join(" "), "{name}: {calls:?}");
+        app.stop().await;
     }
 }
 

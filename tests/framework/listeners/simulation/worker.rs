@@ -591,11 +591,17 @@ impl Worker<'_> {
             Step::Commit(run) => answer.rejections = self.commit(*run),
             Step::Confirm => answer.error = self.acknowledge(1).err(),
             Step::Release(release) => {
+                let mut messages = self.messages_of_oldest(1);
+                // The worker releases one message. A rollback also returns the rest of its batch.
                 if release.rolls_back {
                     self.transaction = None;
+                } else {
+                    messages.truncate(1);
                 }
-                let message = self.messages_of_oldest(1)[0];
-                answer.error = self.provider.settle(message, &release.kind).err();
+                answer.error = messages
+                    .into_iter()
+                    .try_for_each(|message| self.provider.settle(message, &release.kind))
+                    .err();
             }
             Step::Recover(cause, delay) => {
                 self.transaction = None;
