@@ -591,14 +591,12 @@ impl Worker<'_> {
             Step::Commit(run) => answer.rejections = self.commit(*run),
             Step::Confirm => answer.error = self.acknowledge(1).err(),
             Step::Release(release) => {
-                let mut messages = self.messages_of_oldest(1);
-                // The worker releases one message. A rollback also returns the rest of its batch.
                 if release.rolls_back {
                     self.transaction = None;
-                } else {
-                    messages.truncate(1);
                 }
-                answer.error = messages
+                // A failed commit returns every message of a batch.
+                answer.error = self
+                    .messages_of_oldest(1)
                     .into_iter()
                     .try_for_each(|message| self.provider.settle(message, &release.kind))
                     .err();
