@@ -45,6 +45,15 @@ async fn batch_linger_time_does_not_delay_full_batches_or_shutdown(app: TestApp)
     assert!(registry.stop("bulk").await.unwrap().is_clean());
 }
 
+/// Returns the TCP or the in-process URL of the broker `name`, which runs in `server`.
+fn broker_url(server: &Application, name: &str, is_remote: bool) -> String {
+    if is_remote {
+        server.listen_urls().remove(0)
+    } else {
+        format!("vm://{name}")
+    }
+}
+
 #[tokio::test]
 async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
     for (mode, is_remote) in [
@@ -63,11 +72,7 @@ async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
             .start()
             .await
             .unwrap();
-        let url = if is_remote {
-            server.listen_urls().remove(0)
-        } else {
-            format!("vm://{name}")
-        };
+        let url = broker_url(&server, &name, is_remote);
         let app = Application::without_config()
             .set("connection_factories.main.url", url)
             .listeners([bulk::DEF]);
@@ -137,11 +142,7 @@ async fn failed_commit_returns_the_whole_batch_ahead_of_later_messages() {
             .set("broker.policies.out.full_policy", "fail")
             .set("broker.listen", vec!["tcp://127.0.0.1:0"]);
         let server = server.start().await.unwrap();
-        let url = if is_remote {
-            server.listen_urls().remove(0)
-        } else {
-            format!("vm://{name}")
-        };
+        let url = broker_url(&server, &name, is_remote);
         let app = Application::without_config()
             .set("connection_factories.main.url", url)
             .listeners([ignores_full_queue::DEF]);
