@@ -16,7 +16,6 @@ use corriere::ApplicationBuilder;
 use corriere::prelude::*;
 use corriere_container::listener::AckMode;
 use corriere_tests::client_helpers::HANG_TIMEOUT;
-use corriere_tests::short_or_full;
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 
@@ -66,9 +65,8 @@ struct Case {
     ending: Ending,
 }
 
-/// Returns the whole table if `is_whole` is set. Otherwise, returns every case of a transacted
-/// listener without `idempotent`, and enough of the others to cover each pair.
-fn cases(is_whole: bool) -> Vec<Case> {
+/// Returns every combination of a place, a mode and an ending, with and without `idempotent`.
+fn cases() -> Vec<Case> {
     let places = [
         Place::Handler,
         Place::BlockingHandler,
@@ -99,20 +97,15 @@ fn cases(is_whole: bool) -> Vec<Case> {
     ];
 
     let mut cases = Vec::new();
-    for (row, place) in places.into_iter().enumerate() {
-        let listeners = modes.into_iter().flat_map(|it| [(it, false), (it, true)]);
-        for (column, (mode, is_idempotent)) in listeners.enumerate() {
-            for (position, ending) in endings.into_iter().enumerate() {
-                let covers_a_pair = (row + column) % endings.len() == position;
-                let is_plain_transacted = mode == AckMode::Transacted && !is_idempotent;
-                if is_whole || covers_a_pair || is_plain_transacted {
-                    cases.push(Case {
-                        place,
-                        mode,
-                        is_idempotent,
-                        ending,
-                    });
-                }
+    for place in places {
+        for mode in modes {
+            for is_idempotent in [false, true] {
+                cases.extend(endings.map(|ending| Case {
+                    place,
+                    mode,
+                    is_idempotent,
+                    ending,
+                }));
             }
         }
     }
@@ -150,7 +143,7 @@ impl Table {
     /// Runs the cases, and panics if any has broken a rule. `flush` must wait until the committed
     /// sends have reached their queues.
     pub(crate) async fn run(&self, concurrency: usize, flush: impl AsyncFn()) {
-        let runs = cases(short_or_full(self.has_inbox, true))
+        let runs = cases()
             .into_iter()
             .enumerate()
             .map(|(number, case)| self.run_case(format!("case{number}"), case, &flush));
