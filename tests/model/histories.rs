@@ -2,8 +2,8 @@
 //! reference model.
 //!
 //! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets the number of histories. By
-//! default, the same 100 histories run every time. `cargo xtask interop` runs at least 600, and
-//! checks their coverage.
+//! default, the same 25 histories run every time, or 100 with the full counts.
+//! `cargo xtask release-check slow` runs at least 600, and checks their coverage.
 
 use std::cell::RefCell;
 use std::sync::Arc;
