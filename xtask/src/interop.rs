@@ -378,6 +378,11 @@ pub(crate) fn install_wine(shell: &Shell) -> Result<()> {
     install_missing_of(shell, packages.iter())
 }
 
+/// Installs Chromium, and `npm` for the library that drives it, if they are missing.
+pub(crate) fn install_browser(shell: &Shell) -> Result<()> {
+    install_missing(shell, |package| matches!(package, "chromium" | "npm"))
+}
+
 /// Installs the JDK and ActiveMQ's client if they are missing.
 pub(crate) fn install_java_client(shell: &Shell) -> Result<()> {
     install_missing(shell, |package| {

@@ -57,12 +57,15 @@ enum Part {
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     run_each(select(&options.parts), |part| match part {
-        Part::Book => book::run(
-            workspace,
-            &book::Options {
-                check_diagrams: true,
-            },
-        ),
+        Part::Book => {
+            interop::install_browser(&workspace.shell)?;
+            book::run(
+                workspace,
+                &book::Options {
+                    check_diagrams: true,
+                },
+            )
+        }
         Part::Loom => test_separate_workspace(workspace, "loom"),
         Part::Package => package::run(workspace),
         Part::Features => check_each_feature(workspace),
