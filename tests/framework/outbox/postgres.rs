@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
-use corriere_tests::client_helpers::{or_timeout, wait_until};
+use corriere_tests::client_helpers::{or_timeout, wait_until, with_timeout};
 use corriere_tests::databases::{Database, PASSWORD};
 use corriere_tests::pgbouncer::PgBouncer;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{AnyPool, AssertSqlSafe, Executor, PgPool, Postgres};
+use sqlx::{AnyPool, AssertSqlSafe, Executor, PgConnection, PgPool, Postgres};
 
 use super::brokers::{wait_for_readiness, with_database_url};
 use super::support::add_effect;
@@ -263,6 +263,39 @@ async fn job_and_saga_timeout_fire() {
     shop.stop().await;
 }
 
+/// Counts the outbox rows that are visible in the transaction of `connection`.
+async fn count_outbox_rows(connection: &mut PgConnection) -> i64 {
+    sqlx::query_scalar("SELECT COUNT(*) FROM corriere_queues.corriere_outbox")
+        .fetch_one(connection)
+        .await
+        .unwrap()
+}
+
+/// Waits until a topic message goes straight into the queues.
+///
+/// Every topic message goes into the outbox until a background task has checked the application's
+/// subscriptions. That task can run after `start` has returned.
+async fn wait_until_topics_bypass_the_outbox(app: &Application) {
+    let pool: PgPool = app.bean("database").unwrap();
+    let template = app.template().unwrap();
+    with_timeout("a topic message to bypass the outbox", async {
+        loop {
+            let mut transaction = pool.begin().await.unwrap();
+            template
+                .to("topic://probe")
+                .convert_and_send_in(&mut transaction, &0)
+                .await
+                .unwrap();
+            let rows = count_outbox_rows(&mut transaction).await;
+            transaction.rollback().await.unwrap();
+            if rows == 0 {
+                break;
+            }
+        }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn event_does_not_overtake_one_that_waits_in_the_outbox() {
@@ -281,6 +314,7 @@ async fn event_does_not_overtake_one_that_waits_in_the_outbox() {
         Ok(())
     });
     let app = builder.start().await.unwrap();
+    wait_until_topics_bypass_the_outbox(&app).await;
     let (template, mut transaction) = (app.template().unwrap(), early.await.unwrap());
     for group in ["a", "b"] {
         template
@@ -291,9 +325,7 @@ async fn event_does_not_overtake_one_that_waits_in_the_outbox() {
             .unwrap();
     }
 
-    let rows = sqlx::query_scalar("SELECT COUNT(*) FROM corriere_queues.corriere_outbox")
-        .fetch_one(&mut *transaction);
-    let rows: i64 = rows.await.unwrap();
+    let rows = count_outbox_rows(&mut transaction).await;
     assert_eq!(rows, 2, "only the events of the first group wait");
     transaction.rollback().await.unwrap();
     app.stop().await;
