@@ -1,4 +1,5 @@
-//! Runs throwaway PostgreSQL and MariaDB servers for tests. `cargo xtask interop` installs both.
+//! Runs throwaway PostgreSQL, MariaDB and MySQL servers for tests. `cargo xtask interop` installs
+//! the first two, and `cargo xtask release-check mysql` the third.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,7 +10,7 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,6 +33,8 @@ const MARIADB_OPTIONS: [&str; 3] = [
     "--innodb-log-file-size=32M",
     "--skip-name-resolve",
 ];
+/// Every server would compete for the one port of the X protocol.
+const MYSQL_OPTIONS: [&str; 2] = ["--loose-mysqlx=OFF", "--innodb-redo-log-capacity=32M"];
 /// A shell script that runs a server and sends it the signal `$0` when stdin closes. This keeps the
 /// server from outliving the test.
 const SUPERVISOR: &str = r#"exec 3<&0; (read -r _ <&3; kill -s "$0" $$) & exec "$@""#;
@@ -82,16 +85,35 @@ impl Database {
     }
 
     /// Starts a MariaDB server with an empty database. Blocks until the server accepts connections.
+    ///
+    /// If the variable `CORRIERE_MYSQL` names an installation of MySQL, starts that instead. The
+    /// user `nobody` must be able to read the installation.
     #[must_use]
     pub fn mariadb() -> Self {
         let server = Self::new(false);
-        let options = ["--auth-root-authentication-method=normal", "--skip-test-db"];
+        let (program, options): (_, &[_]) = match mysqld() {
+            Some(mysqld) => (mysqld, &["--initialize-insecure"]),
+            None => (
+                "mariadb-install-db".into(),
+                &["--auth-root-authentication-method=normal", "--skip-test-db"],
+            ),
+        };
         run(server
-            .command("mariadb-install-db")
+            .command(program)
             .args(server.mariadb_options())
             .args(options))
         .unwrap();
         server.initialize(&format!("CREATE USER corriere IDENTIFIED BY '{PASSWORD}'"))
+    }
+
+    /// Like [`Self::mariadb`], for a test of what only MySQL does.
+    #[must_use]
+    pub fn mysql() -> Self {
+        assert!(
+            mysqld().is_some(),
+            "CORRIERE_MYSQL is not set; run `cargo xtask release-check mysql`"
+        );
+        Self::mariadb()
     }
 
     /// Returns the PostgreSQL server that the tests of this process share. A test that stops the
@@ -247,37 +269,53 @@ impl Database {
     }
 
     fn try_execute(&self, database: &str, sql: &str) -> Result<String, String> {
+        let option = if self.is_postgres { "-c" } else { "-e" };
+        run(self.client(database).args([option, sql]))
+    }
+
+    /// Returns the tables and rows of `database`, as the server's own backup program writes them.
+    #[must_use]
+    pub fn dump(&self, database: &str) -> String {
         if self.is_postgres {
-            let options = [
-                "-XAtq",
-                "-U",
-                "root",
-                "-p",
-                &self.port.to_string(),
-                "-d",
-                database,
-                "-c",
-                sql,
-            ];
-            run(self
-                .command(postgres_program("psql"))
-                .args(options)
-                .arg("-h")
-                .arg(self.directory.path()))
+            run(&mut self.login(postgres_program("pg_dump"), database))
         } else {
-            let options = [
-                "--no-defaults",
-                "-BN",
-                "-u",
-                "root",
-                "-S",
-                "socket",
-                "-e",
-                sql,
-                database,
-            ];
-            run(self.command("mariadb").args(options))
+            run(self
+                .login("mariadb-dump", database)
+                .args(["--hex-blob", "--skip-comments"]))
         }
+        .unwrap()
+    }
+
+    /// Fills the empty `database` from the file `dump`.
+    pub fn restore(&self, database: &str, dump: &Path) {
+        let mut client = self.client(database);
+        if self.is_postgres {
+            client.arg("--set=ON_ERROR_STOP=on");
+        }
+        run(client.stdin(File::open(dump).unwrap())).unwrap();
+    }
+
+    fn client(&self, database: &str) -> Command {
+        let (program, options) = if self.is_postgres {
+            (postgres_program("psql"), "-XAtq")
+        } else {
+            ("mariadb".into(), "-BN")
+        };
+        let mut client = self.login(program, database);
+        client.arg(options);
+        client
+    }
+
+    /// Returns a command that connects to `database` as the superuser.
+    fn login(&self, program: impl Into<PathBuf>, database: &str) -> Command {
+        let mut command = self.command(program);
+        if self.is_postgres {
+            command.args(["-U", "root", "-p", &self.port.to_string(), "-d", database]);
+            command.arg("-h").arg(self.directory.path());
+        } else {
+            command.args(["--no-defaults", "-u", "root", "-S", "socket", database]);
+        }
+        command
     }
 
     /// Crashes the server and starts it again on the same port.
@@ -337,7 +375,8 @@ impl Database {
             command.args(["-c", "shared_preload_libraries=pg_stat_statements"]);
         } else {
             command
-                .args(["KILL", "mariadbd"])
+                .arg("KILL")
+                .arg(mysqld().unwrap_or_else(|| "mariadbd".into()))
                 .args(self.mariadb_options())
                 .arg("--bind-address=127.0.0.1");
             command.arg(format!("--socket={}/socket", directory.display()));
@@ -354,11 +393,12 @@ impl Database {
             format!("--datadir={directory}/data"),
             format!("--tmpdir={directory}"),
         ];
-        MARIADB_OPTIONS
-            .map(str::to_owned)
-            .into_iter()
-            .chain(paths)
-            .collect()
+        let mut options = MARIADB_OPTIONS.map(str::to_owned).to_vec();
+        if mysqld().is_some() {
+            options.extend(MYSQL_OPTIONS.map(str::to_owned));
+        }
+        options.extend(paths);
+        options
     }
 
     fn system_database(&self) -> &'static str {
@@ -386,6 +426,11 @@ impl Drop for Database {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+fn mysqld() -> Option<PathBuf> {
+    std::env::var_os("CORRIERE_MYSQL")
+        .map(|installation| Path::new(&installation).join("bin/mysqld"))
 }
 
 /// Returns the path of a PostgreSQL program. Debian installs these programs in a separate directory

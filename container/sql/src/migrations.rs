@@ -5,6 +5,16 @@ use corriere_database::{Namespace, Schema};
 
 use crate::{dead_letters, history, outbox, retries, saga};
 
+/// The components of an application's database, in the order of their installation.
+pub const SCHEMAS: [Schema<'_>; 6] = [
+    corriere_postgres::SCHEMA,
+    outbox::tables::SCHEMA,
+    saga::SCHEMA,
+    dead_letters::SCHEMA,
+    retries::SCHEMA,
+    history::SCHEMA,
+];
+
 /// Returns the SQL script that creates or upgrades all of Corriere's tables and functions in
 /// `schema`.
 ///
@@ -25,14 +35,6 @@ use crate::{dead_letters, history, outbox, retries, saga};
 /// Fails if `schema` is not a valid name. The name must be 1 to 63 characters long, may contain
 /// only lower-case letters, digits and `_`, and must not start with a digit.
 pub fn migrations(schema: &str) -> Result<String, Error> {
-    let components = [
-        corriere_postgres::SCHEMA,
-        outbox::tables::SCHEMA,
-        saga::SCHEMA,
-        dead_letters::SCHEMA,
-        retries::SCHEMA,
-        history::SCHEMA,
-    ];
     let namespace = Namespace::postgres(schema).map_err(|error| Error::Database(error.into()))?;
-    Ok(Schema::postgres_script(&components, &namespace))
+    Ok(Schema::postgres_script(&SCHEMAS, &namespace))
 }

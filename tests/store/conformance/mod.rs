@@ -12,11 +12,14 @@ mod cluster;
 mod contents;
 mod contract;
 mod damage;
+mod fixtures;
 mod harness;
 mod histories;
 mod journaled;
 mod operations;
 mod outages;
+mod schema_versions;
+mod service_upgrades;
 mod takeover;
 mod upgrades;
 

@@ -1,13 +1,11 @@
 //! Opens the stores in `tests/store/fixtures`, which earlier builds have written, and refuses newer
 //! ones.
 //!
-//! `CONFIG_DOCS=overwrite cargo test --workspace --all-features --test stores upgrades::` rewrites
-//! the fixtures of [`GENERATION`].
+//! `tests/store/README.md` says how to add a generation.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, mpsc};
 
 use corriere_broker_journal::{JournalOptions, JournalStore, inspect, restore};
@@ -18,14 +16,12 @@ use corriere_broker_store::{
 };
 use corriere_core::{Destination, Message};
 use corriere_tests::free_port;
-use flate2::Compression;
-use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
 use sqlx::any::AnyRow;
 use sqlx::{AnyConnection, Connection, Executor, Row};
 
 use crate::conformance::broker_state::{assert_state, write_state};
 use crate::conformance::contents::{ROUNDS, assert_contents, dispatch, round, write_history};
+use crate::conformance::fixtures::{read_tree, unpack, write_if_missing};
 use crate::conformance::harness::{Backend, DEADLINE, RUNTIME, Store, assert_fails, wait_until};
 
 /// The number of the newest fixtures. A release freezes them, so raise it for the first change of a
@@ -36,80 +32,7 @@ const OLDEST: u32 = 2;
 /// The record kind of an index page. Only a long backlog makes a running journal write one.
 const INDEX_PAGE: u8 = 12;
 const UNCOVERED: &str =
-    "extend the history in `contents.rs`, and run this test with CONFIG_DOCS=overwrite";
-
-/// The contents of files by their relative paths.
-type Files = BTreeMap<String, Vec<u8>>;
-
-fn read_tree(root: &Path) -> Files {
-    let (mut files, mut directories) = (Files::new(), vec![root.to_owned()]);
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                directories.push(path);
-            } else {
-                let name = path
-                    .strip_prefix(root)
-                    .unwrap()
-                    .to_str()
-                    .unwrap()
-                    .to_owned();
-                files.insert(name, fs::read(path).unwrap());
-            }
-        }
-    }
-    files
-}
-
-fn fixture(kind: &str, generation: u32) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("store/fixtures/{kind}-{generation}.gz"))
-}
-
-/// Replaces the newest fixture with the directory that `write` fills, if that was asked for. A
-/// fixture is a line with the length and the path of each file, followed by its contents.
-fn regenerate(kind: &str, write: fn(&Path)) {
-    if !std::env::var("CONFIG_DOCS").is_ok_and(|value| value == "overwrite") {
-        return;
-    }
-    let (directory, path) = (tempfile::tempdir().unwrap(), fixture(kind, GENERATION));
-    write(directory.path());
-    fs::create_dir_all(path.parent().unwrap()).unwrap();
-    let mut output = GzEncoder::new(File::create(path).unwrap(), Compression::best());
-    for (name, contents) in read_tree(directory.path()) {
-        // A lock file names the machine.
-        if !name.ends_with("lock") && !name.contains("spare-") {
-            writeln!(output, "{} {name}", contents.len()).unwrap();
-            output.write_all(&contents).unwrap();
-        }
-    }
-    output.finish().unwrap();
-}
-
-fn unpack(kind: &str, generation: u32, root: &Path) {
-    let (source, mut bytes) = (fixture(kind, generation), Vec::new());
-    assert!(
-        source.exists(),
-        "{} is missing; run this test with CONFIG_DOCS=overwrite",
-        source.display()
-    );
-
-    GzDecoder::new(File::open(source).unwrap())
-        .read_to_end(&mut bytes)
-        .unwrap();
-    let mut rest = &bytes[..];
-    while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-        let (length, name) = str::from_utf8(&rest[..end])
-            .unwrap()
-            .split_once(' ')
-            .unwrap();
-        let (contents, following) = rest[end + 1..].split_at(length.parse().unwrap());
-        let path = root.join(name);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, contents).unwrap();
-        rest = following;
-    }
-}
+    "raise `GENERATION`, extend `contents.rs`, and run this test with CONFIG_DOCS=overwrite";
 
 fn disk() -> Arc<dyn FileSystem> {
     Arc::new(Disk)
@@ -168,7 +91,7 @@ fn write_journal(directory: &Path) {
 
 #[test]
 fn journal_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
-    regenerate("journal", write_journal);
+    write_if_missing("journal", GENERATION, write_journal);
     for generation in OLDEST..=GENERATION {
         let directory = tempfile::tempdir().unwrap();
         unpack("journal", generation, directory.path());
@@ -204,7 +127,7 @@ fn journal_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
 
 #[test]
 fn broker_recovers_its_own_state_from_each_generation() {
-    regenerate("broker", |directory| {
+    write_if_missing("broker", GENERATION, |directory| {
         RUNTIME.block_on(Box::pin(write_state(directory)));
     });
     for generation in OLDEST..=GENERATION {
@@ -228,7 +151,7 @@ fn write_backup(directory: &Path) {
 
 #[test]
 fn backup_of_each_generation_can_be_restored() {
-    regenerate("backup", write_backup);
+    write_if_missing("backup", GENERATION, write_backup);
     for generation in OLDEST..=GENERATION {
         let backend = Backend::journal();
         unpack("backup", generation, backend.directory.path());
@@ -286,7 +209,7 @@ fn write_member(directory: &Path) {
 
 #[test]
 fn member_of_each_generation_leads_again_and_a_newer_one_is_left_untouched() {
-    regenerate("member", write_member);
+    write_if_missing("member", GENERATION, write_member);
     for generation in OLDEST..=GENERATION {
         let directory = tempfile::tempdir().unwrap();
         unpack("member", generation, directory.path());
@@ -349,7 +272,7 @@ fn write_sqlite(directory: &Path) {
 
 #[test]
 fn sqlite_store_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
-    regenerate("sqlite", write_sqlite);
+    write_if_missing("sqlite", GENERATION, write_sqlite);
     for generation in OLDEST..=GENERATION {
         let backend = Backend::sqlite();
         unpack("sqlite", generation, backend.directory.path());
@@ -379,36 +302,4 @@ fn sqlite_store_of_each_generation_opens_and_a_newer_one_is_left_untouched() {
     let before = fs::read(&database).unwrap();
     assert_fails(Store::connect(backend.options()), "schema version 99");
     assert!(fs::read(&database).unwrap() == before);
-}
-
-#[test]
-fn stores_of_the_first_generation_are_refused_untouched_with_advice() {
-    const ADVICE: &str = "`corriere export`";
-    for kind in ["journal", "member"] {
-        let directory = tempfile::tempdir().unwrap();
-        unpack(kind, 1, directory.path());
-        let before = read_tree(directory.path());
-        assert_fails(
-            JournalStore::open(disk(), journal_options(directory.path())),
-            ADVICE,
-        );
-        assert_fails(inspect::verify(&disk(), directory.path()), ADVICE);
-        assert_fails(lead(&start_member(directory.path()).0), ADVICE);
-        assert!(read_tree(directory.path()) == before);
-    }
-
-    let backend = Backend::sqlite();
-    let directory = backend.directory.path();
-    unpack("sqlite", 1, directory);
-    query(&backend, "PRAGMA journal_mode = WAL".to_owned());
-    let before = fs::read(directory.join("store.db")).unwrap();
-    assert_fails(Store::connect(backend.options()), ADVICE);
-    assert!(fs::read(directory.join("store.db")).unwrap() == before);
-
-    unpack("backup", 1, directory);
-    let backup = File::open(directory.join("backup")).unwrap();
-    assert_fails(
-        restore(&disk(), backup, &directory.join("restored")),
-        ADVICE,
-    );
 }

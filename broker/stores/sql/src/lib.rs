@@ -40,6 +40,7 @@ pub use self::error::SqlStoreError;
 pub use self::options::SqlStoreOptions;
 use self::pipeline::Pipeline;
 use self::rows::{attempt_row, dispatch_row};
+pub use self::tables::SCHEMA;
 use self::worker::Worker;
 
 /// A message store in a relational database.

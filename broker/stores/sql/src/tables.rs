@@ -7,7 +7,8 @@
 use bytes::Bytes;
 use corriere_database::Schema;
 
-pub(super) const SCHEMA: Schema<'_> = Schema {
+/// The tables of the store.
+pub const SCHEMA: Schema<'_> = Schema {
     component: "store",
     versions: &[&[], VERSION_2],
     routines: &[],
