@@ -157,11 +157,12 @@ impl Attempts {
 }
 
 impl RedeliveryPolicy {
-    /// Returns a copy of `cause` that names this policy's listener and dead-letter queue.
+    /// Returns a copy of `cause` that names this policy's listener, service and dead-letter queue.
     #[must_use]
     pub fn attribute(&self, cause: &Cause) -> Cause {
         Cause {
             listener: cause.listener.as_ref().or(self.listener.as_ref()).cloned(),
+            service: self.service.clone(),
             dead_letter_queue: self.dead_letter_queue.clone(),
             ..cause.clone()
         }

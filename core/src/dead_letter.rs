@@ -36,6 +36,11 @@ const ORIGINAL_OFFSET: &str = "dlqOriginalOffset";
 const ORIGINAL_TIMESTAMP: &str = "dlqOriginalTimestamp";
 /// Name of the property that holds the id of the listener that has given up on a message.
 pub const LISTENER: &str = "dlqListener";
+/// Name of the property that holds the service of the [`LISTENER`].
+///
+/// It is set only for a topic subscription without a name. Nothing else tells the letters of two
+/// such services apart, if their listeners have the same id.
+pub const SERVICE: &str = "dlqService";
 /// Name of the property that holds the name of the topic subscription in which a message has
 /// failed.
 pub const SUBSCRIPTION: &str = "dlqSubscription";
@@ -169,6 +174,9 @@ pub fn build(
     if let Some(listener) = cause.listener.as_deref() {
         properties.set_unchecked(LISTENER, listener.into());
     }
+    if let Some(service) = cause.service.as_deref() {
+        properties.set_unchecked(SERVICE, service.into());
+    }
     if let Some(expiration) = expiration {
         for name in ORIGINAL_EXPIRATION {
             properties.set_unchecked(name, millis(expiration));
@@ -254,7 +262,7 @@ fn failure_properties() -> impl Iterator<Item = &'static str> {
         RETRY,
         ATTEMPTS,
     ];
-    let consumer = [LISTENER, SUBSCRIPTION, CLIENT_ID, CONSUMER_GROUP];
+    let consumer = [LISTENER, SERVICE, SUBSCRIPTION, CLIENT_ID, CONSUMER_GROUP];
     let position = [
         ORIGINAL_TOPIC,
         ORIGINAL_PARTITION,

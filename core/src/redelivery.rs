@@ -69,6 +69,8 @@ pub struct RedeliveryPolicy {
     pub dead_letter_queue: Option<Arc<Destination>>,
     /// The listener that the consumer belongs to.
     pub listener: Option<Arc<str>>,
+    /// The service of `listener`, if the consumer's dead letters must name it.
+    pub service: Option<Arc<str>>,
 }
 
 /// Determines which messages wait behind a failed message.
@@ -120,6 +122,7 @@ impl Default for RedeliveryPolicy {
             is_jitter_chosen: false,
             dead_letter_queue: None,
             listener: None,
+            service: None,
         }
     }
 }
@@ -159,6 +162,9 @@ pub struct RedeliveryOverrides {
     /// The listener that the consumer belongs to.
     #[doc(hidden)]
     pub listener: Option<Arc<str>>,
+    /// The service of `listener`, if the consumer's dead letters must name it.
+    #[doc(hidden)]
+    pub service: Option<Arc<str>>,
 }
 
 impl RedeliveryOverrides {
@@ -204,6 +210,7 @@ impl RedeliveryOverrides {
                 .or(base.dead_letter_queue.as_ref())
                 .cloned(),
             listener: self.listener.as_ref().or(base.listener.as_ref()).cloned(),
+            service: self.service.as_ref().or(base.service.as_ref()).cloned(),
         }
     }
 }
@@ -241,6 +248,7 @@ pub impl RedeliveryOverrides {
                 .or(policy.dead_letter_queue.as_ref())
                 .cloned(),
             listener: self.listener.as_ref().or(policy.listener.as_ref()).cloned(),
+            service: self.service.as_ref().or(policy.service.as_ref()).cloned(),
         }
     }
 }
@@ -258,6 +266,7 @@ impl From<RedeliveryPolicy> for RedeliveryOverrides {
             scope: policy.scope,
             dead_letter_queue: policy.dead_letter_queue,
             listener: policy.listener,
+            service: policy.service,
             ..Self::default()
         }
     }

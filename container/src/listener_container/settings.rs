@@ -291,9 +291,9 @@ impl ContainerSettings {
 
     /// Returns [`Self::redelivery`] for a consumer of `listener`. The result includes the
     /// listener's id and dead-letter queue, which the provider needs to write dead letters.
-    pub(crate) fn consumer_redelivery(&self, listener: &str) -> RedeliveryOverrides {
+    pub(crate) fn consumer_redelivery(&self, listener: &ListenerDef) -> RedeliveryOverrides {
         let mut overrides = self.redelivery();
-        overrides.listener = Some(listener.into());
+        overrides.listener = Some(listener.id.into());
         overrides.dead_letter_queue = self.dead_letter_queue.clone().map(Arc::new);
         overrides
     }

@@ -124,6 +124,10 @@ pub struct Cause {
     /// redelivery policy.
     #[doc(hidden)]
     pub dead_letter_queue: Option<Arc<Destination>>,
+    /// The service of `listener`, stored in the `dlqService` property of a dead letter. Only a
+    /// provider sets it, from the consumer's redelivery policy.
+    #[doc(hidden)]
+    pub service: Option<Arc<str>>,
 }
 
 impl Cause {
@@ -143,6 +147,7 @@ impl Cause {
             is_partial_send: false,
             is_job_wait: false,
             dead_letter_queue: None,
+            service: None,
         }
     }
 }

@@ -233,6 +233,8 @@ pub fn truncate(text: &str) -> &str {
 /// - Only a listener sends `retryScope`, which is `group` or `groupOrConsumer`.
 /// - `listener` names a listener, and `deadLetterQueue` its own dead-letter queue. In both, `%` and
 ///   `&` are percent-encoded.
+/// - If `listener` occurs twice, its first value names the listener's service. An older broker
+///   keeps only the last value, whereas it would refuse another key.
 /// - If `extension` is omitted, the prefetch extension is unlimited.
 /// - If a redelivery key is omitted, the broker's setting applies.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -339,6 +341,7 @@ impl ConsumerExtensions {
                     .find(|it| it.0 == overrides.scope)
                     .map(|it| it.1.to_owned()),
             ),
+            (LISTENER_ID, overrides.service.as_deref().map(escape_option)),
             (
                 LISTENER_ID,
                 overrides.listener.as_deref().map(escape_option),
@@ -415,7 +418,10 @@ impl ConsumerExtensions {
                 overrides.jitter_percent = Some(percent.ok_or("a percentage from 0 to 100")?);
             }
             NON_BLOCKING => overrides.non_blocking = Some(parse_bool(value)?),
-            LISTENER_ID => overrides.listener = Some(truncate(&unescape_option(value)).into()),
+            LISTENER_ID => {
+                overrides.service = overrides.listener.take();
+                overrides.listener = Some(truncate(&unescape_option(value)).into());
+            }
             DEAD_LETTER_QUEUE => {
                 let queue = Destination::queue(&unescape_option(value));
                 overrides.dead_letter_queue =

@@ -291,7 +291,7 @@ impl Worker {
             .with_redelivery(
                 self.shared
                     .settings
-                    .consumer_redelivery(self.shared.listener.id),
+                    .consumer_redelivery(&self.shared.listener),
             );
         options.subscription = SubscriptionOptions {
             uses_dead_letter_exchange: self.shared.settings.uses_dead_letter_exchange(),

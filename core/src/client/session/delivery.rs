@@ -412,6 +412,16 @@ pub impl Delivery {
         }
     }
 
+    /// Returns a handle that shows `message` in place of the delivered message. Settling the handle
+    /// still settles the delivered message.
+    fn with_message(self, mut message: Message) -> Self {
+        message.mark_received(self.delivery_count());
+        Self {
+            message: Arc::new(message),
+            ..self
+        }
+    }
+
     /// Returns whether another handle shares the message with this handle.
     fn has_clones(&self) -> bool {
         Arc::strong_count(&self.message) > 1
