@@ -58,6 +58,13 @@ pub trait FromDelivery<Via = via::Context>: Sized {
     /// batch listener.
     const IS_BATCH: bool = false;
 
+    /// Whether the value depends on a single message, as a header does.
+    ///
+    /// A handler cannot take such an argument together with a [`Batch`](super::Batch), whose
+    /// messages can differ. Set this constant to `false` if the extractor reads no message, or
+    /// reads all of [`Invocation::deliveries`].
+    const DESCRIBES_ONE_MESSAGE: bool = !Self::IS_BATCH;
+
     /// The bean types that this extractor looks up with [`Invocation::bean`]. The application
     /// checks at startup that these beans exist.
     const BEANS: &'static [BeanRequest] = &[];

@@ -13,6 +13,7 @@ use crate::outbox::Outbox;
 impl<DB: Driver> FromDelivery for Inbox<DB> {
     const BEANS: &'static [BeanRequest] =
         &[BeanRequest::of::<Pool<DB>>(), BeanRequest::of::<Outbox>()];
+    const DESCRIBES_ONE_MESSAGE: bool = false;
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let pool = invocation.bean::<Pool<DB>>()?;
