@@ -99,7 +99,7 @@ fn work_in_an_export_is_finished() {
             directory.display()
         )
     };
-    let shop = |directory: &Path| Shop::new(&sqlite_url(directory), &broker(directory));
+    let shop = |directory: &Path| Shop::exported(&sqlite_url(directory), &broker(directory));
     let call = |directory: &Path, request: &str, body: &str| {
         let app = RUNTIME.block_on(Box::pin(start_application(&broker(directory))));
         let (status, answer) = AdminClient::new(&app).call(request, body);

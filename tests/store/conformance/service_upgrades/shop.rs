@@ -102,6 +102,7 @@ pub(super) struct Shop {
     config: String,
     /// Whether the fixture includes the broker's messages.
     has_queues: bool,
+    has_delivery_counts: bool,
 }
 
 struct Running {
@@ -112,7 +113,7 @@ struct Running {
 
 impl Shop {
     /// Creates a service on `database`, whose configuration ends with `more`.
-    pub(super) fn new(database: &str, more: &str) -> Self {
+    fn new(database: &str, more: &str) -> Self {
         let decades = DECADES.as_secs();
         let config = format!(
             "listeners.on_order.history = '{decades}s'\n\
@@ -121,11 +122,20 @@ impl Shop {
         Self {
             config,
             has_queues: true,
+            has_delivery_counts: true,
         }
     }
 
     pub(super) fn with_default_queues(database: &str) -> Self {
         Self::new(database, "")
+    }
+
+    /// Creates a service whose messages pass through an export, which omits their delivery counts.
+    pub(super) fn exported(database: &str, broker: &str) -> Self {
+        Self {
+            has_delivery_counts: false,
+            ..Self::new(database, broker)
+        }
     }
 
     pub(super) fn beside_broker(database: &str, broker: &str) -> Self {
@@ -287,7 +297,11 @@ impl Shop {
             "last order",
             "last price",
             "invoice",
-            "payment, attempt 2",
+            if self.has_delivery_counts {
+                "payment, attempt 2"
+            } else {
+                "payment, attempt 1"
+            },
             "outbox row 1",
             "outbox row 2",
             "ticket for Zoë",
