@@ -6,7 +6,7 @@
 //!
 //! #[corriere::main]
 //! async fn main() -> Result<(), Error> {
-//!     let document = Document::from_text("built-in", r#"broker.memory_limit = "64MiB""#)?;
+//!     let document = Document::from_text("built-in", "broker.persistent = false")?;
 //!     let builder = Application::from_document(document);
 //!     # let builder = builder.listeners([]);
 //!     builder.start().await?.stop().await;

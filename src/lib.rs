@@ -58,8 +58,8 @@
 //!
 //! # Brokers
 //!
-//! The program above runs an embedded broker, which keeps its messages in memory. To make the
-//! messages survive a crash, set `broker.data_directory = "data"` in `config.toml`.
+//! The program above runs an embedded broker, which stores its messages in the directory `data`.
+//! They survive a restart and a crash.
 //!
 //! To use another broker, enable its Cargo feature and set `connection_factories.default.url`. Your
 //! listeners and templates stay the same.

@@ -29,7 +29,9 @@ async fn report_rejected(reading: Reading, #[header("dlqDeliveryFailureCause")] 
 
 #[corriere::main]
 async fn main() -> Result<(), Error> {
-    let app = Application::start().await?;
+    // A service omits this setting, and so keeps its messages across restarts.
+    let builder = Application::builder().set("broker.persistent", false);
+    let app = builder.start().await?;
     let template = app.template()?;
 
     for meter in 0..250 {

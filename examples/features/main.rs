@@ -26,7 +26,7 @@ async fn main() -> anyhow::Result<()> {
     let (url, embedded) = match url {
         Some(url) => (url, None),
         None => {
-            let app = Application::start().await?;
+            let app = Application::without_config().start().await?;
             (format!("vm://{}", app.broker()?.name()), Some(app))
         }
     };

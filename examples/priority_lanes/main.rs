@@ -7,7 +7,9 @@ use corriere::prelude::*;
 
 #[corriere::main]
 async fn main() -> Result<(), Error> {
-    let app = Application::start().await?;
+    // A service omits this setting, and so keeps its messages across restarts.
+    let builder = Application::builder().set("broker.persistent", false);
+    let app = builder.start().await?;
     let template = app.template()?;
 
     let priorities = [Some("high"), Some("low"), Some("medium"), None];

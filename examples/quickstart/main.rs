@@ -8,7 +8,9 @@ async fn on_greeting(name: String) {
 
 #[corriere::main]
 async fn main() -> Result<(), Error> {
-    let app = Application::start().await?;
+    // A service calls `Application::start()`, and so keeps its messages in the directory `data`.
+    let builder = Application::builder().set("broker.persistent", false);
+    let app = builder.start().await?;
     app.template()?
         .convert_and_send_to("greetings", "world")
         .await?;

@@ -40,7 +40,9 @@ async fn print_quote(template: &JmsTemplate, quantity: u32) {
 
 #[corriere::main]
 async fn main() -> Result<(), Error> {
-    let app = Application::start().await?;
+    // A service omits this setting, and so keeps its messages across restarts.
+    let builder = Application::builder().set("broker.persistent", false);
+    let app = builder.start().await?;
     let template = app.template()?;
 
     // Concurrent calls share one reply queue and one consumer.

@@ -226,6 +226,9 @@ impl Program {
         let code = self.child.0.wait().unwrap().code();
         let stdout = self.stdout();
         let stderr = self.stderr();
+        // Only the default store has this file.
+        let marker = self.directory.path().join("data/local/.gitignore");
+        assert!(!marker.exists(), "an example must leave no store behind");
         Output {
             code,
             stdout,

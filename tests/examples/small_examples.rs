@@ -40,10 +40,7 @@ fn startup_names_the_missing_configuration_file_and_so_does_an_error_that_may_fo
     let mut quickstart = Program::start("quickstart", [""; 0]);
     quickstart.wait_until(|program| program.stderr().contains("listener started"));
     let log = quickstart.stderr();
-    assert!(
-        log.contains("kept in memory") && !log.contains("in-memory"),
-        "{log}"
-    );
+    assert!(log.contains("started without a store"), "{log}");
     assert!(
         quickstart
             .stderr()

@@ -8,10 +8,19 @@
 use corriere::config::Document;
 use corriere::service::{Selection, Service, State};
 use corriere::{Application, ApplicationBuilder};
+use corriere_container::internal::ApplicationBuilderInternals;
+
+/// Returns a builder for an application that keeps its messages in memory, unless `document` names
+/// a store.
+///
+/// [`Application::from_document`] would create the default store in the repository.
+pub fn application_from(document: Document) -> ApplicationBuilder {
+    Application::from_document(document).without_default_store()
+}
 
 /// Returns a builder for an application that has the configuration `config` and no listeners.
 pub fn application_builder(config: &str) -> ApplicationBuilder {
-    Application::from_document(Document::from_text("config.toml", config).unwrap()).listeners([])
+    application_from(Document::from_text("config.toml", config).unwrap()).listeners([])
 }
 
 /// Starts an application that has the configuration `config` and no listeners.

@@ -233,6 +233,8 @@ async fn start(
         writeln!(config, "[broker]\nname = 'local'")?;
         if load.shape.persistent {
             writeln!(config, "data_directory = '{}'", directory.display())?;
+        } else if !load.postgres {
+            writeln!(config, "persistent = false")?;
         }
         if load.postgres {
             let url = load

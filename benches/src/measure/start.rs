@@ -51,7 +51,8 @@ impl Part {
 
 /// Times configuration parsing and application startup with an in-memory broker.
 pub(super) async fn measure() -> Result<Value> {
-    let mut text = "[broker]\nname = \"start\"\n\n[beans.root]\ntype = \"root\"\n".to_owned();
+    let mut text = "[broker]\nname = \"start\"\npersistent = false\n".to_owned();
+    text += "\n[beans.root]\ntype = \"root\"\n";
     for number in 1..BEANS {
         _ = write!(
             text,

@@ -40,8 +40,8 @@ pub(crate) fn add_store(table: &mut EmbeddedBrokerConfig, configuration: &Config
     }
 }
 
-/// Rejects each data source that feeds the broker of `table`, if that keeps its messages in memory
-/// without saying so.
+/// Rejects each data source that feeds the broker of `table`, if the table neither names a store
+/// nor asks for none.
 pub(crate) fn check(table: &EmbeddedBrokerConfig, plan: &Planned<'_>, problems: &mut ConfigErrors) {
     if table.has_store() || table.persistent.is_some() {
         return;
@@ -57,8 +57,8 @@ pub(crate) fn check(table: &EmbeddedBrokerConfig, plan: &Planned<'_>, problems: 
             && DataSource::of_application(&data_source.url.value.0).is_ok()
         {
             let reason = format!(
-                "data source `{name}` would send its committed messages to a broker that keeps \
-                 them in memory, and loses them on exit; {}",
+                "data source `{name}` would send its committed messages to a broker for which \
+                 the configuration names no store; {}",
                 advice(table, plan.configuration)
             );
             problems.push(ConfigError::invalid(data_source.location.clone(), reason));

@@ -29,7 +29,7 @@ use crate::discovery;
 use crate::health::BrokerHealth;
 use crate::settings::{broker_settings, local_journal};
 use crate::standby::Standby;
-use crate::{BrokerError, check};
+use crate::{BrokerError, check, default_store};
 
 /// The application's embedded broker and its acceptors. Both are stopped when this value is
 /// dropped.
@@ -84,7 +84,7 @@ impl EmbeddedBroker {
         if table.standby && !table.has_store() {
             problems.push(ConfigError::value(
                 corriere_config::Location::in_code("broker.standby"),
-                "true, but the broker keeps its messages in memory".to_owned(),
+                "true, but the configuration names no store".to_owned(),
                 "a store that is shared with the master (`broker.data_directory` or `broker.store.url`)"
                     .to_owned(),
             ));
@@ -130,8 +130,13 @@ impl EmbeddedBroker {
             entered: startup.standby.clone(),
         };
         let (store, description) = open_store(table, standby, cluster).await?;
-        let temp_directory =
-            local_journal(table).map(|journal| journal.directory.join("tmp-storage"));
+        let directory = local_journal(table).map(|journal| journal.directory);
+        if table.has_default_store
+            && let Some(directory) = &directory
+        {
+            default_store::hide_from_git(directory);
+        }
+        let temp_directory = directory.map(|directory| directory.join("tmp-storage"));
 
         // The broker needs the users first, because it delivers overdue scheduled messages as soon
         // as it starts.
@@ -293,7 +298,7 @@ async fn open_store(
     let (Some(data_directory), Some(options)) = (&table.data_directory, local_journal(table))
     else {
         if !table.store.explicit.is_empty() {
-            tracing::warn!("`broker.store` has no effect without `broker.data_directory`");
+            tracing::warn!("`broker.store` has no effect on a broker without a store");
         }
         return Ok((Arc::new(MemoryStore), None));
     };
@@ -320,6 +325,11 @@ async fn open_store(
                 standby
                     .wait(&locked.to_string(), table.lock_acquire_interval)
                     .await;
+            }
+            Ok(Err(source @ (OpenError::Locked { .. } | OpenError::Io { .. })))
+                if table.has_default_store =>
+            {
+                return Err(BrokerError::DefaultStore(Box::new(source)).into());
             }
             Ok(Err(source)) => {
                 let location = data_directory.location.clone();

@@ -26,6 +26,13 @@ pub enum BrokerError {
         /// The underlying error.
         r#source: Box<corriere_broker_journal::OpenError>,
     },
+    /// The journal of an application that names no store is locked, or cannot be written.
+    #[error(
+        "cannot open the default message store: {0}; set `broker.data_directory` to a writable \
+         directory that only this process uses, or `broker.persistent = false` to lose the messages \
+         on exit; in a test, use a `TestApp` or `Application::without_config()`"
+    )]
+    DefaultStore(Box<corriere_broker_journal::OpenError>),
     /// The SQL message store could not be opened.
     #[cfg(feature = "sql")]
     #[error("{location}: cannot open the message store: {source}")]

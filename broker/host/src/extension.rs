@@ -14,10 +14,10 @@ use corriere_container::extension::{
 use corriere_container::internal::ApplicationInternals;
 use corriere_core::RedeliveryOverrides;
 
-use crate::BrokerError;
 use crate::cluster::Cluster;
 use crate::config::{EmbeddedBrokerConfig, PolicyConfig};
 use crate::embedded::EmbeddedBroker;
+use crate::{BrokerError, default_store};
 
 /// An extension trait that gives access to the embedded broker of an [`Application`].
 ///
@@ -88,30 +88,42 @@ impl Extension for Host {
         // A unique name lets several applications run in one process, as they do in parallel tests.
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        #[cfg_attr(not(feature = "sql"), expect(unused_mut, reason = "no data source"))]
         let mut table = EmbeddedBrokerConfig {
             is_generated: true,
+            name: format!("local-{number}"),
             ..EmbeddedBrokerConfig::default()
         };
         #[cfg(feature = "sql")]
         crate::data_sources::add_store(&mut table, configuration);
-        table.name = format!(
-            "{}-{number}",
-            if table.has_store() { "local" } else { "memory" }
-        );
         table.add_to(configuration);
     }
 
     fn check(&self, plan: &Planned<'_>, problems: &mut ConfigErrors) {
         let table = plan.configuration.table::<EmbeddedBrokerConfig>();
         check_reachable(table, plan.factories, problems);
-        if let Some(table) = table {
-            let cluster = plan.arguments.get::<Arc<dyn Cluster>>();
-            EmbeddedBroker::check(table, cluster.map(|cluster| &**cluster), problems);
-            #[cfg(feature = "sql")]
-            crate::data_sources::check(table, plan, problems);
-            if !plan.uses_local_provider && !table.has_remote_clients() {
-                reject_delivery_settings(table, problems);
-            }
+        let Some(configured) = table else {
+            return;
+        };
+        let effective = &*default_store::apply(configured, plan.allows_default_store);
+
+        // The default store does not satisfy an application with a data source. Its queues may be
+        // in or beside its database, and would be left behind.
+        let table = if plan.configuration.data_sources.is_empty() {
+            effective
+        } else {
+            configured
+        };
+        let cluster = plan.arguments.get::<Arc<dyn Cluster>>();
+        EmbeddedBroker::check(table, cluster.map(|cluster| &**cluster), problems);
+        #[cfg(feature = "sql")]
+        crate::data_sources::check(table, plan, problems);
+
+        if plan.uses_local_provider && plan.configuration.application.send_only {
+            default_store::check_sender(effective, problems);
+        }
+        if !plan.uses_local_provider && !table.has_remote_clients() {
+            reject_delivery_settings(table, problems);
         }
     }
 
@@ -134,6 +146,11 @@ impl Extension for Host {
                 );
             }
             return Ok(None);
+        }
+
+        let table = &*default_store::apply(table, startup.allows_default_store);
+        if startup.allows_default_store {
+            default_store::warn_if_left_behind(table);
         }
         #[cfg(feature = "sql")]
         crate::data_sources::warn_about_unused_journals(table, startup.configuration);

@@ -21,6 +21,7 @@ pub mod config;
 mod data_sources;
 #[cfg(feature = "sql")]
 mod database;
+mod default_store;
 #[cfg(feature = "discovery")]
 mod discovery;
 mod embedded;

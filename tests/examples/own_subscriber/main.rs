@@ -6,6 +6,6 @@ use corriere::prelude::*;
 async fn main() -> Result<(), Error> {
     tracing::info!("installing the subscriber");
     tracing_subscriber::fmt().init();
-    Application::start().await?.stop().await;
+    Application::without_config().start().await?.stop().await;
     Ok(())
 }

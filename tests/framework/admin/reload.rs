@@ -14,6 +14,7 @@ use corriere_core::{
     AcknowledgeMode, ConnectionFactory, Destination, Message, SendOptions, Session,
 };
 use corriere_tests::admin_client::AdminClient;
+use corriere_tests::application_helpers::application_from;
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
 use corriere_tests::log_capture::LogCapture;
 use serde_json::{Value, json};
@@ -65,7 +66,7 @@ impl Site {
     async fn start(&self) -> Application {
         let document =
             Document::from_file_in(self.directory.path().join("config.toml"), [("", ""); 0]);
-        Application::from_document(document.unwrap())
+        application_from(document.unwrap())
             .listeners([])
             .start()
             .await

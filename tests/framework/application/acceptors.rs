@@ -4,6 +4,7 @@ use std::net::{TcpListener, TcpStream};
 
 use corriere::config::Document;
 use corriere::prelude::*;
+use corriere_tests::application_helpers::application_from;
 
 use crate::{application, startup_errors};
 
@@ -133,7 +134,7 @@ async fn error_for_an_invalid_listen_address_names_the_source_environment_variab
         Document::from_text("config.toml", "[broker]\nname = \"variable-address\"").unwrap();
     let document =
         document.with_environment([("CORRIERE__BROKER__LISTEN", "tcp://127.0.0.1:1?maximum=1")]);
-    let errors = startup_errors(Application::from_document(document).listeners([])).await;
+    let errors = startup_errors(application_from(document).listeners([])).await;
     let start = "`broker.listen` (environment variable CORRIERE__BROKER__LISTEN): `tcp://127.0.0.1:1`: unknown \
          option";
     assert!(errors[0].starts_with(start), "{}", errors[0]);
@@ -180,7 +181,7 @@ async fn error_does_not_reveal_a_listen_address_that_comes_from_a_secret_env_var
         let document = document
             .clone()
             .with_environment([("ADDRESS_SECRET", value.as_str())]);
-        let errors = startup_errors(Application::from_document(document).listeners([])).await;
+        let errors = startup_errors(application_from(document).listeners([])).await;
         assert!(
             errors[0].contains("environment variable `ADDRESS_SECRET`; ")
                 && errors[0].contains(part),

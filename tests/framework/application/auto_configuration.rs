@@ -103,10 +103,10 @@ fn configured_template_replaces_the_default_template() {
 /// Only the first tier is built without PostgreSQL.
 #[cfg(not(feature = "extended"))]
 #[test]
-fn database_url_without_its_feature_is_named_as_the_reason_for_queues_in_memory() {
+fn database_url_without_its_feature_is_named_as_the_reason_for_an_embedded_broker() {
     let notices = |url| with_variable("DATABASE_URL", url).check().unwrap().notices;
-    let [ignored, ConfigNotice::InMemoryBroker] = &notices("postgres://localhost/shop")[..] else {
-        panic!("expected two notices");
+    let [ignored] = &notices("postgres://localhost/shop")[..] else {
+        panic!("expected one notice");
     };
     assert!(
         ignored

@@ -50,6 +50,7 @@ async fn application_starts_from_config_file() {
 
     let app = Application::from_config(&path)
         .unwrap()
+        .data_directory(folder.path())
         .listeners([])
         .start()
         .await

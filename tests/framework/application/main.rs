@@ -12,6 +12,7 @@ mod broker_availability;
 mod broker_names;
 mod converter_beans;
 mod data_directory;
+mod default_store;
 mod deletion;
 mod durable_listeners;
 mod flow_control;
@@ -32,12 +33,13 @@ mod test_harness;
 mod test_harness_order;
 
 use corriere::config::Document;
-use corriere::{Application, ApplicationBuilder, Error};
+use corriere::{ApplicationBuilder, Error};
+use corriere_tests::application_helpers::application_from;
 
 /// Creates an application builder from the TOML configuration `text`. Environment variables are
 /// ignored.
 fn application(text: &str) -> ApplicationBuilder {
-    Application::from_document(
+    application_from(
         Document::from_text("config.toml", text).unwrap_or_else(|error| panic!("{error}")),
     )
 }

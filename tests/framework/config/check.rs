@@ -4,6 +4,7 @@
 use corriere::Application;
 use corriere::config::Document;
 use corriere::prelude::*;
+use corriere_tests::application_helpers::application_from;
 
 #[jms_listener(
     queue = "orders",
@@ -267,10 +268,7 @@ async fn in_check_mode_the_application_validates_its_configuration_but_does_not_
         let document = document
             .clone()
             .with_environment([("CORRIERE_CHECK", value)]);
-        let started = Application::from_document(document)
-            .listeners([])
-            .start()
-            .await;
+        let started = application_from(document).listeners([]).start().await;
         match started {
             Err(Error::CheckOnly) => assert!(is_check, "{value}"),
             Ok(app) => {

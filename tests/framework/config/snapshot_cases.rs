@@ -7,9 +7,9 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use corriere::Application;
 use corriere::config::{ConfigError, Document};
 use corriere::prelude::*;
+use corriere_tests::application_helpers::application_from;
 use tokio::sync::Mutex;
 
 #[jms_listener(queue = "orders", send_to = "emails")]
@@ -163,7 +163,7 @@ async fn start(case: &Case<'_>, directory: &Path) -> Result<(), Error> {
         case.environment.iter().copied(),
     )
     .map_err(|error: ConfigError| Error::from(error))?;
-    let application = Application::from_document(document);
+    let application = application_from(document);
     let listeners = [on_order::DEF, on_price::DEF];
     application.listeners(listeners).start().await?.stop().await;
     Ok(())

@@ -32,20 +32,10 @@ fn check(file: &str) -> Result<ValidationReport, ConfigError> {
 
 /// Returns where the configuration `file` keeps its queues.
 ///
-/// For the included broker, the result is `memory` or `journal`. For any other broker, it is the
-/// scheme of the broker's URL, such as `kafka`.
+/// For the included broker, the result is `memory` or `vm`. For any other broker, it is the scheme
+/// of the broker's URL, such as `kafka`.
 fn place_of_queues(file: &str) -> String {
     let report = check(file).unwrap_or_else(|error| panic!("{error}"));
-    let configuration = Document::from_text("config.toml", file)
-        .unwrap()
-        .read(&[])
-        .unwrap();
-    if configuration
-        .local_provider
-        .is_some_and(|provider| provider.is_persistent)
-    {
-        return "journal".to_owned();
-    }
     if report.notices.contains(&ConfigNotice::InMemoryBroker) {
         return "memory".to_owned();
     }
@@ -61,12 +51,12 @@ fn place_of_queues(file: &str) -> String {
 fn each_snippet_of_the_readme_works_when_it_is_appended_to_the_file() {
     let mut additions = configuration_snippets("README.md");
     let file = additions.remove(0);
-    assert_eq!(place_of_queues(&file), "memory");
+    assert_eq!(place_of_queues(&file), "vm");
     let places: Vec<_> = additions
         .iter()
         .map(|lines| place_of_queues(&format!("{file}{lines}")))
         .collect();
-    assert_eq!(places, ["journal", "kafka"]);
+    assert_eq!(places, ["kafka"]);
 }
 
 #[test]
@@ -83,7 +73,7 @@ fn misspelt_key_of_the_readmes_bean_is_refused() {
 fn each_snippet_of_getting_started_works_as_the_whole_file() {
     let files = configuration_snippets("docs/guide/getting-started.md");
     let places: Vec<_> = files.iter().map(|file| place_of_queues(file)).collect();
-    assert_eq!(places, ["kafka", "tcp", "journal"]);
+    assert_eq!(places, ["kafka", "tcp", "vm"]);
 }
 
 /// The tutorial's reader either keeps the file from Getting started, or starts a new file with a
@@ -174,7 +164,7 @@ fn line_that_lands_in_the_table_above_it_is_refused_with_its_place() {
 }
 
 #[test]
-fn broker_table_without_a_store_is_warned_unless_memory_is_chosen() {
+fn broker_with_the_default_store_or_deliberately_without_one_gets_no_notice() {
     let notices = |file: &str, variables: &[(&str, &str)]| {
         let document = Document::from_text("config.toml", file)
             .unwrap()
@@ -185,10 +175,7 @@ fn broker_table_without_a_store_is_warned_unless_memory_is_chosen() {
             .unwrap()
             .notices
     };
-    assert_eq!(
-        notices("broker.data_directory = '${env:DATA:-}'", &[]),
-        [ConfigNotice::InMemoryBroker]
-    );
+    assert_eq!(notices("broker.data_directory = '${env:DATA:-}'", &[]), []);
     let variables = [("DATABASE_URL", "postgres://localhost/shop")];
     assert_eq!(notices("broker.persistent = false", &variables), []);
 }

@@ -8,6 +8,7 @@ use corriere_broker_net::security::{Security, SecurityOptions, User, Users};
 use corriere_broker_net::{Network, NetworkOptions, Protocols};
 use corriere_core::ConnectionFactory;
 use corriere_core::provider::TlsFiles;
+use corriere_tests::application_helpers::application_from;
 use corriere_tests::certificates::Certificates;
 
 use crate::acceptors::clients::{Peer, socket};
@@ -20,7 +21,7 @@ pub(super) const BOB: &str = "authorization: Basic Ym9iOnNlY3JldA==";
 pub(super) async fn start(name: &str, keys: &str) -> Result<Application, String> {
     let document =
         Document::from_text("config.toml", &format!("[broker]\nname = '{name}'\n{keys}")).unwrap();
-    Application::from_document(document)
+    application_from(document)
         .listeners([])
         .start()
         .await

@@ -29,8 +29,11 @@ pub struct EmbeddedBrokerConfig {
     pub explicit: ExplicitKeys,
     /// Whether the application has no `[broker]` table, so that `name` is generated and can differ
     /// after a restart.
-    #[key(computed = is_generated)]
+    #[key(computed = false_when_read)]
     pub(crate) is_generated: bool,
+    /// Whether `data_directory` is the default, and not the user's choice.
+    #[key(computed = false_when_read)]
+    pub(crate) has_default_store: bool,
     /// The broker name, used in `vm://NAME` URLs and as the subdirectory of `data_directory`.
     #[key(default = "local", check = is_valid_name, equivalent = "`brokerName`")]
     #[key(expects = "a name of letters, digits, `.`, `_` and `-` (not only dots)")]
@@ -52,7 +55,7 @@ pub struct EmbeddedBrokerConfig {
     /// Uses another broker's defaults. Explicit settings override the preset.
     #[key(expects = "a preset name (\"activemq\")")]
     pub preset: Option<Preset>,
-    /// Maximum memory used for messages. With a `data_directory`, messages move to disk before the
+    /// Maximum memory used for messages. If the broker has a store, messages move to it before the
     /// limit is reached. Otherwise sends to the destinations that use the most memory block.
     #[key(
         default = "64MiB",
@@ -62,7 +65,7 @@ pub struct EmbeddedBrokerConfig {
     )]
     pub memory_limit: u64,
     /// Maximum disk space in `tmp-storage` for non-persistent messages that do not fit in memory. 0
-    /// disables spilling. Ignored without a `data_directory`.
+    /// disables spilling. Ignored with `persistent = false`, and with only a `store.url`.
     #[key(default = "1GiB", equivalent = "`tempUsage`")]
     pub temp_limit: u64,
     /// How long a send blocks waiting for memory or disk space before it fails.
@@ -166,13 +169,12 @@ pub struct EmbeddedBrokerConfig {
     )]
     pub update_cluster_clients: bool,
     /// Directory for persistent messages. The broker uses a subdirectory with its own name. A
-    /// relative path is resolved against the current directory. If unset, messages are held only in
-    /// memory.
+    /// relative path is resolved against the current directory. A broker that names no store uses
+    /// `"data"`.
     #[key(expects = "a directory path", equivalent = "`dataDirectory`")]
     pub data_directory: Option<Setting<PathBuf>>,
-    /// Whether the broker has a store, which `data_directory` or `store.url` gives it. An
-    /// application with a data source must set `false` to keep its messages in memory, because
-    /// committed messages are then lost on exit.
+    /// Whether the broker has a store. With `false`, it keeps its messages only in memory, and
+    /// loses them on exit.
     #[key(equivalent = "`persistent`")]
     pub persistent: Option<bool>,
     /// Whether the broker waits and takes over later if another broker has locked the store. If
@@ -190,7 +192,7 @@ pub struct EmbeddedBrokerConfig {
     /// them.
     #[key(default = true, equivalent = "`enableJournalDiskSyncs`, `syncOnWrite`")]
     pub sync_on_write: bool,
-    /// Message store settings. Ignored without a `data_directory` or a database `url`.
+    /// Message store settings. Ignored with `persistent = false`.
     #[key(equivalent = "`persistenceAdapter`")]
     pub store: StoreConfig,
     /// Makes the broker a member of a cluster that replicates its store. Available only in the
@@ -199,7 +201,7 @@ pub struct EmbeddedBrokerConfig {
     pub replication: Option<Setting<ReplicationConfig>>,
 }
 
-fn is_generated(_: &TableReader<'_>) -> bool {
+fn false_when_read(_: &TableReader<'_>) -> bool {
     false
 }
 

@@ -22,7 +22,6 @@ use corriere_config::{
 
 pub use self::bridges::{BridgeConfig, BridgeDirection};
 pub use self::broker::EmbeddedBrokerConfig;
-#[cfg(feature = "sql")]
 pub(crate) use self::broker::GENERATED_SUBDIRECTORY;
 pub use self::login::{LdapConfig, LoginConfig, OidcConfig};
 pub use self::network::{NetworkConfig, PermissionConfig, TlsConfig, UserConfig};
@@ -73,7 +72,8 @@ fn list(configuration: &Configuration, listing: &mut EffectiveConfig) {
     let Some(broker) = configuration.table::<EmbeddedBrokerConfig>() else {
         return;
     };
-    // This default depends on `store_limit`.
+    // This default depends on `store_limit`, and on whether the table names a store.
+    let broker = crate::default_store::apply(broker, true);
     let length = format!("\"{}\"", schema::size(broker.store.max_file_length));
     listing.set_default(
         &["broker"],

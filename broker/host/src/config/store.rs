@@ -51,7 +51,8 @@ pub struct StoreConfig {
     #[key(default = "10s", positive, equivalent = "`lease-database-locker`")]
     pub lease_duration: Duration,
     /// Size of each journal segment, rounded down to a multiple of 4 KiB.
-    /// Outside a cluster, the default is at most 1/32 of `store_limit`.
+    /// Outside a cluster, the default is at most 1/32 of `store_limit`. It is at most 4 MiB if
+    /// `broker.data_directory` is unset.
     #[key(default = "32MiB", min = MIN_FILE_LENGTH as i64, max = 1 << 30)]
     #[key(equivalent = "`maxFileLength`, `journalMaxFileLength`")]
     pub max_file_length: u64,

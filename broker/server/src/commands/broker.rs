@@ -194,9 +194,7 @@ impl Options {
                 !has_database,
                 "--in-memory conflicts with the configured `broker.store.url`"
             );
-            if document.contains(&["data_sources"]) {
-                document.set("broker.persistent", false);
-            }
+            document.set("broker.persistent", false);
         } else {
             set_data_directory(&mut document, self.data.as_deref())?;
         }

@@ -84,7 +84,7 @@ pub struct LocalProvider {
     pub preset: Option<Preset>,
     /// The directory in which the application keeps its files, if it has one.
     pub data_directory: Option<PathBuf>,
-    /// Whether messages survive a restart.
+    /// Whether the configuration gives the provider a store. A default store does not count.
     pub is_persistent: bool,
     /// The redelivery policy for listeners that do not set their own policy.
     pub redelivery: RedeliveryPolicy,

@@ -78,6 +78,8 @@ pub struct ApplicationBuilder {
     /// Whether the builder still has to read the configuration file and the environment. Until it
     /// has read them, `document` contains only the keys that were set in code.
     reads_environment: bool,
+    /// Whether an embedded broker without a configured store gets the default store.
+    allows_default_store: bool,
     factories: Vec<(String, ConnectionFactory)>,
     beans: Vec<ProvidedBean>,
     /// The listeners to start. `None` starts all listeners linked into the program.
@@ -114,6 +116,7 @@ impl Harness {
         }
         ApplicationBuilder {
             harness: Some(self),
+            allows_default_store: false,
             ..builder
         }
     }
@@ -138,6 +141,7 @@ impl ApplicationBuilder {
         Self {
             document,
             reads_environment: false,
+            allows_default_store: true,
             factories: Vec::new(),
             beans: Vec::new(),
             listeners: None,
@@ -182,6 +186,10 @@ impl ApplicationBuilder {
     ///
     /// The process runs no listeners and no jobs, so it does not need the beans that only listeners
     /// use. This method sets `application.send_only`.
+    ///
+    /// The configuration must say where the messages go, for example with a broker's URL. Startup
+    /// fails if they would stay in the default store of an embedded broker that no other process
+    /// can reach.
     ///
     /// ```no_run
     /// use corriere::prelude::*;
@@ -598,6 +606,7 @@ impl ApplicationBuilder {
             document: &self.document.with_listeners(&self.selected_listeners()),
             listener_ids: &self.listener_ids(),
             uses_local_provider: factories::uses_local_provider(configuration, &self.factories),
+            allows_default_store: self.allows_default_store,
             arguments: &self.extension_arguments,
             clock: &self.clock,
             health: &monitor.health(),
@@ -727,6 +736,7 @@ impl ApplicationBuilder {
                 &configuration,
                 &document,
                 defines_data_source,
+                self.allows_default_store,
             ));
         }
         plan.notices.extend(notices);
@@ -740,6 +750,7 @@ impl ApplicationBuilder {
                 &plan.factories
             },
             uses_local_provider: factories::uses_local_provider(&configuration, &self.factories),
+            allows_default_store: self.allows_default_store,
             arguments: &self.extension_arguments,
         };
         extension::check(&planned, &mut problems);
@@ -755,6 +766,13 @@ impl ApplicationBuilder {
 /// The methods of [`ApplicationBuilder`] that only Corriere's own crates call.
 #[ext(ApplicationBuilderInternals)]
 pub impl ApplicationBuilder {
+    /// Keeps the messages in memory unless the configuration names a store, as
+    /// [`Application::without_config`] does.
+    fn without_default_store(mut self) -> Self {
+        self.allows_default_store = false;
+        self
+    }
+
     /// Supplies a value that an extension looks up by its type.
     fn extension_argument(mut self, argument: impl Any + Send + Sync) -> Self {
         self.extension_arguments.0.push(Arc::new(argument));

@@ -114,6 +114,9 @@ pub struct Planned<'a> {
     /// Whether a connection factory connects to the provider that runs inside the application. The
     /// test kit does not affect this value.
     pub uses_local_provider: bool,
+    /// Whether that provider may create a store that the configuration does not name. This is
+    /// `false` in tests, which must not share a directory or leave one behind.
+    pub allows_default_store: bool,
     /// The values that were passed to the application's builder for use by extensions.
     pub arguments: &'a Arguments,
 }
@@ -129,6 +132,8 @@ pub struct Startup<'a> {
     pub listener_ids: &'a [&'static str],
     /// See [`Planned::uses_local_provider`].
     pub uses_local_provider: bool,
+    /// See [`Planned::allows_default_store`].
+    pub allows_default_store: bool,
     /// The values that were passed to the application's builder for use by extensions.
     pub arguments: &'a Arguments,
     /// The application's clock.

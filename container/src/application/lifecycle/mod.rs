@@ -34,7 +34,7 @@ use super::plan::worker_beans::ConfiguredBean;
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::{BeanError, Beans};
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
-use crate::internal::{BeansInternals, ListenerContainerInternals};
+use crate::internal::{ApplicationBuilderInternals, BeansInternals, ListenerContainerInternals};
 use crate::listener_container::{ContainerSet, ListenerContainer, StopReport, WeakContainerSet};
 use crate::observability::{Health, Monitor};
 use crate::sends::SendTable;
@@ -118,8 +118,9 @@ impl Application {
     /// Starts an application with all of the program's listeners. This method is short for
     /// `Application::builder().start()`.
     ///
-    /// Without any configuration, the application gets an in-memory broker and a JSON
-    /// [template](Self::template).
+    /// Without any configuration, the application gets a JSON [template](Self::template) and an
+    /// embedded broker. The broker stores its messages in `data/local`, below the current
+    /// directory.
     ///
     /// ```no_run
     /// use corriere::{Application, Error};
@@ -196,10 +197,11 @@ impl Application {
     /// Creates a builder that reads neither a configuration file nor environment variables.
     ///
     /// Use this builder in tests and examples, so that they cannot reach real queues. The
-    /// application keeps its queues in memory, unless you configure something else with
-    /// [`ApplicationBuilder::set`]. In a real service, use [`Application::builder`] instead.
+    /// application keeps its queues in memory, and loses them on exit. In a real service, use
+    /// [`Application::builder`] instead, or add [`ApplicationBuilder::data_directory`] or
+    /// [`ApplicationBuilder::url`].
     pub fn without_config() -> ApplicationBuilder {
-        ApplicationBuilder::new(Document::new())
+        ApplicationBuilder::new(Document::new()).without_default_store()
     }
 
     /// Returns a clone of the named bean, or a shared handle if `T` is `Bean<_>`.

@@ -30,6 +30,7 @@ pub(in crate::application) fn embedded_broker_notices(
     configuration: &Configuration,
     document: &Document,
     defines_data_source: bool,
+    allows_default_store: bool,
 ) -> Vec<ConfigNotice> {
     let mut notices = Vec::new();
     let Some(provider) = &configuration.local_provider else {
@@ -45,7 +46,7 @@ pub(in crate::application) fn embedded_broker_notices(
     {
         notices.push(ConfigNotice::DatabaseUrlIgnored { reason });
     }
-    if !provider.is_persistent {
+    if !provider.is_persistent && !allows_default_store {
         notices.push(ConfigNotice::InMemoryBroker);
     }
 
@@ -63,8 +64,8 @@ fn why_database_url_is_ignored(document: &Document, is_persistent: bool) -> Opti
     }
 
     if !has_postgres_variable(document) {
-        // If the broker is persistent, a URL for another kind of database is most likely meant for
-        // another part of the program.
+        // If the user has given the broker a store, a URL for another kind of database is most
+        // likely meant for another part of the program.
         return (!is_persistent).then(|| "its value does not begin with `postgres://`".to_owned());
     }
     if document.contains(&["broker"]) {

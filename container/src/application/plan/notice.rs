@@ -25,8 +25,8 @@ pub enum ConfigNotice {
         /// them.
         omitted_beans: Vec<String>,
     },
-    /// The application uses an embedded broker that keeps messages only in memory, so they are lost
-    /// on exit. Set `broker.persistent = false` if this is intended.
+    /// The application was built with `Application::without_config` and names no store, so its
+    /// messages are lost on exit. Set `broker.persistent = false` if this is intended.
     InMemoryBroker,
     /// The application uses an embedded broker, although `DATABASE_URL` is set. This is not an
     /// error, because the variable may be meant for another part of the program.

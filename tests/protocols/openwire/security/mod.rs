@@ -12,6 +12,7 @@ use corriere::config::Document;
 use corriere_activemq::structures::ConnectionInfo;
 use corriere_core::provider::Password;
 use corriere_core::{Connection, ConnectionFactory, JmsError};
+use corriere_tests::application_helpers::application_from;
 
 use crate::openwire::peer::Peer;
 
@@ -22,7 +23,7 @@ const PASSWORD: &str = "hunter2";
 async fn start(name: &str, keys: &str) -> Application {
     let document =
         Document::from_text("config.toml", &format!("[broker]\nname = '{name}'\n{keys}")).unwrap();
-    Application::from_document(document)
+    application_from(document)
         .listeners([])
         .start()
         .await
@@ -33,7 +34,7 @@ async fn start(name: &str, keys: &str) -> Application {
 async fn start_example(name: &str) -> Application {
     let variables =
         ["SYSTEM_PASSWORD", "USER_PASSWORD", "GUEST_PASSWORD"].map(|name| (name, PASSWORD));
-    let builder = Application::from_document(
+    let builder = application_from(
         Document::from_text("config.toml", EXAMPLE)
             .unwrap()
             .with_environment(variables),
