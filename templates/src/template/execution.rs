@@ -3,7 +3,9 @@
 //! The session of an `execute` does not become the task's current session. Inside a handler, the
 //! other templates must still find the handler's transaction.
 
-use corriere_core::internal::{ConnectionFactoryInternals, SessionCallInternals};
+use corriere_core::internal::{
+    ConnectionFactoryInternals, SessionCallInternals, SessionCaptureInternals,
+};
 use corriere_core::{ConnectionFactory, Session};
 
 use super::{Propagation, TemplateError};
@@ -32,7 +34,8 @@ pub(super) async fn run<T, R: Future<Output = Result<T, TemplateError>>>(
         propagation,
     });
 
-    let mut unfinished = Unfinished(session.is_transacted().then(|| session.clone()));
+    let has_transaction = session.is_transacted() || session.is_capturing();
+    let mut unfinished = Unfinished(has_transaction.then(|| session.clone()));
     let value = EXECUTIONS
         .scope(executions, async { callback(session).await })
         .await?;

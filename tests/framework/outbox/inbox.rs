@@ -291,3 +291,46 @@ async fn execute_that_has_joined_an_inbox_refuses_to_receive(app: TestApp) {
     assert!(stats.failures()[0].contains("cannot roll back a receive"));
     assert_eq!(app.take_one::<i64>("stock").await, 1);
 }
+
+/// Ignores that its transfer fails halfway on the first attempt.
+async fn transfer(
+    mut inbox: Inbox,
+    template: Bean<JmsTemplate>,
+    delivery: Delivery,
+) -> sqlx::Result<()> {
+    let attempt = i64::from(delivery.delivery_count());
+    add_effect(&mut inbox, attempt).await?;
+    let both_sends = template.execute(async |_| {
+        template.convert_and_send_to("debits", &attempt).await?;
+        let credits = if attempt == 1 { "credits.*" } else { "credits" };
+        template.convert_and_send_to(credits, &attempt).await
+    });
+    _ = both_sends.await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inbox_commits_nothing_of_a_failed_execute() {
+    for ack in ["transacted", "auto"] {
+        let directory = tempfile::tempdir().unwrap();
+        let url = format!("sqlite:{}/test.db", directory.path().display());
+        let listener = ListenerDef::new("transfer", transfer)
+            .queue("transfers")
+            .set("ack", ack);
+        let fixture = Fixture::start_with(&url, |builder| {
+            builder
+                .add_listener(listener)
+                .set("templates.default.transacted", true)
+        })
+        .await;
+        let template = &fixture.template;
+        template.convert_and_send_to("transfers", &0).await.unwrap();
+
+        fixture.wait_until_consumed("transfers").await;
+        fixture.wait_for_count("corriere_outbox", 0).await;
+        assert_eq!(fixture.effects().await, [2], "{ack}");
+        assert_eq!(fixture.drain("debits").await, [2], "{ack}");
+        assert_eq!(fixture.drain("credits").await, [2], "{ack}");
+        fixture.app.stop().await;
+    }
+}

@@ -165,10 +165,11 @@ impl Participant for Slot {
             ));
         }
 
+        let sends = sends.finish()?;
+
         let lock = transaction.key_lock();
         lock.omit_released(&outbox, invocation.deliveries());
 
-        let sends = sends.finish();
         let has_sends = !sends.is_empty();
         let commit = transaction.commit(sends);
         match outbox

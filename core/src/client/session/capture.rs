@@ -54,20 +54,30 @@ impl SessionInner {
 
 impl SendCapture {
     /// Ends the capture and returns the buffered messages in send order, with their headers set.
-    #[must_use]
-    pub fn finish(self) -> Vec<Arc<Message>> {
-        self.0
-            .inner
-            .state
-            .lock()
-            .captured
-            .take()
-            .unwrap_or_default()
+    ///
+    /// # Errors
+    /// Fails if the session is rollback-only, because the messages may be half of a failed
+    /// operation.
+    pub fn finish(self) -> Result<Vec<Arc<Message>>, JmsError> {
+        let mut state = self.0.inner.state.lock();
+        match &state.rollback_only {
+            Some(reason) => Err(JmsError::TransactionRolledBack {
+                reason: reason.text.clone(),
+                is_full: reason.is_full,
+                is_partial_send: false,
+            }),
+            None => Ok(state.captured.take().unwrap_or_default()),
+        }
     }
 }
 
 impl Drop for SendCapture {
     fn drop(&mut self) {
-        self.0.inner.state.lock().captured = None;
+        let mut state = self.0.inner.state.lock();
+        state.captured = None;
+        // The capture was this session's only transaction, so no rollback will clear the mark.
+        if !self.0.is_transacted() {
+            state.rollback_only = None;
+        }
     }
 }
