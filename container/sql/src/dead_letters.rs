@@ -34,7 +34,6 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     ]],
     routines: &[],
     oldest_compatible: 1,
-    advice_if_retired: None,
 };
 
 const MAX_COUNTED_LETTERS: u64 = 200_000;

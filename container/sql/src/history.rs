@@ -35,7 +35,6 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     versions: &[CREATE],
     routines: &[],
     oldest_compatible: 1,
-    advice_if_retired: None,
 };
 
 const COLUMNS: &str = "listener, ended_at, expires_at, key_hash, dropped_bytes, details, message";

@@ -39,7 +39,6 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     ]],
     routines: &[],
     oldest_compatible: 1,
-    advice_if_retired: None,
 };
 
 /// The columns that [`decode`] reads.

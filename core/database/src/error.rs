@@ -31,28 +31,13 @@ pub enum SqlError {
         /// The driver's error.
         r#source: sqlx::Error,
     },
-    /// An earlier version of Corriere has created tables that cannot be migrated.
-    #[error(
-        "the {component} tables in database `{database}` have schema version {found}, which is no \
-         longer supported; they were not changed; {advice}"
-    )]
-    OlderSchema {
-        /// The component that owns the tables.
-        component: &'static str,
-        /// The database URL without credentials and options.
-        database: String,
-        /// The schema version in the database.
-        found: usize,
-        /// What the user must do.
-        advice: &'static str,
-    },
-    /// A later release of Corriere has changed the tables in a way that is incompatible with this
-    /// release.
+    /// The tables have a version that this release can neither use nor migrate.
     #[error(
         "the {component} tables in database `{database}` have schema version {found}, which a program \
-         of schema version {supported} can no longer use; upgrade Corriere"
+         of schema version {supported} cannot use; nothing was changed; use the release of Corriere \
+         that wrote them"
     )]
-    NewerSchema {
+    UnsupportedSchema {
         /// The owner of the tables, such as `outbox`.
         component: &'static str,
         /// The database URL without credentials and options.

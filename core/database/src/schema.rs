@@ -82,8 +82,6 @@ pub struct Schema<'a> {
     /// The oldest compatible version. A program that was built for this version can still use the
     /// latest schema. Raise the number only when a migration removes something.
     pub oldest_compatible: usize,
-    /// What the user must do if the tables have a version that is no longer supported.
-    pub advice_if_retired: Option<&'static str>,
 }
 
 /// The result row of [`Schema::select_installed`].
@@ -141,18 +139,9 @@ impl Schema<'_> {
     /// Fails if this program cannot use the tables of `database`.
     pub fn check(&self, (version, oldest): Installed, database: &str) -> Result<(), SqlError> {
         let found = version.unwrap_or(0) as usize;
-        let supported = self.versions.len();
-        let database = database.to_owned();
-        if oldest.map_or(found, |oldest| oldest as usize) > supported {
-            return Err(SqlError::NewerSchema {
-                component: self.component,
-                database,
-                found,
-                supported,
-            });
-        }
-        if self.is_retired(found) {
-            return Err(self.retired(found, database));
+        let is_too_new = oldest.map_or(found, |oldest| oldest as usize) > self.versions.len();
+        if is_too_new || self.is_retired(found) {
+            return Err(self.unsupported(found, database));
         }
         Ok(())
     }
@@ -175,7 +164,7 @@ impl Schema<'_> {
         for schema in components {
             for (version, statements) in (1..).zip(schema.versions) {
                 if schema.is_retired(version) {
-                    let error = schema.retired(version, "%".to_owned()).to_string();
+                    let error = schema.unsupported(version, "%").to_string();
                     parts.push(format!(
                         "\nIF {} = {version} THEN RAISE '{}', current_database(); END IF;",
                         version_of(schema.component),
@@ -223,12 +212,12 @@ impl Schema<'_> {
             .contains(&version)
     }
 
-    fn retired(&self, found: usize, database: String) -> SqlError {
-        SqlError::OlderSchema {
+    fn unsupported(&self, found: usize, database: &str) -> SqlError {
+        SqlError::UnsupportedSchema {
             component: self.component,
-            database,
+            database: database.to_owned(),
             found,
-            advice: self.advice_if_retired.unwrap_or("recreate them"),
+            supported: self.versions.len(),
         }
     }
 

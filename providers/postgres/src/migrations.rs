@@ -10,8 +10,6 @@ use crate::settings::Settings;
 /// The tables and routines of the queues.
 pub const SCHEMA: Schema<'_> = Schema {
     component: "queue",
-    // Unreleased builds wrote different tables and routines as version 1. Some of those routines
-    // let a sender gain the owner's rights.
     versions: &[&[], &[include_str!("../sql/tables/2.sql")]],
     routines: &[
         include_str!("../sql/routines/sending.sql"),
@@ -25,11 +23,6 @@ pub const SCHEMA: Schema<'_> = Schema {
         include_str!("../sql/routines/planner.sql"),
     ],
     oldest_compatible: 2,
-    advice_if_retired: Some(
-        "first drain the queues and the outbox with the old build; then drop Corriere's schema \
-         (`corriere_queues` by default), but move your own tables out of it first; recreating the \
-         schema deletes scheduled messages, dead letters, stored retries, sagas and inbox keys",
-    ),
 };
 
 /// Applies the schema versions that the database is missing.

@@ -158,7 +158,6 @@ async fn rolling_deployment_adds_columns_within_twenty_connections() {
         versions: &versions,
         routines: &[],
         oldest_compatible: 1,
-        advice_if_retired: None,
     };
     or_timeout(next.migrate(&DataSource::of_application(&url).unwrap()))
         .await

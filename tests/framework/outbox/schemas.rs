@@ -25,7 +25,6 @@ pub(crate) async fn newer_tables_are_used(url: &str) {
         versions: &versions,
         routines: &[],
         oldest_compatible: 1,
-        advice_if_retired: None,
     };
     next.migrate(&DataSource::of_application(url).unwrap())
         .await

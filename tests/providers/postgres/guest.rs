@@ -202,12 +202,6 @@ async fn startup_and_the_script_refuse_queues_of_version_1() {
         factory.create_connection().await.unwrap_err().to_string(),
     ];
     for error in errors {
-        for part in [
-            "version 1",
-            "with the old build",
-            "deletes scheduled messages, dead letters",
-        ] {
-            assert!(error.contains(part), "{error}");
-        }
+        assert!(error.contains("have schema version 1, which"), "{error}");
     }
 }

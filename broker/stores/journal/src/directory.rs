@@ -11,8 +11,8 @@ use corriere_broker_store::fs::{
 };
 
 use super::error::OpenError;
-use super::format::STORE_VERSION;
 use super::format::batch::MAX_SEGMENT_BYTES;
+use super::format::{STORE_VERSION, unsupported};
 
 /// The path of the checkpoint file, relative to the store's directory.
 pub const CHECKPOINT_PATH: &str = "kr-store/state";
@@ -67,18 +67,10 @@ impl Directory {
             let Some(Ok(version)) = name.strip_prefix(FORMAT_PREFIX).map(str::parse::<u64>) else {
                 continue;
             };
-            if version < u64::from(STORE_VERSION) {
-                return Err(OpenError::OlderFormat {
-                    directory: self.root.clone(),
-                });
-            }
-            if version > u64::from(STORE_VERSION) {
-                let reason = format!(
-                    "written by a newer version (store format {version}, supported: {STORE_VERSION})"
-                );
-                return Err(OpenError::NewerFormat {
+            if version != u64::from(STORE_VERSION) {
+                return Err(OpenError::UnsupportedFormat {
                     file: self.root.clone(),
-                    reason,
+                    reason: unsupported("store", version, STORE_VERSION.into()),
                 });
             }
         }

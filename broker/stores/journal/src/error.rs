@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use corriere_broker_store::fs::is_out_of_handles;
 use thiserror::Error;
 
-use super::format::CHECKPOINT_VERSION;
+use super::format::{CHECKPOINT_VERSION, batch, unsupported};
 
 /// Error returned when a journal cannot be opened. A failed open leaves the data directory
 /// unchanged, unless an I/O error occurred partway through recovery.
@@ -64,9 +64,9 @@ pub enum OpenError {
         /// Why the directory entry is not a valid journal file.
         reason: String,
     },
-    /// A file was written by a newer version of Corriere.
+    /// A file has a format version that this release cannot read.
     #[error("{}: {reason}; nothing was changed", file.display())]
-    NewerFormat {
+    UnsupportedFormat {
         /// The affected file.
         file: PathBuf,
         /// The error message, which includes the file's format version.
@@ -81,13 +81,6 @@ pub enum OpenError {
         limit: u64,
         /// The smallest valid limit in bytes.
         minimum: u64,
-    },
-    /// The directory was written by an older version of Corriere.
-    #[error("{} has an older store format that this version cannot read; nothing was changed; run `corriere \
-         export` with the version that wrote it, and `corriere import` with this version on a new data directory", directory.display())]
-    OlderFormat {
-        /// The data directory.
-        directory: PathBuf,
     },
     /// The disk is too full to write the startup checkpoint, even after deleting the spare journal
     /// segments.
@@ -175,15 +168,13 @@ impl OpenError {
                 reason: format!("file is missing: {reason}"),
                 directory,
             },
-            ScanError::NewerFormat {
+            ScanError::UnsupportedFormat {
                 file,
                 offset,
                 version,
-            } => Self::NewerFormat {
+            } => Self::UnsupportedFormat {
                 file,
-                reason: format!(
-                    "offset {offset} was written by a newer version (journal format {version})"
-                ),
+                reason: format!("offset {offset}: {}", unsupported_batch(version)),
             },
             ScanError::Io { path, error } => Self::Io { path, error },
         }
@@ -192,12 +183,9 @@ impl OpenError {
     pub(crate) fn checkpoint(error: CheckpointError, file: &Path, directory: &Path) -> Self {
         let file = file.to_owned();
         match error {
-            CheckpointError::NewerFormat { .. } => Self::NewerFormat {
+            CheckpointError::UnsupportedFormat { .. } => Self::UnsupportedFormat {
                 file,
                 reason: error.to_string(),
-            },
-            CheckpointError::OlderFormat => Self::OlderFormat {
-                directory: directory.to_owned(),
             },
             CheckpointError::Io(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 Self::locked(directory)
@@ -229,11 +217,8 @@ pub(crate) enum ScanError {
     #[error("{} is missing: {reason}", file.display())]
     Missing { file: PathBuf, reason: String },
     /// A batch has an unknown format version.
-    #[error(
-        "{}, offset {offset}: written by a newer version (journal format {version}, supported: 2)",
-        file.display()
-    )]
-    NewerFormat {
+    #[error("{}, offset {offset}: {}", file.display(), unsupported_batch(*version))]
+    UnsupportedFormat {
         file: PathBuf,
         offset: u64,
         version: u8,
@@ -241,6 +226,10 @@ pub(crate) enum ScanError {
     /// A journal file could not be read.
     #[error("{}: {error}", path.display())]
     Io { path: PathBuf, error: io::Error },
+}
+
+fn unsupported_batch(version: u8) -> String {
+    unsupported("journal", version.into(), batch::VERSION.into())
 }
 
 /// Error returned when a checkpoint cannot be opened.
@@ -252,14 +241,9 @@ pub(crate) enum CheckpointError {
     /// The file cannot be decoded.
     #[error("checkpoint has invalid contents: {0}")]
     Unreadable(String),
-    /// The file has a format version that is no longer supported.
-    #[error("checkpoint was written by an older version of Corriere")]
-    OlderFormat,
-    /// The file's format version is newer than this version of Corriere supports.
-    #[error(
-        "written by a newer version (checkpoint format {found}, supported: {CHECKPOINT_VERSION})"
-    )]
-    NewerFormat {
+    /// The file has a format version that this release cannot read.
+    #[error("{}", unsupported("checkpoint", *found, CHECKPOINT_VERSION))]
+    UnsupportedFormat {
         /// The file's format version.
         found: u64,
     },

@@ -52,7 +52,7 @@ pub struct ExportedFile {
 /// Checks that the store in `root` has the format of this version. Changes nothing.
 ///
 /// # Errors
-/// Returns [`OpenError::NewerFormat`] or [`OpenError::OlderFormat`] if it has another.
+/// Returns [`OpenError::UnsupportedFormat`] if it has another.
 pub fn check_format(files: &dyn FileSystem, root: &Path) -> Result<(), OpenError> {
     Directory::new(root).check_format(files)
 }

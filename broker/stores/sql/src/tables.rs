@@ -13,10 +13,6 @@ pub const SCHEMA: Schema<'_> = Schema {
     versions: &[&[], VERSION_2],
     routines: &[],
     oldest_compatible: 2,
-    advice_if_retired: Some(
-        "run `corriere export` with the version that wrote them, and `corriere import` with this \
-         version on a new database",
-    ),
 };
 
 const VERSION_2: &[&str] = &[

@@ -70,7 +70,6 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     ]],
     routines: &[],
     oldest_compatible: 1,
-    advice_if_retired: None,
 };
 
 /// The maximum number of rows that each of the two queries for a batch returns.

@@ -4,8 +4,8 @@ use std::io::{self, Read};
 
 use super::{ATTEMPTS_PATH, CHUNK_BYTES, MAGIC, MAX_PADDED_SEGMENTS};
 use crate::directory::{CHECKPOINT_PATH, JOURNAL_DIRECTORY};
-use crate::format::STORE_VERSION;
 use crate::format::batch::MAX_SEGMENT_BYTES;
+use crate::format::{STORE_VERSION, unsupported};
 
 /// Reads a backup to its end, and checks its structure and its checksum.
 ///
@@ -52,15 +52,11 @@ impl<R: Read> Reader<R> {
         }
 
         let version = u32::from_le_bytes(reader.array()?);
-        if version < STORE_VERSION {
-            return Err(invalid(
-                "the backup has an older store format; restore it and run `corriere export` with the version that \
-                 wrote it, and then `corriere import` with this version",
-            ));
-        }
-        if version > STORE_VERSION {
-            return Err(invalid(format!(
-                "the backup was written by a newer version (store format {version}, supported: {STORE_VERSION})"
+        if version != STORE_VERSION {
+            return Err(invalid(unsupported(
+                "store",
+                version.into(),
+                STORE_VERSION.into(),
             )));
         }
         Ok(reader)

@@ -230,10 +230,7 @@ pub(super) fn read(
         .map(|version| version.value())
     {
         Some(CHECKPOINT_VERSION) => {}
-        Some(found) if found > CHECKPOINT_VERSION => {
-            return Err(CheckpointError::NewerFormat { found });
-        }
-        Some(_) => return Err(CheckpointError::OlderFormat),
+        Some(found) => return Err(CheckpointError::UnsupportedFormat { found }),
         None => {
             return Err(CheckpointError::Unreadable(
                 "the version is missing".to_owned(),

@@ -16,7 +16,6 @@ use super::*;
 use crate::format::change::{AppendMeta, Change, Entry, LargeFile};
 use crate::index::Index;
 use crate::tests::short_or_full;
-use crate::{JournalOptions, JournalStore};
 
 const PATH: &str = "broker/kr-store/state";
 
@@ -319,42 +318,6 @@ fn retrying_a_failed_checkpoint_write_persists_the_journal_position_and_id_count
 }
 
 #[test]
-fn opening_a_store_with_an_older_format_fails_without_modifying_files() {
-    let files = SimFileSystem::new();
-    let checkpoint = create(&files);
-    let transaction = checkpoint.database.as_ref().unwrap().begin_write().unwrap();
-    transaction
-        .open_table(META)
-        .unwrap()
-        .insert("version", 2)
-        .unwrap();
-    transaction.commit().unwrap();
-    drop(checkpoint);
-    let check = || {
-        let operations = files.operations();
-        let error =
-            JournalStore::open(Arc::new(files.clone()), JournalOptions::new("broker")).unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .starts_with("broker has an older store format"),
-            "{error}"
-        );
-        assert_eq!(files.operations(), operations);
-    };
-    check();
-    files.create_directory(Path::new("broker/journal")).unwrap();
-    let segment = files
-        .open(
-            Path::new("broker/journal/0000000000000000.journal"),
-            OpenMode::CreateNew,
-        )
-        .unwrap();
-    segment.write_all_at(b"CRJB\x01\0\0\0", 0).unwrap();
-    check();
-}
-
-#[test]
 fn opening_a_checkpoint_with_a_newer_format_version_fails() {
     let files = SimFileSystem::new();
     let checkpoint = create(&files);
@@ -368,12 +331,12 @@ fn opening_a_checkpoint_with_a_newer_format_version_fails() {
     drop(checkpoint);
     let error = open(&files).unwrap_err();
     assert!(
-        matches!(error, CheckpointError::NewerFormat { found } if found == crate::format::CHECKPOINT_VERSION + 1),
+        matches!(error, CheckpointError::UnsupportedFormat { found } if found == crate::format::CHECKPOINT_VERSION + 1),
         "{error}"
     );
     assert_eq!(
         error.to_string(),
-        "written by a newer version (checkpoint format 7, supported: 6)"
+        "checkpoint format 7 is not supported (supported: 6); use the release of Corriere that wrote it"
     );
 }
 

@@ -14,7 +14,7 @@ pub(crate) const HEADER_BYTES: usize = 64;
 pub(crate) const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 pub(crate) const MIN_SEGMENT_BYTES: u64 = 8 * SECTOR_BYTES;
 const MAGIC: [u8; 4] = *b"CRJB";
-const VERSION: u8 = 2;
+pub(crate) const VERSION: u8 = 2;
 const FLAG_CONTINUES: u8 = 1;
 const CHECKSUM_OFFSET: usize = 56;
 const CHECKSUM_END: usize = 60;
@@ -42,7 +42,7 @@ pub(crate) enum BatchProbe {
     /// A complete batch that has the expected LSN and a valid checksum.
     Valid(BatchHeader),
     /// A complete batch with an unknown format version.
-    NewerFormat(u8),
+    UnsupportedFormat(u8),
     /// The header has the expected LSN, but the batch is corrupt or only partly written.
     Torn { epoch: u64, length: u32 },
     /// No batch was written for this LSN.
@@ -94,11 +94,6 @@ pub(crate) fn length_at(header: &[u8; HEADER_BYTES], lsn: Lsn) -> Option<u32> {
     Some(read_u32(header, 48)).filter(|length| is_match && *length as usize >= HEADER_BYTES)
 }
 
-/// Returns `true` if `bytes` starts with a batch header in the obsolete version 1 format.
-pub(crate) fn is_old_format(bytes: &[u8]) -> bool {
-    has_magic(bytes) && bytes.get(MAGIC.len()) == Some(&1)
-}
-
 pub(crate) fn has_magic(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
@@ -121,7 +116,7 @@ pub(crate) fn probe(bytes: &[u8], lsn: Lsn) -> BatchProbe {
         return BatchProbe::Torn { epoch, length };
     }
     if header[4] != VERSION {
-        return BatchProbe::NewerFormat(header[4]);
+        return BatchProbe::UnsupportedFormat(header[4]);
     }
 
     BatchProbe::Valid(BatchHeader {

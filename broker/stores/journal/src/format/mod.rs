@@ -13,3 +13,11 @@ pub(super) const STORE_VERSION: u32 = 2;
 
 /// The checkpoint schema version, independent of redb's file format version.
 pub(super) const CHECKPOINT_VERSION: u64 = 6;
+
+/// Explains the refusal of data that has the version `found` of a `format`.
+pub(super) fn unsupported(format: &str, found: u64, supported: u64) -> String {
+    format!(
+        "{format} format {found} is not supported (supported: {supported}); use the release of \
+         Corriere that wrote it"
+    )
+}

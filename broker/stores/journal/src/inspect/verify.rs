@@ -35,7 +35,7 @@ pub struct VerifyReport {
 /// Verifies every batch and record, the checkpoint, and every live message.
 ///
 /// # Errors
-/// Fails if the directory is in use, was written by a newer version, or cannot be read.
+/// Fails if the directory is in use, has an unsupported format, or cannot be read.
 pub fn verify(files: &Arc<dyn FileSystem>, directory: &Path) -> Result<VerifyReport, InspectError> {
     let view = DirectoryView::open(files, directory)?;
     let mut report = VerifyReport {

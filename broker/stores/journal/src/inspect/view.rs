@@ -14,7 +14,6 @@ use crate::directory::Directory;
 use crate::error::{OpenError, ScanError};
 use crate::format::lsn::Lsn;
 use crate::index::{Index, Snapshot};
-use crate::recovery::reject_old_format;
 use crate::recovery::scan::{ScanResult, Tail, check_lengths, scan};
 use crate::segments::Segments;
 
@@ -50,7 +49,6 @@ impl DirectoryView {
             .filter(|file| is_segment(&file.name))
             .map(|file| file.length);
         let length = lengths.max().unwrap_or(DEFAULT_SEGMENT_BYTES);
-        reject_old_format(&**files, &directory)?;
         let lock = directory.lock_read_only(&**files)?;
         directory.check_no_unfinished_repair(&**files)?;
         if directory

@@ -82,9 +82,9 @@ pub(super) fn walk(
         while lsn < end {
             let batch = match buffer.probe(lsn)? {
                 BatchProbe::Valid(batch) if !walk.is_stale(&batch) => batch,
-                BatchProbe::NewerFormat(version) => {
+                BatchProbe::UnsupportedFormat(version) => {
                     let (file, offset) = buffer.location(lsn);
-                    return Err(ScanError::NewerFormat {
+                    return Err(ScanError::UnsupportedFormat {
                         file,
                         offset,
                         version,

@@ -13,18 +13,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use corriere_broker_store::fs::{FileSystem, OpenMode, is_full};
+use corriere_broker_store::fs::{FileSystem, is_full};
 use corriere_broker_store::{Recovered, StoreError};
 
 use self::scan::{Tail, check_lengths, scan};
 use super::attempts::AttemptsFile;
 use super::checkpoint::checkpointer::write_checkpoint;
 use super::checkpoint::reserve::{CheckpointReserve, reserve_at_startup};
-use super::checkpoint::{Checkpoint, CheckpointError, CheckpointPosition, Scratch};
+use super::checkpoint::{Checkpoint, CheckpointError, CheckpointPosition};
 use super::dir_lock::DirLock;
 use super::directory::Directory;
 use super::error::OpenError;
-use super::format::batch;
 use super::format::lsn::Lsn;
 use super::index::shared::SharedIndex;
 use super::index::{Index, Snapshot};
@@ -63,7 +62,6 @@ pub(super) fn open(
         return Err(OpenError::LimitTooSmall { limit, minimum });
     }
     directory.check_format(&**files)?;
-    reject_old_format(&**files, &directory)?;
     let lock = directory.lock(&**files)?;
     directory.check_no_unfinished_repair(&**files)?;
     directory
@@ -216,37 +214,6 @@ pub(super) fn open(
         recovered,
         dead_segments,
     })
-}
-
-/// Fails if the data directory uses the previous store format. Call this before writing to the
-/// directory. Read errors are ignored here, because later recovery steps report them.
-pub(super) fn reject_old_format(
-    files: &dyn FileSystem,
-    directory: &Directory,
-) -> Result<(), OpenError> {
-    let entries = files.list(&directory.journal()).unwrap_or_default();
-    let mut header = [0; 8];
-    if let Some(segment) = entries
-        .iter()
-        .find(|entry| entry.name.ends_with(".journal"))
-    {
-        let file = files.open(&directory.journal().join(&segment.name), OpenMode::ReadOnly);
-        let _ = file.and_then(|file| file.read_exact_at(&mut header, 0));
-    }
-
-    let is_old = if batch::has_magic(&header) {
-        batch::is_old_format(&header)
-    } else {
-        let file = files.open(&directory.checkpoint(), OpenMode::ReadOnly);
-        file.is_ok_and(|file| matches!(Scratch::copy_of(&*file), Err(CheckpointError::OlderFormat)))
-    };
-    if is_old {
-        Err(OpenError::OlderFormat {
-            directory: directory.root().to_owned(),
-        })
-    } else {
-        Ok(())
-    }
 }
 
 /// Opens the checkpoint, or creates one if the directory is new.

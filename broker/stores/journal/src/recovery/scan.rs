@@ -200,9 +200,9 @@ impl<'a> BatchChain<'a> {
                     self.epoch = batch.epoch;
                     return Ok(Some(batch));
                 }
-                BatchProbe::NewerFormat(version) => {
+                BatchProbe::UnsupportedFormat(version) => {
                     let (file, offset) = buffer.location(lsn);
-                    return Err(ScanError::NewerFormat {
+                    return Err(ScanError::UnsupportedFormat {
                         file,
                         offset,
                         version,
@@ -274,7 +274,7 @@ impl TrailingData {
                         (batch.epoch, batch.length)
                     }
                     BatchProbe::Torn { epoch, length } => (epoch, length),
-                    BatchProbe::NewerFormat(_) | BatchProbe::Absent => (0, 0),
+                    BatchProbe::UnsupportedFormat(_) | BatchProbe::Absent => (0, 0),
                 };
                 if length > 0 && batch_epoch >= epoch {
                     if lsn >= position
@@ -344,6 +344,6 @@ pub(crate) fn invalid_reason(probe: BatchProbe) -> &'static str {
     match probe {
         BatchProbe::Valid(_) => "batch does not follow the previous one",
         BatchProbe::Torn { .. } => "batch checksum mismatch",
-        BatchProbe::NewerFormat(_) | BatchProbe::Absent => "no batch header found",
+        BatchProbe::UnsupportedFormat(_) | BatchProbe::Absent => "no batch header found",
     }
 }

@@ -309,7 +309,7 @@ fn batch_with_a_newer_format_version_is_not_reported_as_corrupt() {
     file.write_all_at(&bytes, 0).unwrap();
     let error = journal.read(Tail::default()).unwrap_err().to_string();
     assert!(
-        error.contains("newer version (journal format 3, supported: 2)"),
+        error.contains("journal format 3 is not supported (supported: 2)"),
         "{error}"
     );
 }

@@ -28,7 +28,6 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     ]],
     routines: &[],
     oldest_compatible: 1,
-    advice_if_retired: None,
 };
 
 /// The condition that selects one held message.

@@ -168,7 +168,7 @@ fn corrupt_or_hostile_backup_changes_nothing() {
     let padded = [1, 2, 3].map(|number| format!("journal/{number:016x}.journal"));
     for (bytes, reason) in [
         (changed(0), "not a backup"),
-        (changed(16), "newer version"),
+        (changed(16), "is not supported"),
         (changed(body + 10), "checksum mismatch"),
         (forge(changed(body + 10)), "cannot verify"),
         (backup[..backup.len() - 1].to_vec(), "truncated"),
