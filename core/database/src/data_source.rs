@@ -30,9 +30,9 @@ const SQLITE_BUSY: &str = "5";
 /// autocommit is off by default.
 pub const MYSQL_SETUP: &str = "SET autocommit = 1";
 /// The SQLite connection settings. WAL mode allows reads during a write, and `FULL` fsyncs every
-/// commit.
-const SQLITE_SETUP: &str =
-    "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL";
+/// commit. On macOS, a commit reaches the disk only with `fullfsync`.
+const SQLITE_SETUP: &str = "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; \
+    PRAGMA synchronous = FULL; PRAGMA fullfsync = ON";
 
 /// A validated database URL, from which connections and pools are created.
 ///

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 
 use corriere_core::cargo_feature;
+use sqlx::error::DatabaseError;
 use thiserror::Error;
 
 /// An error from opening or using a database. The text never contains the password.
@@ -79,18 +80,68 @@ pub fn is_read_only(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else {
         return false;
     };
-    error.code().as_deref() == Some("25006") || error.message().contains("--read-only")
+    error.code().as_deref() == Some("25006")
+        || ["--read-only", "--super-read-only"]
+            .iter()
+            .any(|option| error.message().contains(option))
 }
 
-/// Returns whether a statement has failed because the server is shutting down, has crashed or is
-/// still starting.
+/// Returns whether a statement has failed because the server is shutting down, has crashed, is
+/// still starting or has been taken offline.
 #[must_use]
 pub fn is_shutdown(error: &sqlx::Error) -> bool {
+    const MYSQL_OFFLINE_MODE: u16 = 3032;
     let Some(error) = error.as_database_error() else {
         return false;
     };
     matches!(error.code().as_deref(), Some("57P01" | "57P02" | "57P03"))
         || error.message().contains("Server shutdown in progress")
+        || mysql_number(error) == Some(MYSQL_OFFLINE_MODE)
+}
+
+/// Returns whether a statement has failed because the database lacks disk space or memory, or has
+/// had an I/O error.
+#[must_use]
+pub fn is_resource_failure(error: &sqlx::Error) -> bool {
+    const MYSQL_NUMBERS: [u16; 10] = [
+        1021, // ER_DISK_FULL
+        1024, // ER_ERROR_ON_READ
+        1026, // ER_ERROR_ON_WRITE
+        1030, // ER_GET_ERRNO
+        1037, // ER_OUTOFMEMORY
+        1041, // ER_OUT_OF_RESOURCES
+        1114, // ER_RECORD_FILE_FULL
+        1180, // ER_ERROR_DURING_COMMIT
+        1598, // ER_BINLOG_LOGGING_IMPOSSIBLE
+        3675, // ER_DISK_FULL_NOWAIT
+    ];
+    /// `SQLITE_NOMEM`, `SQLITE_IOERR`, `SQLITE_FULL` and `SQLITE_CANTOPEN`.
+    const SQLITE_CODES: [u16; 4] = [7, 10, 13, 14];
+
+    let Some(error) = error.as_database_error() else {
+        return false;
+    };
+    // MySQL gives most of these errors the same general SQLSTATE.
+    if let Some(number) = mysql_number(error) {
+        return MYSQL_NUMBERS.contains(&number);
+    }
+    let code = error.code().unwrap_or_default();
+    match code.parse::<u16>() {
+        // An SQLSTATE has five characters, and SQLite's extended result codes have fewer.
+        Ok(extended) if code.len() < 5 => SQLITE_CODES.contains(&(extended & 0xff)),
+        _ => code.starts_with("53") || code.starts_with("58"),
+    }
+}
+
+#[cfg(feature = "mysql")]
+fn mysql_number(error: &dyn DatabaseError) -> Option<u16> {
+    let error: &sqlx::mysql::MySqlDatabaseError = error.try_downcast_ref()?;
+    Some(error.number())
+}
+
+#[cfg(not(feature = "mysql"))]
+fn mysql_number(_: &dyn DatabaseError) -> Option<u16> {
+    None
 }
 
 /// Returns whether `error` may be temporary. This is the case if the server is unreachable, has no

@@ -23,7 +23,9 @@ pub use activity::ServerActivity;
 pub use data_source::{DataSource, MYSQL_SETUP};
 pub use dialect::Dialect;
 pub use dialect::column;
-pub use error::{SqlError, is_read_only, is_shutdown, is_unavailable, pooler_advice};
+pub use error::{
+    SqlError, is_read_only, is_resource_failure, is_shutdown, is_unavailable, pooler_advice,
+};
 pub use namespace::DEFAULT_SCHEMA;
 pub use namespace::Namespace;
 pub use pool::{ConnectionPool, PooledConnection, Reservation};

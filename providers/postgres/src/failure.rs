@@ -91,10 +91,10 @@ impl Failure {
         self.has_code(&["40001", "40P01"])
     }
 
-    /// Returns whether the statement was rolled back for lack of space or time, so that it may
-    /// succeed later.
+    /// Returns whether the statement was rolled back for lack of space or time, or by an I/O error,
+    /// so that it may succeed later.
     pub(crate) fn is_back_pressure(&self) -> bool {
-        self.is_conflict() || self.has_code(&["53", "55P03", "57014"])
+        self.is_conflict() || self.has_code(&["53", "58", "55P03", "57014"])
     }
 
     pub(crate) fn is_claim_lost(&self) -> bool {

@@ -4,6 +4,7 @@ mod brokers;
 mod connections;
 mod crashes;
 mod data_sources;
+mod database_errors;
 mod delays;
 mod guest;
 mod inbox;

@@ -12,7 +12,7 @@ use corriere_core::identity;
 use corriere_core::internal::{
     ConnectionFactoryInternals, SessionCaptureInternals, SessionInternals,
 };
-use corriere_database::{is_read_only, is_shutdown};
+use corriere_database::{is_read_only, is_resource_failure, is_shutdown};
 use parking_lot::Mutex;
 
 use super::{Inbox, InboxError, InboxTransaction};
@@ -203,7 +203,10 @@ fn commit_error(error: InboxError) -> ListenerError {
             return InboxError::IdleTimeout.into();
         }
         InboxError::Database(error) => {
-            is_read_only(error) || is_shutdown(error) || is_contention(error)
+            is_read_only(error)
+                || is_shutdown(error)
+                || is_resource_failure(error)
+                || is_contention(error)
         }
         _ => false,
     };
