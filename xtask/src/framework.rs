@@ -16,6 +16,7 @@ const TARGETS: &str = "--lib --test=application --test=framework --test=optional
 const LEFT_OUT: &[&str] = &[
     // These need other programs.
     "mariadb",
+    "mysql_8",
     "schema_registry::peers::",
     // The guide's snippets and the test kit's faults use the Kafka provider.
     "docs::",

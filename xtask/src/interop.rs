@@ -168,6 +168,8 @@ const ARTEMIS_VERSION: &str = "2.40.0";
 pub(crate) const ARTEMIS_VARIABLE: &str = "CORRIERE_ARTEMIS";
 /// A part of the name of each test that needs Artemis.
 const ARTEMIS_TESTS: &str = "artemis";
+/// A part of the name of each test that needs MySQL instead of MariaDB.
+const MYSQL_TESTS: &str = "mysql_8";
 /// The name of each function that a test starts as a process. Run directly, such a function would
 /// pass without checking anything.
 pub(crate) const CHILD_PROCESSES: &str = "::child_main";
@@ -192,6 +194,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         let mut ignored = tier.cargo_test(workspace).args(["--", "--ignored"]);
         for name in SLOW_TESTS.iter().chain([
             &ARTEMIS_TESTS,
+            &MYSQL_TESTS,
             &LONG_SERVICE_TESTS,
             &SHORT_SERVICE_TESTS,
             &CHILD_PROCESSES,
@@ -335,6 +338,23 @@ pub(crate) fn run_on_other_postgres_versions(workspace: &Workspace) -> Result<()
             .with_context(|| format!("the tests failed on PostgreSQL {version}"))?;
     }
     Ok(())
+}
+
+/// Runs the tests of the MySQL dialect on MySQL itself.
+pub(crate) fn run_on_mysql(workspace: &Workspace) -> Result<()> {
+    // The tests use MariaDB's client for both servers.
+    install_missing(&workspace.shell, |package| package == "mariadb-server")?;
+    install_nats(workspace)?;
+    let installation = install_from_conda_forge(workspace, "mysql", "mysql-server=8.4")?;
+
+    let binaries = || {
+        let names = ["--test=optional", "--test=providers", "--test=stores"];
+        workspace.cargo_test().args(names)
+    };
+    let filters = ["mariadb", MYSQL_TESTS];
+    check_filters(binaries(), &filters)?;
+    let tests = binaries().args(["--", "--ignored"]).args(filters);
+    run_tests(tests.env("CORRIERE_MYSQL", installation)).context("the tests failed on MySQL")
 }
 
 /// Installs the JDK, ActiveMQ, Spring, Kafka, Mosquitto, PostgreSQL and RabbitMQ if they are

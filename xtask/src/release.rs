@@ -49,6 +49,8 @@ enum Part {
     /// Repeat the providers' tests on the oldest and the newest PostgreSQL, on RabbitMQ 4 and on
     /// Artemis.
     Versions,
+    /// Repeat MariaDB's tests on MySQL 8.4, and run the tests that only MySQL can fail.
+    Mysql,
     /// Run random scenarios of the service suite on every deployment.
     Service,
     /// Install the server's Debian package under systemd.
@@ -83,6 +85,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
             interop::run_on_rabbitmq4(workspace)?;
             interop::run_on_artemis(workspace)
         }
+        Part::Mysql => interop::run_on_mysql(workspace),
         Part::Service => run_service_suite(workspace, options),
         Part::Debian => {
             interop::install_packages(&workspace.shell)?;

@@ -1,10 +1,15 @@
 //! Opens the SQL message store of the embedded broker.
 
+use std::time::Duration;
+
 use corriere_broker_journal::JournalOptions;
 use corriere_broker_sql_store::{DataSource, SqlStore, SqlStoreError, SqlStoreOptions};
+use corriere_config::Configuration;
 
 use crate::config::EmbeddedBrokerConfig;
 use crate::standby::Standby;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the validated options of the SQL store at `url`. The `journal` options are used only if
 /// `broker.store.journaled` is set.
@@ -25,12 +30,14 @@ pub(crate) fn options(
 }
 
 /// Opens the SQL store at `url`. A standby broker waits here, also during a database outage, until
-/// it acquires the lease.
+/// it acquires the lease. If the database is also a data source, any broker waits for the end of an
+/// outage, as the data source would.
 pub(crate) async fn open(
     table: &EmbeddedBrokerConfig,
     url: &str,
     journal: Option<JournalOptions>,
     standby: &Standby,
+    configuration: &Configuration,
 ) -> Result<SqlStore, SqlStoreError> {
     if let Some(unused) = journal
         .as_ref()
@@ -44,6 +51,8 @@ pub(crate) async fn open(
     }
 
     let options = options(table, url, journal)?;
+    let mut data_sources = configuration.data_sources.values();
+    let is_data_source = data_sources.any(|source| *source.url.value.0 == *url);
     let mut last_outage = String::new();
     loop {
         let reason = match SqlStore::connect(options.clone()).await {
@@ -56,18 +65,24 @@ pub(crate) async fn open(
                 if table.standby
                     && (error.is_transient() || matches!(error, SqlStoreError::LeaseLost(_))) =>
             {
-                // A wrong host or port looks like an outage, so the operator must see each new
-                // cause.
-                if error.to_string() != last_outage {
-                    tracing::warn!(
-                        "waiting for the database; check `broker.store.url` if it is running: {error}"
-                    );
-                    last_outage = error.to_string();
-                }
+                warn_if_new(&error, &mut last_outage);
                 last_outage.clone()
+            }
+            Err(error) if is_data_source && error.is_unavailable() => {
+                warn_if_new(&error, &mut last_outage);
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
             }
             result => return result,
         };
         standby.wait(&reason, table.lock_acquire_interval).await;
+    }
+}
+
+/// A wrong host or port looks like an outage, so the operator must see each new cause.
+fn warn_if_new(error: &SqlStoreError, last_outage: &mut String) {
+    if error.to_string() != *last_outage {
+        tracing::warn!("waiting for the database; check its URL if it is running: {error}");
+        *last_outage = error.to_string();
     }
 }

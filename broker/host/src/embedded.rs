@@ -129,7 +129,14 @@ impl EmbeddedBroker {
             health: startup.health.clone(),
             entered: startup.standby.clone(),
         };
-        let (store, description) = open_store(table, standby, cluster).await?;
+        let (store, description) = open_store(
+            table,
+            standby,
+            cluster,
+            #[cfg(feature = "sql")]
+            startup.configuration,
+        )
+        .await?;
         let directory = local_journal(table).map(|journal| journal.directory);
         if table.has_default_store
             && let Some(directory) = &directory
@@ -266,6 +273,7 @@ async fn open_store(
     table: &EmbeddedBrokerConfig,
     standby: &Standby,
     cluster: Option<&Arc<dyn Cluster>>,
+    #[cfg(feature = "sql")] configuration: &corriere_config::Configuration,
 ) -> Result<(Arc<dyn MessageStore>, Option<String>), Error> {
     if let (Some(settings), Some(cluster), Some(journal)) =
         (&table.replication, cluster, local_journal(table))
@@ -285,7 +293,15 @@ async fn open_store(
 
     #[cfg(feature = "sql")]
     if let Some(url) = &table.store.url {
-        return match database::open(table, &url.value, local_journal(table), standby).await {
+        return match database::open(
+            table,
+            &url.value,
+            local_journal(table),
+            standby,
+            configuration,
+        )
+        .await
+        {
             Ok(store) => Ok((Arc::new(store), Some("a SQL store".to_owned()))),
             Err(source) => Err(BrokerError::SqlStore {
                 location: url.location.clone(),

@@ -12,6 +12,7 @@ mod inbox_keys;
 mod instances;
 mod leases;
 mod messages;
+mod mysql;
 mod outcome_log;
 mod postgres;
 mod recipes;
@@ -51,6 +52,7 @@ on_each_database! {
     relay::rejecting_destination_does_not_starve_the_others,
     relay::message_that_the_broker_would_always_reject_is_refused,
     statements::statement_sends_its_messages_in_order_if_it_commits,
+    statements::statement_sends_large_and_many_messages_whole,
     schemas::newer_tables_are_used,
     brokers::database_feeds_one_broker,
     delays::outbox_delays_and_cancels_for_a_broker_without_a_scheduler,

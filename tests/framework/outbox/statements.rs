@@ -74,6 +74,33 @@ pub(crate) async fn statement_sends_its_messages_in_order_if_it_commits(url: &st
     fixture.app.stop().await;
 }
 
+/// MySQL cuts a parameter after 65,535 bytes, unless its column has a wider type.
+pub(crate) async fn statement_sends_large_and_many_messages_whole(url: &str) {
+    let fixture = Fixture::start(url).await;
+    let template = fixture.template.with_receive_timeout(secs(60));
+    let sizes = [100; 500].into_iter().chain([70_000, 3_000_000, 1]);
+    let bodies = sizes.enumerate().map(|(number, size)| {
+        Vec::from_iter((0..size).map(|position: usize| (number + position) as u8))
+    });
+    let messages = Vec::from_iter(bodies.map(Message::from_bytes));
+
+    let mut send = SendStatement::new(&template, Dialect::from_url(url).unwrap());
+    for message in &messages {
+        send.add_message(template.to("files").group("a"), message)
+            .unwrap();
+    }
+    let mut connection = fixture.pool.acquire().await.unwrap();
+    send.execute(&mut connection).await.unwrap();
+    drop(connection);
+
+    for (number, sent) in messages.iter().enumerate() {
+        let received = template.from("files").receive().await.unwrap();
+        let is_whole = received.is_some_and(|received| received.body() == sent.body());
+        assert!(is_whole, "message {number}");
+    }
+    fixture.app.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn statement_stores_the_same_rows_as_single_sends() {

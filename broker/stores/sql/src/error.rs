@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use corriere_database::SqlError;
+use corriere_database::{SqlError, is_unavailable};
 use thiserror::Error;
 
 pub(super) type Result<T, E = SqlStoreError> = std::result::Result<T, E>;
@@ -63,6 +63,12 @@ impl SqlStoreError {
             return false;
         };
         error.kind() == std::io::ErrorKind::TimedOut
+    }
+
+    /// Returns whether the database is unreachable, has no free connection or is read-only.
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        matches!(self, Self::Database(SqlError::Database { source, .. }) if is_unavailable(source))
     }
 
     /// Returns whether the error may disappear by itself, for example when a database has finished

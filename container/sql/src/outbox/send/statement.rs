@@ -25,12 +25,16 @@ const SQLITE_ROWS: &str = "SELECT {now}, value ->> 'id', value ->> 'destination'
     CAST(SUBSTR(?2, value ->> 'start', value ->> 'headers_size') AS TEXT), \
     SUBSTR(?2, (value ->> 'start') + (value ->> 'headers_size'), value ->> 'body_size') \
     FROM json_each(?1) ORDER BY key";
+/// MySQL would cut the bytes after 65,535. The empty half of the union gives their column a wider
+/// type, and needs no privilege. Without `ORDER BY`, MySQL inserts the rows in reverse.
 const MYSQL_ROWS: &str = "SELECT {now}, id, destination, COALESCE(outbox_group, ''), \
     SUBSTR(bytes, start, headers_size), SUBSTR(bytes, start + headers_size, body_size) \
     FROM JSON_TABLE(?, '$[*]' COLUMNS (id TEXT PATH '$.id', destination TEXT CHARSET utf8mb4 PATH '$.destination', \
     outbox_group TEXT CHARSET utf8mb4 PATH '$.outbox_group', start INT PATH '$.start', \
     headers_size INT PATH '$.headers_size', body_size INT PATH '$.body_size')) entry, \
-    (SELECT CAST(? AS BINARY) AS bytes) batch";
+    (SELECT CAST(? AS BINARY) AS bytes UNION ALL \
+    SELECT wide FROM JSON_TABLE('[]', '$[*]' COLUMNS (wide LONGBLOB PATH '$')) typed) batch \
+    ORDER BY start";
 
 /// A single SQL statement that sends any number of messages.
 ///
