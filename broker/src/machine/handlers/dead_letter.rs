@@ -26,8 +26,8 @@ impl Machine {
     /// Returns the queues for the failed and for the expired messages of `source`.
     pub(crate) fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
         let policy = Policy::resolve(self.destinations.config(), source);
-        let mut queues = Vec::from_iter(policy.dlq(source, true, false));
-        queues.extend(policy.expiry_queue(source, true));
+        let mut queues = Vec::from_iter(policy.dlq(source, false));
+        queues.extend(policy.expiry_queue(source));
         queues.dedup();
         queues
     }
@@ -109,20 +109,18 @@ impl Machine {
 
         let origin = queue.source_of(entry);
         let is_duplicate = failure.is_some_and(is_suppressed_duplicate);
+        let has_failed = failure.is_some() && !is_duplicate;
+        let is_kept = queue
+            .policy()
+            .keeps_dead_letter(entry.message(), has_failed);
         let dlq = match failure {
+            _ if !is_kept || origin.is_temporary() => None,
             Some(Cause {
                 dead_letter_queue: Some(named),
                 ..
-            }) => {
-                let is_kept = queue
-                    .policy()
-                    .keeps_dead_letter(&origin, entry.message().is_persistent());
-                is_kept.then(|| Destination::clone(named))
-            }
-            Some(_) => queue
-                .policy()
-                .dlq(&origin, entry.message().is_persistent(), is_duplicate),
-            None => queue.expiry_queue(&origin, entry.message().is_persistent()),
+            }) => Some(Destination::clone(named)),
+            Some(_) => queue.policy().dlq(&origin, is_duplicate),
+            None => queue.expiry_queue(&origin),
         };
         let Some(dlq) = dlq else {
             let reason = match failure {

@@ -410,15 +410,11 @@ impl Queue {
     }
 
     /// Returns the queue for an expired message from `source`, or `None` to discard the message.
-    pub(crate) fn expiry_queue(
-        &self,
-        source: &Destination,
-        is_persistent: bool,
-    ) -> Option<Destination> {
+    pub(crate) fn expiry_queue(&self, source: &Destination) -> Option<Destination> {
         if self.shedding.is_some() && !self.policy().has_expiry_queue() {
             return None;
         }
-        self.policy().expiry_queue(source, is_persistent)
+        self.policy().expiry_queue(source)
     }
 
     pub(crate) fn has_settings(&self) -> bool {

@@ -12,6 +12,7 @@ use corriere_core::time::{Moment, Timestamp};
 use corriere_core::{Destination, RedeliveryPolicy};
 
 use crate::config::BrokerConfig;
+use crate::machine::cache::MessageRef;
 use crate::policy::{
     DUPLICATES_SUFFIX, DeadLetterStrategy, DestinationLimits, DestinationPolicy, SOURCE_PLACEHOLDER,
 };
@@ -98,14 +99,9 @@ impl Policy {
     /// Returns the dead-letter queue for a message from `source`, or `None` to discard the message.
     /// Duplicates that a client has suppressed get their own queue, so that retrying the failures
     /// does not repeat them.
-    pub(crate) fn dlq(
-        &self,
-        source: &Destination,
-        is_persistent: bool,
-        is_duplicate: bool,
-    ) -> Option<Destination> {
+    pub(crate) fn dlq(&self, source: &Destination, is_duplicate: bool) -> Option<Destination> {
         let suffix = if is_duplicate { DUPLICATES_SUFFIX } else { "" };
-        self.queue_named(self.dlq_template.as_ref()?, source, is_persistent, suffix)
+        queue_named(self.dlq_template.as_ref()?, source, suffix)
     }
 
     /// Converts a stored delivery time to the clock that the entries of this queue follow.
@@ -127,60 +123,37 @@ impl Policy {
     }
 
     /// Returns the queue for an expired message from `source`, or `None` to discard the message.
-    pub(crate) fn expiry_queue(
-        &self,
-        source: &Destination,
-        is_persistent: bool,
-    ) -> Option<Destination> {
+    pub(crate) fn expiry_queue(&self, source: &Destination) -> Option<Destination> {
         let template = self
             .expiry_template
             .as_ref()
             .or(self.dlq_template.as_ref())?;
-        self.queue_named(template, source, is_persistent, "")
+        queue_named(template, source, "")
     }
 
-    fn queue_named(
-        &self,
-        template: &str,
-        source: &Destination,
-        is_persistent: bool,
-        suffix: &str,
-    ) -> Option<Destination> {
-        let name = self.dlq_name(template, source, is_persistent)?;
-        // A name that is too long must not cost the message.
-        [&name, SHARED_DLQ]
-            .into_iter()
-            .find_map(|name| Destination::queue(&format!("{name}{suffix}")).ok())
+    /// Returns whether `message` is worth a dead letter. `has_failed` is `false` for a message that
+    /// has expired, or that a client has suppressed as a duplicate.
+    pub(crate) fn keeps_dead_letter(&self, message: &MessageRef, _has_failed: bool) -> bool {
+        message.is_persistent() || self.dead_letter_non_persistent
     }
+}
 
-    /// Returns whether a failed message from `source` is worth a dead letter.
-    pub(crate) fn keeps_dead_letter(&self, source: &Destination, is_persistent: bool) -> bool {
-        !source.is_temporary() && (is_persistent || self.dead_letter_non_persistent)
+fn queue_named(template: &str, source: &Destination, suffix: &str) -> Option<Destination> {
+    if source.is_temporary() {
+        return None;
     }
-
-    fn dlq_name(
-        &self,
-        template: &str,
-        source: &Destination,
-        is_persistent: bool,
-    ) -> Option<String> {
-        if !self.keeps_dead_letter(source, is_persistent) {
-            return None;
-        }
-        let source = format!(
-            "{}{}",
-            if source.is_topic() { "topic." } else { "" },
-            source.name()
-        );
-        let name = template.replace(SOURCE_PLACEHOLDER, &source);
-        // The default prefixes do not count towards the name length limit, so every destination can
-        // have a DLQ.
-        Some(if name.len() > Destination::MAXIMUM_NAME_BYTES {
-            INDIVIDUAL_DLQ.replace(SOURCE_PLACEHOLDER, &source)
-        } else {
-            name
-        })
+    let prefix = if source.is_topic() { "topic." } else { "" };
+    let source = format!("{prefix}{}", source.name());
+    let mut name = template.replace(SOURCE_PLACEHOLDER, &source);
+    // The default prefixes do not count towards the name length limit, so every destination can
+    // have a DLQ.
+    if name.len() > Destination::MAXIMUM_NAME_BYTES {
+        name = INDIVIDUAL_DLQ.replace(SOURCE_PLACEHOLDER, &source);
     }
+    // A name that is too long must not cost the message.
+    [&name, SHARED_DLQ]
+        .into_iter()
+        .find_map(|name| Destination::queue(&format!("{name}{suffix}")).ok())
 }
 
 impl BrokerConfig {
@@ -204,7 +177,7 @@ impl BrokerConfig {
     #[must_use]
     pub fn dead_letter_queue(&self, source: &Destination) -> Option<String> {
         Policy::resolve(self, source)
-            .dlq(source, true, false)
+            .dlq(source, false)
             .map(|dlq| dlq.name().to_owned())
     }
 
