@@ -212,7 +212,7 @@ async fn import(ids: Batch<i64>, mut inbox: Inbox) -> anyhow::Result<()> {
 
 async fn retry_released_row(builder: ApplicationBuilder) {
     let listener = ListenerDef::new("import", import).queue("orders");
-    let builder = builder.add_listener(listener.set("batch.size", 3).set("batch.linger", "1m"));
+    let builder = builder.add_listener(listener.set("batch.size", 3).set("batch.linger", "9s"));
     let fixture = Fixture::new(builder.start().await.unwrap(), broker()).await;
     let orders = fixture.template.to("orders").property(MESSAGE_KEY, "7");
     orders.convert_and_send_batch(&[1, 2, 3]).await.unwrap();
