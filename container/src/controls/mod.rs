@@ -40,6 +40,15 @@ pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
         .map_or(listener.module, |(name, _)| name)
 }
 
+/// The names under which a listener's controls are stored, such as `default queue://orders`.
+#[derive(Debug)]
+pub(crate) struct ControlKeys {
+    pub(crate) current: String,
+    /// The key that the listener had before its source gained a second listener, or lost one. A
+    /// pause that the listener's service has stored under this key still applies.
+    pub(crate) former: Option<String>,
+}
+
 /// The limits that apply to one listener across all instances of the service, and the key under
 /// which its limits and its pause are stored.
 #[derive(Debug)]
@@ -47,6 +56,8 @@ pub struct Controls {
     /// The name of the listener's entries in the store. The name is derived from what the listener
     /// consumes.
     pub(crate) key: String,
+    /// See [`ControlKeys::former`].
+    pub(crate) former_key: Option<String>,
     permits: Option<Permits>,
     rate: Option<SharedRate>,
     latest_admission: Mutex<LatestAdmission>,
@@ -92,9 +103,10 @@ impl Admission {
 impl Controls {
     pub(crate) fn new(
         store: &Arc<dyn ServiceStore>,
-        key: String,
+        keys: ControlKeys,
         options: &ListenerOptions,
     ) -> Self {
+        let key = keys.current;
         let permits = options
             .shared_concurrency
             .map(|limit| Permits::start(Arc::clone(store), key.clone(), limit));
@@ -109,6 +121,7 @@ impl Controls {
 
         Self {
             key,
+            former_key: keys.former,
             permits,
             rate,
             latest_admission: Mutex::new(LatestAdmission {

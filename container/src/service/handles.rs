@@ -15,7 +15,7 @@ use super::instances::{ActionSummary, Command, Instance, ListenerSummary, Member
 use super::messages::{CatalogProvider, QueueSummary};
 use super::model::State;
 use super::selection::Selection;
-use crate::controls::{EntryKind, service_of};
+use crate::controls::service_of;
 use crate::hold::Hold;
 use crate::internal::ListenerContainerInternals;
 use crate::internal::SuspendInternals;
@@ -359,36 +359,17 @@ impl ListenerHandle {
             return Ok(());
         };
 
-        let written = match author {
-            Some(author) => {
-                let pause = stored_pause(member, &container, &controls.key, author);
-                store
-                    .put(
-                        EntryKind::Pause,
-                        &controls.key,
-                        &json!(pause).to_string(),
-                        None,
-                    )
-                    .await
-            }
-            None => store.remove(EntryKind::Pause, &controls.key).await,
-        };
-        written.map_err(unavailable)?;
+        if let Some(author) = author {
+            let pause = stored_pause(member, &container, &controls.key, author);
+            pause.save(&**store).await.map_err(unavailable)?;
+        } else {
+            let service = service_of(container.listener());
+            let ended = member.end_pauses(&**store, controls, service).await;
+            ended.map_err(unavailable)?;
+        }
         member.load_pauses().await.map_err(unavailable)?;
 
         if container.service_pause().is_none() {
-            // Also remove any pause under the listener's former key. A key gains the listener's id
-            // when a second listener is added to the same destination, so an older pause may be
-            // stored under the key without the id. That stale pause affects no listener, but it
-            // would keep `queue_demand` at zero.
-            if let Some(former_key) = controls.key.strip_suffix(&format!(" listener={}", self.id))
-                && member.has_pause(former_key, service_of(container.listener()))
-            {
-                store
-                    .remove(EntryKind::Pause, former_key)
-                    .await
-                    .map_err(unavailable)?;
-            }
             // Resuming also ends the wait after `rate_limited`. It fails harmlessly if the listener
             // is stopped in this process.
             _ = container.resume();

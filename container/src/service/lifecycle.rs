@@ -18,7 +18,7 @@ use super::handles::Service;
 use super::instances::Member;
 use super::messages::{LocalBroker, QueueFinder, blockers};
 use crate::beans::{Bean, Beans};
-use crate::controls::{Controls, EntryKind, ServiceStore};
+use crate::controls::{ControlKeys, Controls, EntryKind, ServiceStore};
 #[cfg(feature = "metrics")]
 use crate::internal::HealthInternals;
 use crate::internal::{BeanInternals, BeansInternals, ListenerContainerInternals};
@@ -72,14 +72,22 @@ impl Membership {
         self.member.report_unmatched_pauses();
     }
 
-    /// Gives a listener the pause and the shared limits that are stored under `key`.
-    pub(crate) fn apply_controls(&self, key: String, settings: &mut ContainerSettings) {
-        settings.pause = self.member.pause_of(&key);
+    /// Gives a listener of `service` the pause and the shared limits that are stored under `keys`.
+    pub(crate) fn apply_controls(
+        &self,
+        keys: ControlKeys,
+        service: &str,
+        settings: &mut ContainerSettings,
+    ) {
         settings.controls = self
             .member
             .store
             .as_ref()
-            .map(|store| Arc::new(Controls::new(store, key, &settings.options)));
+            .map(|store| Arc::new(Controls::new(store, keys, &settings.options)));
+        settings.pause = settings
+            .controls
+            .as_ref()
+            .and_then(|controls| self.member.pause_of(controls, service));
         // Only a test can have a shared limit without a store. The test is the only instance, so
         // limiting its workers has the same effect as the shared limit.
         if let (None, Some(limit)) = (&settings.controls, settings.options.shared_concurrency) {

@@ -664,3 +664,56 @@ async fn instance_refuses_a_condition_of_a_newer_release() {
         .await;
     }
 }
+
+/// Returns the ids of the listeners that are paused.
+fn paused_ids(app: &Application) -> Vec<&'static str> {
+    let mut all = app.listener_registry().all();
+    all.retain(|it| it.status().state == ContainerState::Paused);
+    let mut ids = Vec::from_iter(all.iter().map(|it| it.listener().id));
+    ids.sort_unstable();
+    ids
+}
+
+#[tokio::test]
+async fn pause_stays_when_a_queue_gains_or_loses_a_listener() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}/service.db", directory.path().display());
+    let broker = broker();
+    let start = async |ids: &[&'static str]| {
+        let listeners = ids.iter().map(|id| ListenerDef::new(id, async || {}));
+        let builder = builder(&broker, &url).listeners(listeners.map(|it| it.queue("work")));
+        builder.start().await.unwrap()
+    };
+    let listener = |app: &Application, id| app.service().listener(id).unwrap();
+
+    let app = start(&["a"]).await;
+    listener(&app, "a").pause_as("ada").await.unwrap();
+    // Earlier releases have stored their pauses under this name.
+    let select = "SELECT name FROM corriere_service WHERE kind = 'pause'";
+    let pool = app.bean_by_type::<AnyPool>().unwrap();
+    let name: String = sqlx::query_scalar(select).fetch_one(&pool).await.unwrap();
+    assert!(name.ends_with(" queue://work"), "{name}");
+    app.stop().await;
+
+    let app = start(&["a", "b", "c"]).await;
+    assert_eq!(paused_ids(&app), ["a", "b", "c"]);
+    listener(&app, "b").resume().await.unwrap();
+    assert_eq!(paused_ids(&app), ["a", "c"]);
+    let hold = app.listener_registry().get("a").unwrap().status().hold;
+    assert!(hold.unwrap().description.contains("ada"));
+    app.stop().await;
+
+    let app = start(&["b"]).await;
+    assert!(paused_ids(&app).is_empty());
+    app.stop().await;
+
+    let app = start(&["a"]).await;
+    assert_eq!(paused_ids(&app), ["a"]);
+    listener(&app, "a").resume().await.unwrap();
+    assert!(paused_ids(&app).is_empty());
+    app.stop().await;
+
+    let app = start(&["a", "b", "c"]).await;
+    assert_eq!(paused_ids(&app), ["c"]);
+    app.stop().await;
+}

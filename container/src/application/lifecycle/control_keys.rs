@@ -6,30 +6,42 @@
 use std::fmt::Write;
 
 use crate::application::plan::PlannedListener;
-use crate::controls::service_of;
+use crate::controls::{ControlKeys, service_of};
 
-/// Returns the key under which the controls of `listener` are stored, such as
-/// `default queue://orders`.
+/// Returns the keys of a listener that starts with the application.
 ///
-/// `others` contains the listeners of the same service. The key includes the listener's id only if
-/// another of these listeners consumes the same messages.
-pub(super) fn key_of(listener: &PlannedListener, others: &[PlannedListener]) -> String {
-    let key = consumed_by(listener);
+/// `others` contains the listeners of the same service. The current key includes the listener's id
+/// only if another of these listeners consumes the same messages.
+pub(super) fn keys_at_startup(
+    listener: &PlannedListener,
+    others: &[PlannedListener],
+) -> ControlKeys {
+    let (plain, with_id) = (consumed_by(listener), key_with_id(listener));
     let id = listener.listener.id;
     let is_ambiguous = others
         .iter()
-        .any(|other| other.listener.id != id && consumed_by(other) == key);
-    if is_ambiguous {
-        key_with_id(listener)
+        .any(|other| other.listener.id != id && consumed_by(other) == plain);
+    let (current, former) = if is_ambiguous {
+        (with_id, plain)
     } else {
-        key
+        (plain, with_id)
+    };
+    ControlKeys {
+        current,
+        former: Some(former),
     }
 }
 
-/// Returns the key of a listener's controls, including the listener's id. A listener that is added
-/// after startup needs this form, because further listeners for the same messages may be added
-/// later.
-pub(super) fn key_with_id(listener: &PlannedListener) -> String {
+/// Returns the keys of a listener that is added after startup. Its key always includes its id,
+/// because further listeners for the same messages may be added later.
+pub(super) fn keys_after_startup(listener: &PlannedListener) -> ControlKeys {
+    ControlKeys {
+        current: key_with_id(listener),
+        former: None,
+    }
+}
+
+fn key_with_id(listener: &PlannedListener) -> String {
     format!(
         "{} listener={}",
         consumed_by(listener),

@@ -13,7 +13,7 @@ use corriere_templates::MessageConverter;
 use futures_util::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
-use super::control_keys::{key_of, key_with_id};
+use super::control_keys::{keys_after_startup, keys_at_startup};
 use super::extension::{self, Arguments};
 use super::jobs::{JobTasks, create_job};
 use crate::application::Error;
@@ -22,7 +22,7 @@ use crate::application::plan::factories::{NamedFactory, vm_name};
 use crate::application::plan::{PlanInputs, PlannedListener, plan_additional_listeners};
 use crate::beans::Beans;
 use crate::config::{ConfigError, Document};
-use crate::controls::service_of;
+use crate::controls::{ControlKeys, service_of};
 use crate::history::{Histories, Ring, hash};
 use crate::internal::{BeanInternals, ListenerContainerInternals};
 use crate::listener::ListenerDef;
@@ -118,8 +118,8 @@ impl ListenerRegistry {
             return Ok(());
         };
 
-        let key = key_with_id(&planned);
-        let container = launcher.start(&mut planned, key)?;
+        let keys = keys_after_startup(&planned);
+        let container = launcher.start(&mut planned, keys)?;
 
         let subscribed = launcher.wait_until_subscribed(&container).await;
         if subscribed.is_err() {
@@ -179,9 +179,9 @@ impl Launcher {
     pub(super) async fn start_all(&self, listeners: &mut [PlannedListener]) -> Result<(), Error> {
         self.membership.load().await?;
 
-        let keys = Vec::from_iter(listeners.iter().map(|planned| key_of(planned, listeners)));
-        for (planned, key) in listeners.iter_mut().zip(keys) {
-            self.start(planned, key)?;
+        let keys = Vec::from_iter(listeners.iter().map(|it| keys_at_startup(it, listeners)));
+        for (planned, keys) in listeners.iter_mut().zip(keys) {
+            self.start(planned, keys)?;
         }
         self.membership.report_unmatched_pauses();
 
@@ -227,11 +227,11 @@ impl Launcher {
         Ok(plan_additional_listeners(&configuration, &inputs, self.factories.clone())?.pop())
     }
 
-    /// Starts a listener whose shared controls are stored under `key`.
+    /// Starts a listener whose shared controls are stored under `keys`.
     fn start(
         &self,
         planned: &mut PlannedListener,
-        key: String,
+        keys: ControlKeys,
     ) -> Result<ListenerContainer, Error> {
         let settings = &mut planned.settings;
         settings.beans = Arc::clone(&self.beans);
@@ -242,7 +242,8 @@ impl Launcher {
         }
 
         self.sends.observe(&settings.send_chain, &settings.factory);
-        self.membership.apply_controls(key, settings);
+        self.membership
+            .apply_controls(keys, service_of(&planned.listener), settings);
         if let Some(retention) = settings.options.history {
             let listener = &planned.listener;
             let clock = self.clock.clone();

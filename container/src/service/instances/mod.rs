@@ -41,7 +41,7 @@ use self::orders::Order;
 use self::stranded::StrandedRetries;
 use self::summary::Summarizer;
 pub use self::summary::{Instance, ListenerSummary, RecentError, RunningMessage};
-use crate::controls::{EntryKind, ServiceStore, service_of};
+use crate::controls::{Controls, EntryKind, ServiceStore, service_of};
 use crate::hold::Hold;
 use crate::internal::ListenerContainerInternals;
 use crate::listener_container::{ListenerContainer, WeakContainerSet};
@@ -73,7 +73,7 @@ pub(super) trait RetryExecutor: Debug + Send + Sync {
 }
 
 /// The content of an [`EntryKind::Pause`].
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct StoredPause {
     pub(super) key: String,
     /// The id and the [service](service_of) of the listener that was paused.
@@ -87,6 +87,19 @@ pub(super) struct StoredPause {
     /// The function `queue_demand` reads this field.
     #[serde(default)]
     pub(super) database_queue: Option<Value>,
+}
+
+impl StoredPause {
+    /// Returns whether the pause applies to a listener of `service` that has these `controls`.
+    fn applies_to(&self, controls: &Controls, service: &str) -> bool {
+        self.key == controls.key
+            || (controls.former_key.as_ref() == Some(&self.key) && self.service == service)
+    }
+
+    pub(super) async fn save(&self, store: &dyn ServiceStore) -> Result<()> {
+        let content = json!(self).to_string();
+        store.put(EntryKind::Pause, &self.key, &content, None).await
+    }
 }
 
 /// A listener in another instance.
@@ -163,41 +176,64 @@ impl Member {
         Arc::clone(&self.stranded_retries) as _
     }
 
-    /// Returns the pause that was stored under `key` when the pauses were last read.
-    pub(super) fn pause_of(&self, key: &str) -> Option<Hold> {
+    /// Returns the pause that applied to a listener of `service` when the pauses were last read.
+    pub(super) fn pause_of(&self, controls: &Controls, service: &str) -> Option<Hold> {
         let pauses = self.pauses.lock();
-        let pause = pauses.iter().find(|pause| pause.key == key)?;
+        let applying = pauses.iter().filter(|it| it.applies_to(controls, service));
+        let pause = applying.max_by_key(|pause| pause.since)?;
         Some(Hold::paused_by(&pause.author, pause.since))
     }
 
-    /// Returns whether a listener of `service` was paused under `key` when the pauses were last
-    /// read.
-    pub(super) fn has_pause(&self, key: &str, service: &str) -> bool {
-        self.pauses
-            .lock()
-            .iter()
-            .any(|pause| pause.key == key && pause.service == service)
+    /// Deletes the pauses that apply to a listener of `service`. Returns whether there were any.
+    ///
+    /// A pause under a former key can cover several listeners. The others each get a pause of their
+    /// own first, so that they stay paused.
+    pub(super) async fn end_pauses(
+        &self,
+        store: &dyn ServiceStore,
+        controls: &Controls,
+        service: &str,
+    ) -> Result<bool> {
+        self.load_pauses().await?;
+        let mut pauses = self.pauses.lock().clone();
+        pauses.retain(|pause| pause.applies_to(controls, service));
+
+        for pause in &pauses {
+            for other in self.listeners.all() {
+                if let Some(theirs) = &other.settings().controls
+                    && theirs.key != controls.key
+                    && theirs.key != pause.key
+                    && pause.applies_to(theirs, service_of(other.listener()))
+                {
+                    let inherited = StoredPause {
+                        key: theirs.key.clone(),
+                        listener: other.listener().id.to_owned(),
+                        database_queue: None,
+                        ..pause.clone()
+                    };
+                    inherited.save(store).await?;
+                }
+            }
+            store.remove(EntryKind::Pause, &pause.key).await?;
+        }
+        Ok(!pauses.is_empty())
     }
 
     pub(super) fn report_unmatched_pauses(&self) {
         let containers = self.listeners.all();
-        for StoredPause {
-            key,
-            listener,
-            service,
-            ..
-        } in &*self.pauses.lock()
-        {
+        for pause in &*self.pauses.lock() {
             let is_own = containers
                 .iter()
-                .any(|it| service_of(it.listener()) == service);
-            let mut controls = containers
-                .iter()
-                .filter_map(|it| it.settings().controls.as_ref());
-            if is_own && !controls.any(|controls| controls.key == *key) {
+                .any(|it| service_of(it.listener()) == pause.service);
+            let is_matched = containers.iter().any(|it| {
+                let controls = it.settings().controls.as_ref();
+                controls
+                    .is_some_and(|controls| pause.applies_to(controls, service_of(it.listener())))
+            });
+            if is_own && !is_matched {
                 tracing::warn!(
-                    listener,
-                    key,
+                    listener = pause.listener,
+                    key = pause.key,
                     "a stored pause matches no listener of this process, because none consumes what the paused one did; \
                      pause its successor if it should wait, and delete the pause's row from `corriere_service`"
                 );
@@ -337,7 +373,7 @@ impl Member {
             let Some(controls) = &container.settings().controls else {
                 continue;
             };
-            let pause = self.pause_of(&controls.key);
+            let pause = self.pause_of(controls, service_of(container.listener()));
             if pause != container.service_pause() {
                 container.set_service_pause(pause);
                 self.state_changed.notify_one();
