@@ -278,7 +278,8 @@ impl ListenerHandle {
     /// [`rate_limited`](crate::listener::ListenerError::rate_limited) error.
     ///
     /// # Errors
-    /// See [`Self::pause`].
+    /// Returns [`ServiceError::Refused`] if the listener is not paused and is stopped in every
+    /// instance, for example because of `auto_start = false`. See also [`Self::pause`].
     pub async fn resume(&self) -> Result<()> {
         self.set_pause(None).await
     }
@@ -353,6 +354,9 @@ impl ListenerHandle {
                     "this process only sends, and without a data source it reaches no other",
                 ));
             }
+            if author.is_none() && container.service_pause().is_none() {
+                self.check_is_started(member, &container).await?;
+            }
             container.set_service_pause(
                 author.map(|author| Hold::paused_by(author, settings.clock.now())),
             );
@@ -365,7 +369,9 @@ impl ListenerHandle {
         } else {
             let service = service_of(container.listener());
             let ended = member.end_pauses(&**store, controls, service).await;
-            ended.map_err(unavailable)?;
+            if !ended.map_err(unavailable)? {
+                self.check_is_started(member, &container).await?;
+            }
         }
         member.load_pauses().await.map_err(unavailable)?;
 
@@ -391,6 +397,23 @@ impl ListenerHandle {
         _ = timeout(CONFIRMATION_TIMEOUT, confirmed).await;
 
         Ok(())
+    }
+
+    /// Refuses to resume a listener that no instance has started, because nothing would happen.
+    async fn check_is_started(&self, member: &Member, container: &ListenerContainer) -> Result<()> {
+        // The workers of a process that only sends may have been scaled to zero.
+        if container.settings().is_send_only || container.status().state != ContainerState::Stopped
+        {
+            return Ok(());
+        }
+        let other = member.find_other(self.id, |it| it.state != ContainerState::Stopped);
+        if other.await.map_err(unavailable)?.is_some() {
+            return Ok(());
+        }
+        Err(self.refuse(
+            "it is not paused, but has been stopped or has `auto_start = false`; start it with \
+             `app.listener_registry().start(id)`",
+        ))
     }
 
     fn refuse(&self, reason: &str) -> ServiceError {

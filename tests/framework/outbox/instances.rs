@@ -717,3 +717,41 @@ async fn pause_stays_when_a_queue_gains_or_loses_a_listener() {
     assert_eq!(paused_ids(&app), ["c"]);
     app.stop().await;
 }
+
+#[tokio::test]
+async fn resume_is_refused_if_there_is_no_pause_to_end_and_no_instance_runs_the_listener() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}/service.db", directory.path().display());
+    let broker = broker();
+    let work = |auto_start: &'static str| {
+        let listener = ListenerDef::new("work", async || {}).queue("work");
+        [listener.set("auto_start", auto_start)]
+    };
+
+    let alone = Application::without_config().listeners(work("false"));
+    let web = builder(&broker, &url).listeners(work("false"));
+    let (alone, web) = (alone.start().await.unwrap(), web.start().await.unwrap());
+    for app in [&alone, &web] {
+        let listener = app.service().listener("work").unwrap();
+        let refusal = listener.resume().await.unwrap_err().to_string();
+        assert!(refusal.contains("`auto_start = false`"), "{refusal}");
+
+        listener.pause().await.unwrap();
+        listener.resume().await.unwrap();
+        assert!(!listener.is_paused().await.unwrap());
+    }
+
+    let worker = builder(&broker, &url).listeners(work("true"));
+    let worker = worker.start().await.unwrap();
+    or_timeout(async {
+        while web.service().instances().await.unwrap().len() < 2 {
+            tokio::time::sleep(secs(1) / 20).await;
+        }
+    })
+    .await;
+    let listener = web.service().listener("work").unwrap();
+    listener.resume().await.unwrap();
+    for app in [alone, web, worker] {
+        app.stop().await;
+    }
+}
