@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_core::Timestamp;
 use croner::Cron;
-use croner::parser::{CronParser, Seconds, Year};
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::tz::TimeZone;
 
 /// The times at which a job is due.
@@ -67,6 +67,8 @@ impl Recurrence {
             .seconds(Seconds::Optional)
             .year(Year::Disallowed)
             .sloppy_ranges(true);
+        // Each time in a list or a range runs once when daylight saving skips or repeats it.
+        let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
         let parser = parser.dom_and_dow(true).build();
         let cron = parser
             .parse(&with_spring_weekdays(expression))
@@ -173,6 +175,16 @@ mod tests {
     }
 
     #[test]
+    fn each_time_in_a_list_or_a_range_runs_once_across_daylight_saving_changes() {
+        for expression in ["0 30 2,14 * * *", "0 30 2,14-15 * * *"] {
+            let spring = claims(expression, "2026-03-28T20:00Z", "2026-03-29T06:00Z");
+            assert_eq!(spring, [at("2026-03-29T01:00Z")], "{expression}");
+            let autumn = claims(expression, "2026-10-24T20:00Z", "2026-10-25T06:00Z");
+            assert_eq!(autumn, [at("2026-10-25T00:30Z")], "{expression}");
+        }
+    }
+
+    #[test]
     fn days_are_chosen_as_in_spring() {
         // 1 January 2026 is a Thursday.
         for (expression, days) in [
@@ -180,6 +192,9 @@ mod tests {
             ("0 9 13 * FRI", ["02-13", "03-13", "11-13"]),
             ("0 0 9 */2 * MON", ["01-05", "01-19", "02-09"]),
             ("0 0 9 ? * */2", ["01-02", "01-04", "01-05"]),
+            ("0 0 9 * * 1", ["01-05", "01-12", "01-19"]),
+            ("0 0 9 * * 0", ["01-04", "01-11", "01-18"]),
+            ("0 0 9 * * 7", ["01-04", "01-11", "01-18"]),
             ("0 0 9 * * 7-1", ["01-04", "01-05", "01-11"]),
             ("0 0 9 * * SAT-SUN", ["01-03", "01-04", "01-10"]),
             ("0 0 9 L * ?", ["01-31", "02-28", "03-31"]),

@@ -6,7 +6,7 @@ use corriere_core::internal::MessageErrorInternals;
 use corriere_core::message::DELIVERY_TIME;
 use corriere_core::schedule::{CRON, DELAY};
 use corriere_core::{MessageError, Schedule, Timestamp};
-use croner::parser::{CronParser, Seconds, Year};
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use croner::{CronComponent, CronPattern, Weekday};
 use jiff::tz::TimeZone;
 
@@ -139,6 +139,8 @@ impl Calendar {
             .seconds(Seconds::Disallowed)
             .year(Year::Disallowed)
             .sloppy_ranges(true);
+        // Each time in a list or a range fires once when daylight saving skips or repeats it.
+        let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
         let cron = parser.build().parse(expression);
         let mut cron = cron.map_err(|error| {
             format!("{expression:?} is not a valid five-field cron expression: {error}")
@@ -228,6 +230,15 @@ mod tests {
         assert_eq!(
             deliveries(&daily, "2026-10-24T12:00Z", 2),
             ["25T00:30:00", "26T01:30:00"]
+        );
+        let twice = Schedule::cron("30 2,14 * * *");
+        assert_eq!(
+            deliveries(&twice, "2026-03-28T20:00Z", 2),
+            ["29T01:00:00", "29T12:30:00"]
+        );
+        assert_eq!(
+            deliveries(&twice, "2026-10-24T20:00Z", 2),
+            ["25T00:30:00", "25T13:30:00"]
         );
         let quarters: Vec<_> = (0..9)
             .map(|n| format!("25T{:02}:{:02}:00", n / 4, n % 4 * 15))
