@@ -8,6 +8,7 @@ use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 use corriere_broker::internal::BrokerInternals;
+use corriere_container::internal::ListenerContainerInternals;
 use corriere_tests::application_helpers::application_builder;
 use corriere_tests::broker_helpers::{TestBroker, with_clock_running};
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
@@ -393,6 +394,59 @@ pub(crate) async fn runs_of_two_instances_do_not_overlap(url: &str) {
     for app in apps {
         app.stop().await;
     }
+}
+
+on_each_database! {
+    postgres_options = "?postgres.schema=public";
+    job_is_degraded_while_it_waits_for_the_lease_of_a_crashed_run,
+}
+
+async fn job_is_degraded_while_it_waits_for_the_lease_of_a_crashed_run(url: &str) {
+    let broker = TestBroker::start();
+    let app = application_builder("")
+        .set("data_sources.db.url", url)
+        .connection_factory("broker", broker.factory(""))
+        .add_listener(ListenerDef::new("sweep", async || {}).set("every", "1000h"))
+        .start()
+        .await
+        .unwrap();
+    let pool = app.bean::<sqlx::AnyPool>("db").unwrap();
+    let execute = async |statement: String| {
+        let statement = sqlx::raw_sql(sqlx::AssertSqlSafe(statement));
+        statement.execute(&pool).await.unwrap();
+    };
+    let health = async || app.health().readiness().await.components["jobs.sweep"].clone();
+    let wait_for = async |status| {
+        while health().await.status != status {
+            tokio::time::sleep(secs(1) / 20).await;
+        }
+    };
+
+    // Another instance runs the job, and has just renewed its lease of ten minutes.
+    let now = corriere::core::Clock::system().now().0;
+    execute(format!(
+        "INSERT INTO corriere_service (kind, name, content, version, expires_at) \
+         VALUES ('lease', 'job jobs.sweep', '600000 other', {}, {})",
+        now + 600_000,
+        now + 3_600_000
+    ))
+    .await;
+    let container = app.listener_registry().get("sweep").unwrap();
+    let job = container.settings().job.clone().unwrap();
+    wait_until("the run is seen", || job.status().is_running).await;
+    assert_eq!(health().await.status, HealthStatus::Up);
+
+    let renewed_at = now - 20_000;
+    execute(format!(
+        "UPDATE corriere_service SET version = {renewed_at} WHERE name = 'job jobs.sweep'"
+    ))
+    .await;
+    or_timeout(wait_for(HealthStatus::Degraded)).await;
+    assert!(job.status().to_string().contains("lease"));
+
+    execute("DELETE FROM corriere_service WHERE name = 'job jobs.sweep'".to_owned()).await;
+    or_timeout(wait_for(HealthStatus::Up)).await;
+    app.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

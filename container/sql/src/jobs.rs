@@ -131,8 +131,9 @@ impl JobStore for JobRow {
 impl JobRow {
     async fn read_or_create(&self, now: Timestamp) -> sqlx::Result<Progress> {
         let database = &self.database;
+        // The `version` of a lease is the time of its latest renewal.
         let select = format!(
-            "SELECT claimed, completed, failed, (SELECT COUNT(*) {LEASE_ROWS} AND name = ?) FROM corriere_jobs WHERE job = ?"
+            "SELECT claimed, completed, failed, (SELECT version {LEASE_ROWS} AND name = ?), {{now}} FROM corriere_jobs WHERE job = ?"
         );
         let select = || {
             database
@@ -158,7 +159,9 @@ impl JobRow {
             row.try_get(index)
                 .map(|millis: i64| Timestamp(millis.unsigned_abs()))
         };
-        let is_running = row.try_get::<i64, _>(3)? > 0;
+        let renewed_at: Option<i64> = row.try_get(3)?;
+        let renewal_due_from = row.try_get::<i64, _>(4)? - columns::millis(database.lease_length());
+        let is_running = renewed_at.is_some();
         if is_running {
             database.watch_leases();
         }
@@ -167,6 +170,7 @@ impl JobRow {
             completed: time(1)?,
             failed: time(2)?,
             is_running,
+            is_lease_overdue: renewed_at.is_some_and(|time| time < renewal_due_from),
         })
     }
 

@@ -124,7 +124,13 @@ impl Job {
     /// `is_active` returns `false`.
     pub(crate) async fn schedule(self: Arc<Self>, is_active: impl Fn() -> bool) {
         loop {
-            let next = if is_active() { self.tick().await } else { None };
+            let next = if is_active() {
+                self.tick().await
+            } else {
+                // Nothing would notice the end of the problem.
+                self.status.lock().problem = None;
+                None
+            };
             match next {
                 Some(next) => _ = timeout(REFRESH_INTERVAL, self.clock.sleep_until(next)).await,
                 None => sleep(POLL_INTERVAL).await,
@@ -183,6 +189,11 @@ impl Job {
             return Ok(None);
         }
 
+        anyhow::ensure!(
+            !progress.is_lease_overdue || self.settings.allow_overlap,
+            "the instance that was running it has stopped renewing its lease; waiting for that \
+             lease to expire"
+        );
         while let Some(occurrence) = self.next_claim(progress.claimed, now) {
             if progress.is_running && !self.settings.allow_overlap {
                 return Ok(None);

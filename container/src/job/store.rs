@@ -21,6 +21,8 @@ pub struct Progress {
     pub failed: Timestamp,
     /// Whether a run holds the lease.
     pub is_running: bool,
+    /// Whether the holder of the lease has stopped renewing it, as after a crash.
+    pub is_lease_overdue: bool,
 }
 
 impl Progress {
