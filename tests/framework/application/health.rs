@@ -8,7 +8,7 @@ use corriere::observability::HealthStatus::{self, Degraded, Down, Up};
 use corriere::observability::{Health, HealthReport};
 use corriere::prelude::*;
 use corriere_container::internal::SuspendInternals;
-use corriere_tests::client_helpers::or_timeout;
+use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::fault_proxy::FaultProxy;
 use tokio::sync::Notify;
 
@@ -189,4 +189,47 @@ async fn application_stops_with_an_error_if_the_service_passed_to_run_with_fails
         "the service failed: port is in use"
     );
     assert!(health.liveness().is_down());
+}
+
+#[tokio::test]
+async fn health_recovers_when_the_brokers_own_tool_deletes_the_only_failing_message() {
+    let recovers = async |name: &str, is_remote: bool| {
+        let server = format!(
+            "[broker]\nname = '{name}'\nlisten = ['tcp://127.0.0.1:0']\nredelivery.initial_delay = '1h'"
+        );
+        let server = application(&server).listeners([]).start().await.unwrap();
+        let url = if is_remote {
+            server.listen_urls().remove(0)
+        } else {
+            format!("vm://{name}")
+        };
+        let fail = async || Err::<(), _>(std::io::Error::other("refused"));
+        let listener = ListenerDef::new("mail", fail).queue("mail");
+        let app = Application::without_config()
+            .url(url)
+            .listeners([listener.set("stall_threshold", "1s")])
+            .start()
+            .await
+            .unwrap();
+
+        let template = app.template().unwrap();
+        template.convert_and_send_to("mail", "bad").await.unwrap();
+        let container = app.listener_registry().get("mail").unwrap();
+        wait_until("it has failed", || container.status().failed == 1).await;
+        wait_for(&app.health(), Degraded, Degraded).await;
+        // The listener looks for the message every five seconds, and must find it.
+        tokio::time::sleep(secs(6)).await;
+        assert!(container.status().hold.is_some(), "{name}");
+
+        let queue = server.broker().unwrap().queue("mail").unwrap();
+        queue.purge(|_| true).await.unwrap();
+        assert_eq!(queue.counts().pending, 0);
+        wait_for(&app.health(), Up, Up).await;
+        app.stop().await;
+        server.stop().await;
+    };
+    tokio::join!(
+        recovers("deleted-locally", false),
+        recovers("deleted-remotely", true)
+    );
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use corriere_core::provider::Capability;
 use tokio::time::Instant;
 
 use super::queues::QueueFinder;
@@ -24,8 +25,10 @@ pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
         tokio::time::sleep(INTERVAL).await;
         let mut blocked = Vec::new();
         for container in queues.member.listeners.all() {
+            // On other brokers the retry waits in this process, where no tool can delete it.
             if container.has_awaited_retry()
-                && queues.add_catalog(&container.settings().factory).is_some()
+                && (queues.add_catalog(&container.settings().factory).is_some()
+                    || !container.broker_lacks(Capability::BrokerRedelivery))
             {
                 blocked.push(container.listener().id);
             }
@@ -50,9 +53,14 @@ async fn has_empty_queue(queues: &Arc<QueueFinder>, listener: &'static str) -> R
         return Ok(false);
     };
 
+    // A broker that cannot list the queue says nothing about the retry.
+    if queue.sources(State::Waiting, Operation::List).is_empty() {
+        return Ok(false);
+    }
+
+    // This is no count, because a count of a browsed queue leaves out the retries.
     let first = Query {
         limit: 1,
-        is_count: true,
         ..Query::default()
     };
     // The states are checked in the order in which a retry passes through them, so that a message
