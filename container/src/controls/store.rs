@@ -26,6 +26,8 @@ pub enum EntryKind {
     Count,
     /// A record of which service owns the retries that are stored under a given name.
     RetryOwner,
+    /// A record of which subscribers store their inbox keys under a given listener id.
+    InboxOwners,
 }
 
 impl EntryKind {
@@ -41,6 +43,7 @@ impl EntryKind {
             Self::Reply => "reply",
             Self::Count => "count",
             Self::RetryOwner => "retry_owner",
+            Self::InboxOwners => "inbox_owners",
         }
     }
 }

@@ -44,6 +44,9 @@ pub struct ListenerDef {
     /// source file.
     #[doc(hidden)]
     pub module: &'static str,
+    /// The name of the handler's type, if the handler is a closure.
+    #[doc(hidden)]
+    pub closure_type: &'static str,
     /// The source location of the definition, as `file:line:column`.
     #[doc(hidden)]
     pub location: &'static str,
@@ -115,6 +118,7 @@ impl ListenerDef {
         Self {
             id: intern(id.as_ref()),
             module: caller.file(),
+            closure_type: std::any::type_name::<H>(),
             location: intern(&caller.to_string()),
             settings: Cow::default(),
             beans: H::ARGUMENTS,
@@ -138,6 +142,7 @@ impl ListenerDef {
         Self {
             id: "",
             module: "",
+            closure_type: "",
             location: "",
             settings: Cow::Borrowed(&[]),
             beans: &[],
@@ -213,6 +218,21 @@ impl ListenerDef {
             Handler::Function(function) => function(invocation),
             Handler::Closure(closure) => closure(invocation),
         }
+    }
+
+    /// Returns the name of the crate that defines the handler. The name is stored with inbox keys
+    /// and dead letters, and consists of ASCII letters, digits and `_`.
+    pub(crate) fn crate_name(&self) -> &'static str {
+        // The file of a closure cannot identify it, because every service has a `src/main.rs`.
+        let is_file = std::path::Path::new(self.module).extension().is_some();
+        let path = if is_file {
+            self.closure_type
+        } else {
+            self.module
+        };
+        path.split(|it: char| !it.is_ascii_alphanumeric() && it != '_')
+            .find(|word| !word.is_empty())
+            .unwrap_or_default()
     }
 
     /// Returns all listeners linked into the program, sorted by module and id.

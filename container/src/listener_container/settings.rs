@@ -215,7 +215,8 @@ impl ContainerSettings {
 
     /// Returns the identity that distinguishes the listener from the other readers of its
     /// destination.
-    pub(crate) fn subscriber(&self) -> Subscriber {
+    #[must_use]
+    pub fn subscriber(&self) -> Subscriber {
         let Self {
             factory,
             destination,
@@ -231,6 +232,14 @@ impl ContainerSettings {
             factory.client_id(),
             log_group.as_deref().or(cursor.group.as_deref()),
         )
+    }
+
+    /// Returns the name of the service of `listener`, if it reads a topic without naming its
+    /// subscription. The [`Self::subscriber`] of such a listener is the same in every service.
+    #[must_use]
+    pub fn subscribing_service(&self, listener: &ListenerDef) -> Option<&'static str> {
+        let is_unnamed = self.destination.is_topic() && self.subscription.name().is_none();
+        is_unnamed.then(|| listener.crate_name())
     }
 
     /// Returns whether the listener handles one message at a time.
@@ -290,10 +299,11 @@ impl ContainerSettings {
     }
 
     /// Returns [`Self::redelivery`] for a consumer of `listener`. The result includes the
-    /// listener's id and dead-letter queue, which the provider needs to write dead letters.
+    /// listener's id, service and dead-letter queue, which the provider needs for dead letters.
     pub(crate) fn consumer_redelivery(&self, listener: &ListenerDef) -> RedeliveryOverrides {
         let mut overrides = self.redelivery();
         overrides.listener = Some(listener.id.into());
+        overrides.service = self.subscribing_service(listener).map(Arc::from);
         overrides.dead_letter_queue = self.dead_letter_queue.clone().map(Arc::new);
         overrides
     }

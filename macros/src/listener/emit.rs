@@ -146,6 +146,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
         #private::ListenerDef {
             id: #id,
             module: ::core::module_path!(),
+            closure_type: "",
             location: ::core::concat!(::core::file!(), ":", ::core::line!(), ":", ::core::column!()),
             settings: ::std::borrow::Cow::Borrowed(&[#(#settings),*]),
             beans: &[#step #(#arguments),*],

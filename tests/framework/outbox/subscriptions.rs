@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 use corriere::sql::Outbox;
+use corriere_core::identity::MESSAGE_KEY;
 use corriere_sql::internal::OutboxInternals;
 use corriere_tests::broker_helpers::{vm_connection, vm_factory};
 use corriere_tests::client_helpers::{queue, wait_until};
 use sqlx::AnyPool;
 
-use super::support::{Fixture, broker};
+use super::support::{Fixture, add_effect, broker, builder};
 
 #[corriere::test]
 async fn waiting_row_reaches_a_new_subscription(app: TestApp) {
@@ -117,4 +118,89 @@ fn inbox_without_a_durable_subscription_is_reported_on_a_persistent_broker() {
             "{report}"
         );
     }
+}
+
+/// Starts an instance of `service`, whose listener `on_order` has the given `settings`. The handler
+/// records the order's number plus `offset`.
+async fn start_namesake(
+    broker: &corriere::broker::Broker,
+    url: &str,
+    (service, offset): (&'static str, i64),
+    settings: &[(&'static str, &'static str)],
+) -> Fixture {
+    let handler = async move |id: i64, mut inbox: Inbox| add_effect(&mut inbox, offset + id).await;
+    let mut listener = ListenerDef::new("on_order", handler).topic("orders");
+    listener.module = service;
+    for (key, value) in settings {
+        listener = listener.set(key, *value);
+    }
+    let app = builder(broker, url).add_listener(listener).start().await;
+    let fixture = Fixture::new(app.unwrap(), broker.clone()).await;
+    for container in fixture.app.listener_registry().all() {
+        container.ready().await;
+    }
+    fixture
+}
+
+/// Publishes each order twice, and waits until the `instances` have processed all copies.
+async fn publish_twice(instances: &[&Fixture], topic: &str, ids: std::ops::Range<i64>) {
+    let handled = |instance: &&Fixture| instance.app.listener_registry().all()[0].status().handled;
+    let mut expected = Vec::from_iter(instances.iter().map(handled));
+    for id in ids.clone().chain(ids) {
+        let send = instances[0].template.to(format!("topic://{topic}"));
+        let send = send.property(MESSAGE_KEY, id.to_string());
+        send.convert_and_send(&id).await.unwrap();
+        expected.iter_mut().for_each(|count| *count += 1);
+    }
+    wait_until("all copies are processed", || {
+        instances.iter().map(handled).eq(expected.iter().copied())
+    })
+    .await;
+}
+
+async fn services_with_one_listener_id_have_their_own_keys(url: &str) {
+    let broker = broker();
+    let start = async |service, settings| start_namesake(&broker, url, service, settings).await;
+    let named = |name| [("shared", "true"), ("subscription", name)];
+    let (billing_settings, mail_settings) = (named("billing"), named("mail"));
+
+    // Without the record of owners, the tables are as an earlier release has left them.
+    let billing = start(("shop", 100), &billing_settings).await;
+    publish_twice(&[&billing], "orders", 0..1).await;
+    billing.app.stop().await;
+    let forget = "DELETE FROM corriere_service WHERE kind = 'inbox_owners'";
+    let other = Fixture::new(builder(&broker, url).start().await.unwrap(), broker.clone()).await;
+    sqlx::query(forget).execute(&other.pool).await.unwrap();
+
+    let billing = start(("shop", 100), &billing_settings).await;
+    let mail = start(("shop", 200), &mail_settings).await;
+    let audit = start(("audit", 300), &[]).await;
+    let second_audit = start(("audit", 300), &[]).await;
+    let search = start(("search", 400), &[]).await;
+    let instances = [&billing, &mail, &audit, &second_audit, &search];
+    publish_twice(&instances, "orders", 0..2).await;
+    assert_eq!(
+        other.effects().await,
+        [100, 101, 200, 201, 300, 301, 400, 401]
+    );
+
+    // An earlier release finds the keys of the first subscriber of each topic.
+    let returns = start(("returns", 500), &[("topic", "returns")]).await;
+    publish_twice(&[&returns], "returns", 0..1).await;
+    other
+        .wait_for_count("corriere_inbox WHERE listener = 'on_order'", 3)
+        .await;
+
+    mail.app.stop().await;
+    let mail = start(("shop", 200), &mail_settings).await;
+    publish_twice(&[&mail], "orders", 0..2).await;
+    assert_eq!(other.effects().await.len(), 9);
+    for fixture in [billing, mail, audit, second_audit, search, returns, other] {
+        fixture.app.stop().await;
+    }
+}
+
+on_each_database! {
+    postgres_options = "?postgres.schema=public";
+    services_with_one_listener_id_have_their_own_keys,
 }

@@ -13,7 +13,7 @@ use corriere_container::listener_container::ContainerSettings;
 use corriere_core::RedeliveryOverrides;
 use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals};
 
-use crate::inbox::{WatchTransaction, transaction_arguments};
+use crate::inbox::{KeyOwner, WatchTransaction, transaction_arguments};
 use crate::saga::{SagaInput, SagaLayer};
 
 /// A configuration conflict: a description of what was found, and a description of what was
@@ -52,7 +52,10 @@ fn add_layers(plan: &mut ListenerPlans<'_>) {
             settings.layers.push(Arc::new(layer));
         }
         if let Some(argument) = transaction_arguments(listener).next() {
-            settings.layers.push(Arc::new(WatchTransaction(argument)));
+            let owner = KeyOwner::of(listener, settings);
+            settings
+                .layers
+                .push(Arc::new(WatchTransaction { argument, owner }));
         }
     }
 }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::health::DataSources;
+use crate::inbox::{KeyOwner, outbox_of, transaction_arguments};
 use crate::outbox::Outbox;
 use crate::saga::{SagaStore, watch_inputs};
 
@@ -48,6 +49,20 @@ impl RunningExtension for Publishers {
         for store in beans.all::<SagaStore>() {
             self.stores.lock().push(store.clone());
             self.spawn(watch_inputs(store, registry.clone()));
+        }
+
+        // The order of the starts decides who gets a listener id. A race for the next message could
+        // give an old service's keys to a new service.
+        for container in registry.all() {
+            if let Some(argument) = transaction_arguments(container.listener()).next()
+                && let Some(owner) = KeyOwner::of(container.listener(), container.settings())
+                && let Some(outbox) = outbox_of(argument, beans)
+            {
+                // If this claim fails, the listener's first message repeats it.
+                self.spawn(async move {
+                    _ = owner.claim(outbox.database()).await;
+                });
+            }
         }
 
         application

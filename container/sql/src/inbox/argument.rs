@@ -1,7 +1,7 @@
 //! Extracts the [`Inbox`] argument of a handler.
 
-use corriere_container::beans::{BeanArgument, BeanRequest};
-use corriere_container::internal::ListenerErrorInternals;
+use corriere_container::beans::{Bean, BeanArgument, BeanRequest, Beans};
+use corriere_container::internal::{BeansInternals, ListenerErrorInternals};
 use corriere_container::listener::{FromDelivery, Invocation, ListenerDef, ListenerError};
 use sqlx::Pool;
 
@@ -45,6 +45,14 @@ pub(crate) fn begin_error(error: InboxError) -> ListenerError {
         InboxError::MissingKey => ListenerError::dead_letter(error),
         InboxError::Duplicate => ListenerError::new(WAIT_FOR_DATABASE, error).into_duplicate(),
         _ => ListenerError::new(WAIT_FOR_DATABASE, error).into_outage(),
+    }
+}
+
+/// Returns the outbox of the data source that one of the [`transaction_arguments`] selects.
+pub(crate) fn outbox_of(argument: &BeanArgument, beans: &Beans) -> Option<Bean<Outbox>> {
+    match argument.bean {
+        Some(name) => beans.named(name).ok(),
+        None => beans.for_argument(argument.name).ok(),
     }
 }
 

@@ -1,4 +1,5 @@
-//! Cancels a handler whose transaction can never commit. Such a handler may be waiting for a
+//! The middleware around a handler's transaction. It finds the name of the listener's keys, and
+//! cancels a handler whose transaction can never commit. Such a handler may be waiting for a
 //! statement on a dead connection.
 
 use std::error::Error as StdError;
@@ -6,34 +7,38 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use corriere_container::beans::BeanArgument;
-use corriere_container::internal::{BeansInternals, ListenerErrorInternals};
+use corriere_container::internal::ListenerErrorInternals;
 use corriere_container::listener::{Invocation, ListenerError, Outcome};
 use corriere_container::middleware::{Middleware, Next};
 
-use super::InboxError;
-use super::unit_of_work::is_idle_timeout;
-use crate::outbox::Outbox;
+use super::unit_of_work::{WAIT_FOR_DATABASE, is_idle_timeout};
+use super::{InboxError, KeyOwner, outbox_of};
 
-/// The middleware of a listener whose handler opens a transaction. The field is the argument that
-/// opens it.
-pub(crate) struct WatchTransaction(pub(crate) &'static BeanArgument);
+/// The middleware of a listener whose handler opens a transaction.
+pub(crate) struct WatchTransaction {
+    /// The argument that opens the transaction.
+    pub(crate) argument: &'static BeanArgument,
+    pub(crate) owner: Option<KeyOwner>,
+}
 
 #[async_trait]
 impl Middleware for WatchTransaction {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        let beans = invocation.beans();
-        let outbox = match self.0.bean {
-            Some(name) => beans.named::<Outbox>(name),
-            None => beans.for_argument::<Outbox>(self.0.name),
-        };
         // If the bean is missing, resolving the handler's argument reports the error.
-        let Ok(outbox) = outbox else {
+        let Some(outbox) = outbox_of(self.argument, invocation.beans()) else {
             return next.run(invocation).await;
         };
 
         // The renewer detects dead connections. It is pinned here, because a listener can be
         // registered at any time.
         outbox.database().pin_renewer();
+
+        if let Some(owner) = &self.owner
+            && let Err(error) = owner.prepare(outbox.database(), invocation).await
+        {
+            let error = error.context("cannot find out under which name the inbox stores its keys");
+            return Outcome::Failed(ListenerError::new(WAIT_FOR_DATABASE, error).into_outage());
+        }
 
         match outbox
             .database()

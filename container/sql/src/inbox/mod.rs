@@ -1,11 +1,13 @@
 //! The `Inbox` handler argument, which runs each handler call in a database transaction and skips
 //! duplicate messages.
 //!
-//! This module may access the handler's transaction and the keys in `corriere_inbox`. It always
-//! goes through `outbox` to send messages, and to delete messages from queues in the same database.
+//! This module may access the handler's transaction, the keys in `corriere_inbox` and the
+//! record of their owners. It always goes through `outbox` to send messages, and to delete messages
+//! from queues in the same database.
 
 mod argument;
 mod key_lock;
+mod key_owner;
 mod layer;
 mod unit_of_work;
 
@@ -20,12 +22,13 @@ use sqlx::{Any, Pool};
 use thiserror::Error;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-pub(crate) use self::argument::{begin_error, transaction_arguments};
+pub(crate) use self::argument::{begin_error, outbox_of, transaction_arguments};
 pub(crate) use self::key_lock::KeyLock;
+pub(crate) use self::key_owner::KeyOwner;
 pub(crate) use self::layer::WatchTransaction;
 pub(crate) use self::unit_of_work::UnitOfWork;
 use crate::database::begin::BEGIN_WRITE;
-use crate::database::{Driver, HandlerTransaction, columns};
+use crate::database::{Driver, HandlerTransaction};
 use crate::outbox::{Outbox, Route, keys};
 
 /// A handler argument that applies the handler's database changes exactly once per message.
@@ -137,7 +140,7 @@ impl<DB: Driver> Inbox<DB> {
     async fn begin(
         pool: &Pool<DB>,
         outbox: &Outbox,
-        invocation: &Invocation,
+        invocation: &mut Invocation,
     ) -> Result<(Self, Box<dyn InboxTransaction>), InboxError> {
         let keys: Option<Vec<_>> = invocation
             .deliveries()
@@ -147,7 +150,7 @@ impl<DB: Driver> Inbox<DB> {
             .collect();
         let mut lock = KeyLock::new(
             outbox,
-            columns::bounded(invocation.listener().to_owned()),
+            key_owner::name_of_keys(invocation),
             keys.ok_or(InboxError::MissingKey)?,
             invocation.deliveries(),
         )?;
