@@ -81,7 +81,11 @@ impl LetterTable for DeadLetterTable {
             // key therefore includes a copy number.
             let identity =
                 identity::of(letter).unwrap_or_else(|| ConnectionId::unique().to_string());
-            let key = format!("{owner} {identity} {failed_at}");
+            let mut key = format!("{owner} {identity} {failed_at}");
+            // Two services can give up on one message in the same millisecond.
+            if let Some(service) = letter.properties().get(dead_letter::SERVICE) {
+                key = format!("{key} {service}");
+            }
             let copy = *copies
                 .entry(key.clone())
                 .and_modify(|copy| *copy += 1)
@@ -103,9 +107,11 @@ impl LetterTable for DeadLetterTable {
         Ok(transaction.commit().await?)
     }
 
-    async fn count_letters(&self, owner: &str) -> Result<LetterCounts> {
-        let rows =
-            format!("FROM corriere_dead_letters WHERE listener = ? LIMIT {MAX_COUNTED_LETTERS}");
+    async fn count_letters(&self, owner: &str, service: Option<&str>) -> Result<LetterCounts> {
+        let rows = format!(
+            "FROM corriere_dead_letters WHERE listener = ? {} LIMIT {MAX_COUNTED_LETTERS}",
+            service.map(names_no_other_service).unwrap_or_default()
+        );
         let select = format!(
             "SELECT l.cause, g.letters, g.latest FROM (\
                  SELECT COUNT(*) AS letters, MAX(failed_at) AS latest, MIN(id) AS oldest \
@@ -184,6 +190,7 @@ impl LetterTable for DeadLetterTable {
 
     async fn read(&self, owner: &str, query: LetterQuery<'_>) -> Result<Vec<(u64, Message)>> {
         let LetterQuery {
+            service,
             cause,
             ids,
             after,
@@ -191,14 +198,15 @@ impl LetterTable for DeadLetterTable {
             limit,
         } = query;
         let select = format!(
-            "SELECT id, native_record, headers, body FROM corriere_dead_letters WHERE listener = ? AND id > ? AND id <= ? {} {} \
-             ORDER BY id LIMIT {limit}",
+            "SELECT id, native_record, headers, body FROM corriere_dead_letters \
+             WHERE listener = ? AND id > ? AND id <= ? {} {} {} ORDER BY id LIMIT {limit}",
             if cause.is_some() {
                 "AND cause_hash = ?"
             } else {
                 ""
             },
-            ids.map(has_id_among).unwrap_or_default()
+            ids.map(has_id_among).unwrap_or_default(),
+            service.map(names_no_other_service).unwrap_or_default()
         );
         let mut select = self
             .database
@@ -309,6 +317,18 @@ pub(crate) fn has_id_among(ids: &[u64]) -> String {
         "AND id IN ({})",
         Vec::from_iter(ids.iter().map(u64::to_string)).join(", ")
     )
+}
+
+/// Returns an SQL condition, beginning with `AND`, that leaves out the letters of services other
+/// than `service`, which is the name of a crate.
+///
+/// The service is not a part of the column `listener`, where an earlier release would not find the
+/// letters. `REPLACE` is the only exact search for a substring that all databases have.
+fn names_no_other_service(service: &str) -> String {
+    let has = |text: &str| format!("LENGTH(REPLACE(headers, '{text}', '')) < LENGTH(headers)");
+    let name = format!("\"{}\":", dead_letter::SERVICE);
+    let own = format!("{name}\"{}\"", service.replace('\'', "''"));
+    format!("AND ({} OR NOT ({}))", has(&own), has(&name))
 }
 
 fn hash(cause: &str) -> i64 {

@@ -75,6 +75,10 @@ async fn without_browser(setup: impl Fn() -> Setup) {
         Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(
             setup(),
         )),
+        Box::pin(scenarios::letters_of_a_namesake_are_left_alone(setup())),
+        Box::pin(scenarios::letters_of_a_namesake_are_left_alone(
+            setup().collecting(),
+        )),
         Box::pin(scenarios::without_a_table_letters_are_counted_and_retried_in_order(setup())),
         Box::pin(scenarios::id_and_timestamp_outlast_a_failed_retry(setup())),
         Box::pin(scenarios::reply_is_sent_once_in_each_ack_mode(setup())),
@@ -89,12 +93,20 @@ async fn dead_letters_on_the_embedded_broker() {
         Setup::embedded().collecting(),
     ))
     .await;
+    Box::pin(scenarios::letters_of_a_namesake_are_left_alone(
+        Setup::embedded().collecting(),
+    ))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_on_a_corriere_server() {
     let peer = Peer::corriere().await;
     with_browser(|| Setup::remote(peer.url())).await;
+    Box::pin(scenarios::letters_of_a_namesake_are_left_alone(
+        Setup::remote(peer.url()),
+    ))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,7 +186,15 @@ async fn dead_letters_on_postgres() {
     let separator = if database.contains('?') { '&' } else { '?' };
     let url = format!("{database}{separator}postgres.lease=5000");
     with_browser(|| Setup::remote(&url)).await;
+    Box::pin(scenarios::letters_of_a_namesake_are_left_alone(
+        Setup::remote(&url),
+    ))
+    .await;
     Box::pin(scenarios::letters_are_listed_edited_and_deleted(
+        Setup::remote(&url).collecting_in(&database),
+    ))
+    .await;
+    Box::pin(scenarios::letters_of_a_namesake_are_left_alone(
         Setup::remote(&url).collecting_in(&database),
     ))
     .await;
@@ -189,6 +209,10 @@ async fn dead_letters_on_postgres() {
 async fn dead_letters_in_mariadb() {
     let database = Database::mariadb();
     Box::pin(scenarios::letters_are_listed_edited_and_deleted(
+        Setup::embedded().collecting_in(&database.url()),
+    ))
+    .await;
+    Box::pin(scenarios::letters_of_a_namesake_are_left_alone(
         Setup::embedded().collecting_in(&database.url()),
     ))
     .await;

@@ -4,13 +4,15 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use corriere::core::{Body, NativeRecord, SendOptions};
+use corriere::core::{Body, Cause, NativeRecord, SendOptions};
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use corriere::service::{Edit, QueuedMessage, ServiceError};
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_core::internal::MessageInternals;
-use corriere_core::{AcknowledgeMode, Message};
+use corriere_core::{
+    AcknowledgeMode, ConsumerOptions, Destination, Message, RedeliveryOverrides, Release,
+};
 use corriere_tests::application_helpers::DeadLettersOf;
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until, with_timeout};
 
@@ -263,6 +265,76 @@ pub(super) async fn letters_of_another_service_are_left_alone(setup: Setup) {
         3
     );
     assert_eq!(sorted(theirs.handled()), [0, 1, 2, 3, 4, 5]);
+    or_timeout(app.stop()).await;
+}
+
+/// Dead-letters `number` as the listener `orders` of an earlier release, which names no service.
+async fn dead_letter_without_a_service(setup: &Setup, number: u64) {
+    let app = setup.start([]).await;
+    let template = app.template().unwrap();
+    let connection = template
+        .connection_factory()
+        .create_connection()
+        .await
+        .unwrap();
+    connection.start().unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Individual)
+        .await
+        .unwrap();
+    let mut redelivery = RedeliveryOverrides::default();
+    redelivery.listener = Some("orders".into());
+    let options = ConsumerOptions::default().with_redelivery(redelivery);
+    let topic = Destination::topic(&setup.name).unwrap();
+    let consumer = session
+        .create_consumer_with(&topic, &options)
+        .await
+        .unwrap();
+
+    setup.send(&app, &topic.to_string(), [number]).await;
+    let delivery = or_timeout(consumer.receive()).await.unwrap().unwrap();
+    let cause = Cause::failure("out of stock");
+    delivery
+        .release(Release::DeadLetter { cause })
+        .await
+        .unwrap();
+    connection.close().await.unwrap();
+    or_timeout(app.stop()).await;
+}
+
+/// The other service has a listener with the same id, and neither subscription has a name.
+pub(super) async fn letters_of_a_namesake_are_left_alone(setup: Setup) {
+    let start = async |handler: &Handler, service| {
+        let mut listener = handler.listener("orders").topic(&setup.name);
+        listener.module = service;
+        setup.start([listener]).await
+    };
+    let topic = format!("topic://{}", setup.name);
+    let (theirs, ours) = (Handler::failing(outage), Handler::failing(outage));
+    dead_letter_without_a_service(&setup, 9).await;
+
+    // The services take turns, because an embedded broker serves one process.
+    let app = start(&theirs, "billing_eu").await;
+    setup.send(&app, &topic, 0..3).await;
+    let is_ordered = !wait_for_count(&app.service(), "orders", 4).await.can_list;
+    or_timeout(app.stop()).await;
+
+    let app = start(&ours, "billing::orders").await;
+    let letters = app.service();
+    setup.send(&app, &topic, 3..5).await;
+    wait_until("both have failed twice", || ours.calls().len() == 4).await;
+    wait_for_count(&letters, "orders", if is_ordered { 6 } else { 3 }).await;
+    ours.repair();
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [3, 0]);
+    assert_eq!(sorted(ours.handled()), [3, 4, 9]);
+    assert_eq!(letters.dead("orders").delete().await.unwrap().succeeded, 0);
+    or_timeout(app.stop()).await;
+
+    theirs.repair();
+    let app = start(&theirs, "billing_eu").await;
+    let retried = app.service().dead("orders").retry().await.unwrap();
+    assert_eq!(tally(retried), [3, 0]);
+    assert_eq!(sorted(theirs.handled()), [0, 1, 2]);
     or_timeout(app.stop()).await;
 }
 
@@ -530,7 +602,7 @@ async fn add_letters(
         .create_session(AcknowledgeMode::Auto)
         .await
         .unwrap();
-    let cause = corriere_core::provider::Cause::failure(cause);
+    let cause = Cause::failure(cause);
     for number in numbers {
         let message = Message::from_text(number.to_string());
         let letter = corriere_core::dead_letter::build(

@@ -379,6 +379,7 @@ impl BrowsedReader {
         );
         let mut selector = select_by_ids(&ids);
         let mut names = Vec::from_iter(self.owner.subscriber.properties());
+        names.extend(self.owner.service.map(|it| (dead_letter::SERVICE, it)));
         if !self.owner.takes_former_letters() {
             names.push((dead_letter::LISTENER, self.owner.id));
         }

@@ -150,6 +150,7 @@ impl Letters {
             return Ok(Box::new(Collected {
                 table: Arc::clone(table),
                 owner: owner.key(),
+                service: owner.service,
             }));
         }
         self.broker_source(owner)

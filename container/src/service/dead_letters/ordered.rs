@@ -25,7 +25,9 @@ use parking_lot::Mutex;
 use super::error::{Problem, Result};
 use super::model::{Access, Filter, LetterCounts};
 use super::owner::Owner;
-use super::source::{HeldLetter, LetterSource, ReadOutcome, Reader, Visitor, consumer_options};
+use super::source::{
+    HeldLetter, LetterSource, ReadOutcome, Reader, Visitor, consumer_options, send_back,
+};
 use crate::service::source::MAX_PAGE_BYTES;
 
 pub(super) const ADVICE: &str = "the broker cannot be browsed, so the letters can only be counted, and retried or deleted \
@@ -258,6 +260,11 @@ impl Reader for OrderedReader {
                     continue;
                 }
                 if self.has_own_group() {
+                    // A namesake reads with the same group, so it needs a copy behind the offset.
+                    if self.owner.is_from_namesake(&delivery) {
+                        send_back(delivery.session(), delivery.message().clone()).await?;
+                        self.has_foreign = true;
+                    }
                     delivery.acknowledge().await?;
                     continue;
                 }

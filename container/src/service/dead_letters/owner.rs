@@ -20,6 +20,8 @@ pub(super) struct Owner {
     pub(super) destination: Destination,
     selector: Option<Selector>,
     pub(super) subscriber: Subscriber,
+    /// The service that the listener's letters name, if its topic subscription has no name.
+    pub(super) service: Option<&'static str>,
     /// The consumer group, if the dead-letter queue is a log that each group reads for itself.
     pub(super) log_group: Option<String>,
     /// The queues that can have the letters. If the listener's destination is a wildcard, they are
@@ -84,6 +86,7 @@ impl Owner {
             destination: destination.clone(),
             selector: settings.selector.clone(),
             subscriber: settings.subscriber(),
+            service: settings.subscribing_service(container.listener()),
             log_group,
             queues,
             has_named_queue: settings.dead_letter_queue.is_some(),
@@ -107,7 +110,7 @@ impl Owner {
     }
 
     /// Returns the listener's key in a `LetterTable`. The key also differs between services whose
-    /// listeners have the same id.
+    /// listeners have the same id, unless only [`Self::service`] tells them apart.
     pub(super) fn key(&self) -> String {
         let parts = self.subscriber.properties().map(|(_, value)| value);
         let destination = self.destination.to_string();
@@ -131,6 +134,24 @@ impl Owner {
 
     /// Returns whether this listener's consumer has given up on `letter`.
     pub(super) fn owns(&self, letter: &Message) -> bool {
+        self.matches(letter) && !self.names_other_service(letter)
+    }
+
+    /// Returns whether `letter` belongs to a listener that differs from this listener only in its
+    /// service.
+    pub(super) fn is_from_namesake(&self, letter: &Message) -> bool {
+        self.matches(letter) && self.names_other_service(letter)
+    }
+
+    /// A letter from an earlier release names no service, so any service may take it.
+    fn names_other_service(&self, letter: &Message) -> bool {
+        let service = letter.properties().get(dead_letter::SERVICE);
+        service.is_some_and(|service| service.as_str() != self.service)
+    }
+
+    /// Returns whether the destination, the subscriber and the listener id of `letter` fit this
+    /// listener.
+    fn matches(&self, letter: &Message) -> bool {
         let Some(origin) = letter.original_destination() else {
             return false;
         };

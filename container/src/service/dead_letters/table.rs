@@ -23,8 +23,13 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
     /// Stores `letters` atomically. Skips any letter that the table already has.
     async fn add(&self, owner: &str, letters: Vec<&Message>) -> anyhow::Result<()>;
 
-    /// Counts the letters, or as many as can be examined quickly.
-    async fn count_letters(&self, owner: &str) -> anyhow::Result<LetterCounts>;
+    /// Counts the letters, or as many as can be examined quickly. For `service`, see
+    /// [`LetterQuery::service`].
+    async fn count_letters(
+        &self,
+        owner: &str,
+        service: Option<&str>,
+    ) -> anyhow::Result<LetterCounts>;
 
     /// Returns the owners that have letters.
     async fn owners(&self) -> anyhow::Result<Vec<String>>;
@@ -57,6 +62,8 @@ pub trait LetterTable: fmt::Debug + Send + Sync {
 /// The letters to read from a [`LetterTable`].
 #[derive(Clone, Copy, Debug)]
 pub struct LetterQuery<'a> {
+    /// The owner's service, if its letters name one. The letters that name another are left out.
+    pub service: Option<&'a str>,
     /// The cause that the letters must have, as `cause_group` returns it, or `None` for any.
     pub cause: Option<&'a str>,
     /// The ids to choose from, or `None` for any. Never empty.
@@ -73,6 +80,7 @@ pub struct LetterQuery<'a> {
 pub(super) struct Collected {
     pub(super) table: Arc<dyn LetterTable>,
     pub(super) owner: String,
+    pub(super) service: Option<&'static str>,
 }
 
 /// Reads the letters that a filter selects, in ascending order.
@@ -115,6 +123,7 @@ impl Rows {
             }
 
             let query = LetterQuery {
+                service: self.source.service,
                 cause: self.cause.as_deref(),
                 ids,
                 after: self.after,
@@ -143,7 +152,7 @@ impl LetterSource for Collected {
     }
 
     async fn count_letters(&self) -> Result<LetterCounts> {
-        Ok(self.table.count_letters(&self.owner).await?)
+        Ok(self.table.count_letters(&self.owner, self.service).await?)
     }
 
     async fn visit(&self, filter: &Filter, after: u64, visit: &mut Visitor<'_>) -> Result<bool> {

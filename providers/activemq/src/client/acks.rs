@@ -327,6 +327,7 @@ impl State {
             };
             Some(poison_notes::write(
                 subscription.listener()?,
+                subscription.service(),
                 &subscription.subscriber,
                 origin.as_deref(),
             ))

@@ -5,7 +5,7 @@
 //! it receives the letter.
 
 use corriere_core::dead_letter::{
-    CAUSE, CLIENT_ID, LISTENER, ORIGINAL_DESTINATION, SUBSCRIPTION, Subscriber, TIME,
+    CAUSE, CLIENT_ID, LISTENER, ORIGINAL_DESTINATION, SERVICE, SUBSCRIPTION, Subscriber, TIME,
 };
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Clock, Message, Value};
@@ -19,11 +19,17 @@ const CLASS_PREFIX: &str = "java.lang.Throwable: ";
 
 /// Returns the end of the text with which `listener` dead-letters a message. `origin` is for a
 /// broker that does not tell its clients where a letter comes from.
-pub(super) fn write(listener: &str, subscriber: &Subscriber, origin: Option<&str>) -> String {
+pub(super) fn write(
+    listener: &str,
+    service: Option<&str>,
+    subscriber: &Subscriber,
+    origin: Option<&str>,
+) -> String {
     let time = Clock::system().now().0.to_string();
     // The time comes first, so that a reader knows where the cause ends.
     let notes = [(TIME, &*time), (LISTENER, listener)]
         .into_iter()
+        .chain(service.map(|service| (SERVICE, service)))
         .chain(subscriber.properties());
     let notes = notes.chain(origin.map(|origin| (ORIGINAL_DESTINATION, origin)));
     notes
@@ -65,7 +71,7 @@ pub(super) fn read(message: &mut Message, original: Option<&WireDestination>) {
         .split(SEPARATOR)
         .filter_map(|note| note.split_once('='))
     {
-        if let Some(name) = [LISTENER, SUBSCRIPTION, CLIENT_ID]
+        if let Some(name) = [LISTENER, SERVICE, SUBSCRIPTION, CLIENT_ID]
             .into_iter()
             .find(|known| *known == name)
         {

@@ -580,6 +580,14 @@ impl Subscription {
         policy.listener.as_deref()
     }
 
+    /// Returns the service of [`Self::listener`], if its dead letters must name the service.
+    pub(super) fn service(&self) -> Option<&str> {
+        let Redelivery::Client(policy) = &self.redelivery else {
+            return None;
+        };
+        policy.service.as_deref()
+    }
+
     /// Stops tracking a message whose letter has an outcome, and returns its ack range.
     pub(super) fn finish_rejected(&mut self, arrival: u64) -> Vec<AckRange> {
         self.in_progress = self.in_progress.saturating_sub(1);
