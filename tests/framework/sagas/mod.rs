@@ -13,6 +13,7 @@ mod send_options;
 mod settlement;
 mod tally;
 mod trip;
+mod unknown_fields;
 
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;

@@ -23,7 +23,7 @@ use tracing::{Instrument, Span, info_span};
 
 use super::admission::{Admission, SagaRole, SagaRoute, admit};
 use super::context::{SagaContext, SagaListener, SagaTarget};
-use super::state::{check_version, read_state, write_state};
+use super::state::{Unreadable, check_version, read_state, write_state};
 use crate::inbox::{InboxError, InboxTransaction, KeyLock, UnitOfWork, begin_error};
 use crate::outbox::Outbox;
 use corriere_container::beans::BeanRequest;
@@ -34,8 +34,8 @@ use corriere_container::listener::{
 use corriere_core::internal::{ConnectionFactoryInternals, SessionInternals};
 use corriere_templates::internal::DestinationRefInternals;
 
-/// The redelivery delay for a message whose saga state was stored by a newer version of the
-/// application.
+/// The redelivery delay for a message whose saga state only another release of the application
+/// can read.
 const NEWER_PROGRAM_WAIT: Duration = Duration::from_secs(60);
 
 /// The transaction around one call of a method of a saga.
@@ -140,8 +140,9 @@ impl SagaCall {
         );
         match admission {
             Admission::Call(role) => {
-                let Err(reason) = check_version::<S>(instance) else {
-                    return call.prepare(invocation, role).map(Some);
+                let reason = match state_for::<S>(instance, role) {
+                    Err(Unreadable::OtherRelease(reason)) => reason,
+                    state => return call.prepare(invocation, role, state).map(Some),
                 };
                 tracing::warn!(
                     saga = S::NAME,
@@ -232,11 +233,13 @@ impl SagaCall {
         })
     }
 
-    /// Selects the method for `role`, and creates the `Saga` argument and the state for the call.
+    /// Selects the method for `role`, and creates the `Saga` argument for the call. A damaged
+    /// `state` fails the call, and the failure is recorded under that method.
     fn prepare<S: SagaState>(
         mut self,
         invocation: &mut Invocation,
         role: SagaRole,
+        state: Result<Option<S>, Unreadable>,
     ) -> Result<(Self, Saga<S>, Option<S>), ListenerError> {
         self.method = self
             .route
@@ -256,11 +259,7 @@ impl SagaCall {
             instance.record.ending = None;
             instance.record.traceparent = None;
         }
-        let state = if self.is_start || role == SagaRole::Missing {
-            None
-        } else {
-            Some(read_state(instance)?)
-        };
+        let state = state.map_err(|error| ListenerError::dead_letter(error.into_reason()))?;
 
         self.span = start_span(S::NAME, self.method, instance, invocation.message());
         let saga = Saga {
@@ -356,7 +355,7 @@ impl SagaCall {
     ) -> Result<(), ListenerError> {
         let listener = listener(invocation)?;
         if let Some(state) = state {
-            write_state(&mut self.step.instance, &state)?;
+            write_state(&mut self.step.instance, &state, self.is_start)?;
         }
 
         let connection = invocation.session().connection();
@@ -463,6 +462,21 @@ impl SagaCall {
                 saga,
                 kind,
             }));
+        }
+    }
+}
+
+/// Returns the state of `instance`, unless the method for `role` takes none.
+fn state_for<S: SagaState>(
+    instance: &SagaInstance,
+    role: SagaRole,
+) -> Result<Option<S>, Unreadable> {
+    match role {
+        SagaRole::Start | SagaRole::Restart | SagaRole::Missing => {
+            check_version::<S>(instance).map(|()| None)
+        }
+        SagaRole::Running | SagaRole::Completed | SagaRole::Timeout => {
+            read_state(instance).map(Some)
         }
     }
 }

@@ -30,6 +30,7 @@ mod readiness;
 mod state;
 mod store;
 mod timeout;
+mod unknown_fields;
 
 use std::fmt;
 use std::marker::PhantomData;

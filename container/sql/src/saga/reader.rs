@@ -96,7 +96,7 @@ impl<S: SagaState> Sagas<S> {
         };
 
         Ok(Some(SagaSnapshot {
-            state: read_state(&instance).map_err(|error| SagaError::State(error.chain()))?,
+            state: read_state(&instance).map_err(|error| SagaError::State(error.into_reason()))?,
             is_completed: instance.record.ending == Some(Status::Completed),
             is_aborted: instance.record.ending == Some(Status::Aborted),
         }))

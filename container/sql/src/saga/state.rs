@@ -4,11 +4,20 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use super::store::SagaInstance;
+use super::unknown_fields;
 use serde::de::value::Error as ProbeError;
-use serde::de::{DeserializeOwned, Error, Visitor};
+use serde::de::{DeserializeOwned, Error, IgnoredAny, Visitor};
 use serde::{Deserializer, Serialize};
 
 use corriere_container::listener::{IntoListenerError, ListenerError, returned};
+
+/// The beginnings of serde's errors for a variant or a field that the type does not have.
+const UNKNOWN_NAME_ERRORS: [&str; 4] = [
+    "unknown variant `",
+    "unknown field `",
+    "no variant of enum ",
+    "data did not match any variant of untagged enum ",
+];
 
 /// The stored state of a saga.
 ///
@@ -107,35 +116,59 @@ impl<S, E: IntoListenerError<IS_SEND>, const IS_SEND: bool> StartOutput<S, retur
     }
 }
 
+/// The reason why this program cannot read a stored state.
+pub(super) enum Unreadable {
+    /// Another release of the application may be able to read the state.
+    OtherRelease(String),
+    Damaged(String),
+}
+
+impl Unreadable {
+    pub(super) fn into_reason(self) -> String {
+        let (Self::OtherRelease(reason) | Self::Damaged(reason)) = self;
+        reason
+    }
+}
+
 /// Fails if a newer version of the application has stored the state.
-pub(super) fn check_version<S: SagaState>(instance: &SagaInstance) -> Result<(), String> {
+pub(super) fn check_version<S: SagaState>(instance: &SagaInstance) -> Result<(), Unreadable> {
     if instance.version <= S::VERSION {
         return Ok(());
     }
-    Err(format!(
+    Err(Unreadable::OtherRelease(format!(
         "the state of saga `{}` has version {}, but this program supports only version {}",
         S::NAME,
         instance.version,
         S::VERSION
-    ))
+    )))
 }
 
 /// Returns the state of an instance that has started.
-pub(super) fn read_state<S: SagaState>(instance: &SagaInstance) -> Result<S, ListenerError> {
+pub(super) fn read_state<S: SagaState>(instance: &SagaInstance) -> Result<S, Unreadable> {
     check_version::<S>(instance)?;
     S::read(instance.version, &instance.state).map_err(|error| {
-        ListenerError::dead_letter(format!(
+        let error = error.to_string();
+        let reason = format!(
             "cannot read the state of saga `{}`, version {}: {error}; if the type has changed, list its former \
              definition in `upgrades_from`",
             S::NAME,
             instance.version
-        ))
+        );
+        let is_json = serde_json::from_slice::<IgnoredAny>(&instance.state).is_ok();
+        if is_json && UNKNOWN_NAME_ERRORS.iter().any(|it| error.starts_with(it)) {
+            Unreadable::OtherRelease(reason)
+        } else {
+            Unreadable::Damaged(reason)
+        }
     })
 }
 
+/// Replaces the state of `instance`. Unless the state `is_new`, it keeps the stored fields that `S`
+/// does not have.
 pub(super) fn write_state<S: SagaState>(
     instance: &mut SagaInstance,
     state: &S,
+    is_new: bool,
 ) -> Result<(), ListenerError> {
     let json = state.state_to_json().map_err(|error| {
         ListenerError::dead_letter(format!(
@@ -153,7 +186,15 @@ pub(super) fn write_state<S: SagaState>(
         ))
     })?;
 
-    instance.set_state(S::VERSION, variant_name::<S>(&json), json);
+    let name = variant_name::<S>(&json);
+    // The conversion from a former type drops fields on purpose.
+    let json = if is_new || instance.version != S::VERSION {
+        json
+    } else {
+        let rewrite = |json: &[u8]| S::read(S::VERSION, json).ok()?.state_to_json().ok();
+        unknown_fields::restore(&instance.state, &json, rewrite).unwrap_or(json)
+    };
+    instance.set_state(S::VERSION, name, json);
     Ok(())
 }
 
