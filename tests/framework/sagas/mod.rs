@@ -10,6 +10,7 @@ mod operations;
 mod outages;
 mod remote_broker;
 mod send_options;
+mod senders;
 mod settlement;
 mod tally;
 mod trip;

@@ -15,7 +15,7 @@ use super::context::{SagaContext, SagaListener};
 use super::failure::FailedStep;
 use super::input::SagaInput;
 use super::store::Envelope;
-use crate::inbox::UnitOfWork;
+use crate::inbox::{UnitOfWork, begin_error};
 
 /// Makes the saga a participant of each call, so that it also learns of a message that never
 /// reaches a method.
@@ -50,12 +50,24 @@ impl Middleware for SagaLayer {
             listener: Arc::clone(listener),
             target: None,
         });
+        let store = listener.store(invocation.beans());
+        if let Some(store) = &store {
+            match store
+                .with_original_sender(listener.saga, invocation.message())
+                .await
+            {
+                Ok(Some(message)) => invocation.replace_message(message),
+                Ok(None) => {}
+                Err(error) => return Outcome::Failed(begin_error(error.into())),
+            }
+        }
+
         let outcome = next.run(invocation).await;
         if matches!(outcome, Outcome::Failed(_)) {
             return outcome;
         }
 
-        if let Some(store) = listener.store(invocation.beans()) {
+        if let Some(store) = store {
             let sent_at = listener
                 .clock
                 .moment()

@@ -5,6 +5,8 @@ use std::any::Any;
 use std::fmt::Debug;
 
 use async_trait::async_trait;
+use corriere_core::Message;
+use corriere_core::internal::DeliveryInternals;
 use corriere_core::provider::CauseKind;
 use easy_ext::ext;
 
@@ -139,6 +141,11 @@ pub impl Invocation {
     /// is number 1.
     fn set_attempt(&mut self, attempt: u32) {
         self.attempt = Some(attempt);
+    }
+
+    /// Shows `message` to the middleware and the handler, in place of the only delivered message.
+    fn replace_message(&mut self, message: Message) {
+        self.delivery = self.delivery.clone().with_message(message);
     }
 
     /// Returns the participant of type `P`, if one has joined.

@@ -616,23 +616,24 @@ impl SagaInstance {
         if self.record.failed.is_empty() {
             return;
         }
-        let name = failed_row(method, message);
+        // The method may have had another name when the message failed.
+        let former = Envelope::of(message).map_or(method, |envelope| envelope.method);
+        let names = [method, former].map(|method| failed_row(method, message));
         self.changes.extend(
             self.record
                 .failed
-                .extract_if(.., |failed| *failed == name)
+                .extract_if(.., |failed| names.contains(failed))
                 .map(Change::Delete),
         );
     }
 
-    /// Resends the messages that the instance could not process.
+    /// Resends the messages that the instance could not process. Each keeps its row until its copy
+    /// arrives, because only the row knows the sender.
     pub(super) fn retry(&mut self) {
         self.record.is_damaged = false;
         self.stop_waiting();
-        for name in self.record.failed.drain(..) {
-            self.changes
-                .extend([Change::Send(name.clone()), Change::Delete(name)]);
-        }
+        self.changes
+            .extend(self.record.failed.iter().cloned().map(Change::Send));
     }
 
     fn hold(
@@ -672,7 +673,7 @@ fn timeout_row(method: &str) -> String {
     columns::bounded(format!("{TIMEOUT_PREFIX}{method}"))
 }
 
-fn failed_row(method: &str, message: &Message) -> String {
+pub(super) fn failed_row(method: &str, message: &Message) -> String {
     columns::bounded(format!(
         "failed {method} {}",
         deduplication_key(message).unwrap_or_default()

@@ -21,6 +21,7 @@ mod envelope;
 mod instance;
 mod operations;
 mod record;
+mod sender;
 mod step;
 mod tables;
 
