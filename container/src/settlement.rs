@@ -279,6 +279,20 @@ pub struct Failure {
 }
 
 impl Failure {
+    /// Describes a commit that the broker has rejected because of one of its sends.
+    fn of_commit(error: &JmsError) -> Self {
+        Self {
+            disposition: Disposition::Redeliver { delay: None },
+            kind: CauseKind::Failure,
+            text: format!("the commit failed: {error}"),
+            panicked: false,
+            is_interrupted: false,
+            is_partial_send: false,
+            is_job_wait: false,
+            custody: Custody::Broker,
+        }
+    }
+
     /// Makes a rate-limited message return to its place in the queue at once, as it would after
     /// back pressure.
     ///
@@ -1171,28 +1185,42 @@ impl<M, O> Machine<M, O> {
         }
 
         let error = rejection.error;
-        let cause = Cause::failed_commit(
-            format!("the commit failed: {error}"),
-            error.is_back_pressure(),
-        )
-        .with_partial_send(error.is_partial_send());
-        let kind = AckKind::Redelivered { delay: None, cause };
-        let release = Release {
-            kind,
-            rolls_back: run.transaction == OutputTransaction::Session,
-            is_final: false,
+        let entry = &self.window[position];
+        self.window[position].stage = if entry.arrival.count > 1 && !error.is_back_pressure() {
+            decide_for_batch(Failure::of_commit(&error))
+        } else {
+            self.decide_for_commit(entry, run, &error)
         };
-        self.window[position].stage = Stage::Decided(Box::new(Decision {
-            step: Step::Release(Box::new(release)),
-            report: failed(DeliveryOutcome::Redelivered, unsettled_text(&error), false),
-            holds_back: self.keeps_order(&self.window[position]),
-        }));
 
         if matches!(error, JmsError::TransactionRolledBack { .. }) {
             self.unreported_error = Some(Box::new(error));
         } else {
             self.break_session(error, run.len);
         }
+    }
+
+    /// Decides what to tell the broker about a message whose commit has failed with `error`.
+    fn decide_for_commit(
+        &self,
+        entry: &Entry<M, O>,
+        run: SettlementRun,
+        error: &JmsError,
+    ) -> Stage {
+        let cause = Cause::failed_commit(
+            format!("the commit failed: {error}"),
+            error.is_back_pressure(),
+        )
+        .with_partial_send(error.is_partial_send());
+        let release = Release {
+            kind: AckKind::Redelivered { delay: None, cause },
+            rolls_back: run.transaction == OutputTransaction::Session,
+            is_final: false,
+        };
+        Stage::Decided(Box::new(Decision {
+            step: Step::Release(Box::new(release)),
+            report: failed(DeliveryOutcome::Redelivered, unsettled_text(error), false),
+            holds_back: self.keeps_order(entry),
+        }))
     }
 
     /// Returns whether the same outputs can be sent again without breaking the guarantee of the

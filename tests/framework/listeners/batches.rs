@@ -165,6 +165,56 @@ async fn failed_commit_returns_the_whole_batch_ahead_of_later_messages() {
     }
 }
 
+/// Ignores the broker's refusal of the send for `bad`, so that the commit fails.
+#[jms_listener(
+    queue = "in",
+    ack = "transacted",
+    auto_start = false,
+    batch(size = 5),
+    redelivery(maximum_redeliveries = 0, initial_delay = "10ms")
+)]
+async fn sends_to_a_wildcard(batch: Batch<String>, session: Session) {
+    for text in &batch {
+        let target = queue(if text == "bad" { "out.*" } else { "out" });
+        let options = SendOptions::default();
+        _ = session.send(&target, &json(text), &options).await;
+    }
+}
+
+#[tokio::test]
+async fn rejected_commit_of_a_batch_costs_only_the_responsible_message_an_attempt() {
+    for is_remote in [false, true] {
+        let name = format!("batch-rejection-{is_remote}");
+        let server = Application::without_config()
+            .listeners([])
+            .set("broker.name", name.as_str())
+            .set("broker.listen", vec!["tcp://127.0.0.1:0"]);
+        let server = server.start().await.unwrap();
+        let url = broker_url(&server, &name, is_remote);
+        let app = Application::without_config()
+            .set("connection_factories.main.url", url)
+            .listeners([sends_to_a_wildcard::DEF]);
+        let app = app.start().await.unwrap();
+        let template = server.template().unwrap();
+        for text in ["a", "b", "bad", "c", "d"] {
+            template.convert_and_send_to("in", text).await.unwrap();
+        }
+
+        let registry = app.listener_registry();
+        registry.start("sends_to_a_wildcard").await.unwrap();
+        let counts = |name| server.broker().unwrap().counts(&queue(name));
+        let pending = |name| counts(name).unwrap_or_default().pending;
+        wait_until("the queue is empty", || pending("in") == 0).await;
+        app.stop().await;
+
+        assert_eq!((pending("out"), pending("DLQ.in")), (4, 1), "{name}");
+        for expected in ["a", "b", "c", "d"] {
+            let output = template.from("out").receive().await.unwrap().unwrap();
+            assert_eq!(text_of(&output), expected, "{name}");
+        }
+    }
+}
+
 #[corriere::test]
 async fn idempotent_consumer_removes_duplicates_from_a_batch(app: TestApp) {
     let app = app

@@ -420,8 +420,14 @@ impl<'a> Settler<'a> {
         self.session()
             .set_partial_send_delay(self.shared.partial_sends.next_delay(&scope.deliveries));
 
+        let result = if scope.is_batch {
+            Box::pin(self.session().commit_batch()).await
+        } else {
+            self.session().session().commit().await
+        };
+
         let mut rejections = Vec::new();
-        match self.session().session().commit().await {
+        match result {
             Ok(()) if call.invocation.has_success_actions() => {
                 let actions = self.run_success_actions(call.invocation.take_success_actions());
                 // The session's next transaction belongs to the next message.
@@ -809,6 +815,7 @@ impl<'a> Settler<'a> {
                 .expect("a message that needs more than an ack has its call");
             let scope = Scope {
                 deliveries: call.invocation.deliveries().to_vec(),
+                is_batch: job.batch.is_some(),
                 span: job.span.clone(),
                 outputs: job.outputs.clone(),
             };
@@ -839,6 +846,8 @@ impl Drop for Settler<'_> {
 /// The context of a handler call, for the user code that runs after it.
 struct Scope {
     deliveries: Vec<Delivery>,
+    /// Whether several messages are settled together, including those that middleware has skipped.
+    is_batch: bool,
     span: Span,
     outputs: Option<Outputs>,
 }

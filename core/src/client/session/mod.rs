@@ -152,6 +152,8 @@ struct SessionState {
     /// The redelivery delay to use if a commit fails because of a *partial send*, which is a
     /// rejected send that may already have reached some subscribers.
     partial_send_delay: Option<Duration>,
+    /// Whether the owner is committing a batch, whose messages lose no attempt if the commit fails.
+    is_committing_batch: bool,
     /// The deliveries that belong to each incomplete XA branch. `None` unless this is an
     /// [`XaSession`].
     xa_branches: Option<LookupMap<Xid, Vec<transaction::Range>>>,

@@ -70,7 +70,7 @@ impl SessionInner {
         }
         if let Some(reason) = state.rollback_only.take() {
             let text = format!("the transaction was rolled back: {}", reason.text);
-            let cause = Cause::failed_commit(text, reason.is_full);
+            let cause = Cause::failed_commit(text, reason.is_full || state.is_committing_batch);
             return Ok(Submission::Rollback {
                 receipts: self.submit_rollback(&mut state, None, cause),
                 reason,
@@ -101,7 +101,8 @@ impl SessionInner {
         outcome: Result<Confirmation, ProviderError>,
     ) -> Result<(), JmsError> {
         let cause = outcome.as_ref().err().map(|error| {
-            Cause::failed_commit(format!("the commit failed: {error}"), error.is_full())
+            let is_blameless = error.is_full() || self.state.lock().is_committing_batch;
+            Cause::failed_commit(format!("the commit failed: {error}"), is_blameless)
                 .with_partial_send(error.is_partial_send())
         });
         self.finish_ranges(ranges, cause.as_ref());

@@ -169,7 +169,7 @@ fn generate_scripts(random: &mut Random, is_batch: bool) -> Vec<Script> {
             has_reply: !is_batch && !random.one_in(4),
             has_participant: has_participants && random.one_in(5),
             output_bytes,
-            has_invalid_output: !is_batch && has_invalid_outputs && random.one_in(15),
+            has_invalid_output: has_invalid_outputs && random.one_in(15),
             failures: 0,
             failure: Failure::Crash,
         };

@@ -594,7 +594,7 @@ impl Worker<'_> {
                 if release.rolls_back {
                     self.transaction = None;
                 }
-                // A failed commit returns every message of a batch.
+                // A commit that has met back pressure returns every message of a batch.
                 answer.error = self
                     .messages_of_oldest(1)
                     .into_iter()

@@ -199,6 +199,20 @@ impl OwnedSession {
         self.inner().state.lock().partial_send_delay = Some(delay);
     }
 
+    /// Commits the session's own transaction for a batch of several messages.
+    ///
+    /// If the commit fails, nobody knows which message is responsible. The messages therefore
+    /// return to the broker flagged as redelivered, without using up an attempt.
+    ///
+    /// # Errors
+    /// See [`Session::commit`].
+    pub async fn commit_batch(&self) -> Result<(), JmsError> {
+        self.inner().state.lock().is_committing_batch = true;
+        let result = self.0.commit().await;
+        self.inner().state.lock().is_committing_batch = false;
+        result
+    }
+
     /// Returns whether the provider reports that a consumer's prefetch window is full of messages
     /// that are waiting for a retry.
     #[must_use]
