@@ -18,6 +18,9 @@ const MIN_CALL_TIME: Duration = Duration::from_secs(1);
 /// The longest time limit of one call to a key store.
 const MAX_CALL_TIME: Duration = Duration::from_secs(30);
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A key whose lookup shows whether the store works. It is valid as text, as a number and as a
+/// UUID.
+const PROBE_KEY: &str = "00000000000000000000000000000000";
 /// The number of failures in a row that degrade the listener's health.
 const FAILURES_TO_DEGRADE: u32 = 3;
 /// How long the latest failure affects health. An idle listener cannot see the store recover.
@@ -32,9 +35,11 @@ pub trait KeyStore: Send + Sync + 'static {
     /// Returns whether `listener` has processed a message with this key.
     ///
     /// # Errors
-    /// If this method returns an error, the handler is not called. The message is tried again after
-    /// a second, without using up an attempt. An error with a disposition other than a plain
-    /// redelivery keeps that disposition.
+    /// If this method returns an error, the handler is not called. The listener then looks up a key
+    /// of 32 zeros. If that lookup fails too, the message is tried again after a second, without
+    /// using up an attempt. Otherwise the listener repeats the first lookup, whose second failure
+    /// counts as a failed attempt. An error with a disposition other than a plain redelivery keeps
+    /// that disposition.
     async fn contains(&self, listener: &str, key: &str) -> Result<bool, ListenerError>;
 
     /// Records that `listener` has processed a message with this key.
@@ -116,28 +121,28 @@ impl WatchedKeyStore {
             })
     }
 
-    /// Runs `call`. A failure that does not blame the message becomes an outage.
-    async fn watch<T>(
+    /// Runs `call` within the time limit. A success ends the series of `failures`.
+    async fn call<T>(
         &self,
         failures: &Mutex<Option<Failures>>,
         call: impl Future<Output = Result<T, ListenerError>>,
     ) -> Result<T, ListenerError> {
-        let error = match tokio::time::timeout(self.time_limit, call).await {
-            Ok(Ok(answer)) => {
-                *failures.lock() = None;
-                return Ok(answer);
-            }
-            Ok(Err(error)) => error,
-            Err(_) => KeyStoreTimeout(self.time_limit).into(),
-        };
-        let error = match error.disposition() {
-            Disposition::DeadLetter | Disposition::Discard => return Err(error),
-            Disposition::Redeliver { delay: None } => {
-                ListenerError::postpone(OUTAGE_RETRY_DELAY, error).into_outage()
-            }
-            _ => error,
-        };
+        let result = tokio::time::timeout(self.time_limit, call).await;
+        let answer = result.map_err(|_| KeyStoreTimeout(self.time_limit))??;
+        *failures.lock() = None;
+        Ok(answer)
+    }
 
+    async fn look_up(&self, listener: &str, key: &str) -> Result<bool, ListenerError> {
+        self.call(&self.lookups, self.store.contains(listener, key))
+            .await
+    }
+
+    /// Adds `error` to the series of `failures`, unless the error blames the message.
+    fn record(&self, failures: &Mutex<Option<Failures>>, error: &ListenerError) {
+        if let Disposition::DeadLetter | Disposition::Discard = error.disposition() {
+            return;
+        }
         let last_error = error.chain();
         let mut failures = failures.lock();
         *failures = Some(Failures {
@@ -145,20 +150,34 @@ impl WatchedKeyStore {
             last_error,
             last_at: self.clock.steady(),
         });
-        Err(error)
     }
 }
 
 #[async_trait]
 impl KeyStore for WatchedKeyStore {
     async fn contains(&self, listener: &str, key: &str) -> Result<bool, ListenerError> {
-        self.watch(&self.lookups, self.store.contains(listener, key))
-            .await
+        let mut error = match self.look_up(listener, key).await {
+            Ok(is_known) => return Ok(is_known),
+            Err(error) => error,
+        };
+
+        // A plain error does not say whether the store or the key is at fault. Waiting for a store
+        // that only refuses this key would stop the listener for ever.
+        if error.disposition() == (Disposition::Redeliver { delay: None }) {
+            if self.look_up(listener, PROBE_KEY).await.is_ok() {
+                // The store may just have recovered, so only a second failure blames the key.
+                return self.look_up(listener, key).await;
+            }
+            error = ListenerError::postpone(OUTAGE_RETRY_DELAY, error).into_outage();
+        }
+        self.record(&self.lookups, &error);
+        Err(error)
     }
 
     async fn insert(&self, listener: &str, key: &str) -> Result<(), ListenerError> {
-        self.watch(&self.inserts, self.store.insert(listener, key))
+        self.call(&self.inserts, self.store.insert(listener, key))
             .await
+            .inspect_err(|error| self.record(&self.inserts, error))
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use corriere::middleware::{KeyStore, async_trait};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
+use corriere_core::identity::MESSAGE_KEY;
 
 use crate::listeners::support::Log;
 
@@ -17,6 +18,11 @@ enum Fault {
     LookupIsSlow,
     LookupHangs,
     KeyIsInvalid,
+    /// Only the lookup of a key with a NUL fails.
+    NulFails,
+    NulHangs,
+    /// The next lookup fails, as on a pool's stale connection.
+    LookupFailsOnce,
     InsertFails,
     InsertHangs,
 }
@@ -32,8 +38,15 @@ impl Store {
 
 #[async_trait]
 impl KeyStore for Store {
-    async fn contains(&self, _: &str, _: &str) -> Result<bool, ListenerError> {
+    async fn contains(&self, _: &str, key: &str) -> Result<bool, ListenerError> {
         match self.fault() {
+            Fault::NulFails if key.contains('\0') => Err("invalid byte sequence".into()),
+            Fault::NulHangs if key.contains('\0') => pending().await,
+            Fault::NulFails | Fault::NulHangs => Ok(false),
+            Fault::LookupFailsOnce => {
+                *self.0.lock().unwrap() = Fault::None;
+                Err("connection reset".into())
+            }
             Fault::LookupFails => Err("connection refused".into()),
             Fault::LookupIsSlow => {
                 tokio::time::sleep(Duration::from_millis(60)).await;
@@ -94,6 +107,28 @@ async fn failing_lookup_costs_no_attempt_and_degrades_health() {
         assert_eq!(log.wait_for(1).await, ["order"]);
         assert_eq!(problem(&app), "");
     }
+}
+
+#[tokio::test]
+async fn key_that_a_working_store_refuses_costs_only_its_own_message() {
+    for fault in [Fault::NulFails, Fault::NulHangs] {
+        let (app, _) = start(fault).await;
+        for (key, text) in [("a\0b", "bad"), ("c", "good")] {
+            let send = app.template().to("in").property(MESSAGE_KEY, key);
+            send.convert_and_send(text).await.unwrap();
+        }
+        assert_eq!(app.idle().await.dead_letters("in").await.len(), 1);
+        assert_eq!(app.bean_by_type::<Bean<Log>>().all(), ["good"]);
+        assert_eq!(problem(&app), "");
+    }
+}
+
+#[tokio::test]
+async fn single_failed_lookup_costs_no_attempt() {
+    let (app, _) = start(Fault::LookupFailsOnce).await;
+    app.send("in", "order").await;
+    app.idle().await.assert_empty("DLQ.in").advance(secs(1));
+    assert_eq!(app.bean_by_type::<Bean<Log>>().wait_for(1).await, ["order"]);
 }
 
 #[tokio::test]
