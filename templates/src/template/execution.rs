@@ -60,7 +60,7 @@ pub(super) fn is_running() -> bool {
     EXECUTIONS.try_with(|_| ()).is_ok()
 }
 
-/// Returns the session of the enclosing `execute` that a template joins, if there is one.
+/// Returns the session of the innermost `execute` that a template can join, if there is one.
 #[inline]
 pub(super) fn session_for(
     factory: &ConnectionFactory,
@@ -74,6 +74,6 @@ pub(super) fn session_for(
         }
     };
     EXECUTIONS
-        .try_with(|executions| Some(executions.iter().find(can_join)?.session.clone()))
+        .try_with(|executions| Some(executions.iter().rfind(can_join)?.session.clone()))
         .ok()?
 }

@@ -514,7 +514,8 @@ impl JmsTemplate {
     /// `work` returns `Ok`. It rolls back if `work` fails or the future is dropped. The template
     /// calls inside `work` join that transaction if they use the same connection factory. There are
     /// two exceptions. A [detached](Self::detached) template joins only its own `execute`. Inside a
-    /// handler with a transaction, the other templates join the handler's transaction instead.
+    /// handler with a transaction, the other templates join the handler's transaction instead. If
+    /// calls of `execute` are nested, a template joins the innermost call that it can join.
     ///
     /// If a transacted template has joined a transaction and `work` fails or is dropped, that whole
     /// transaction can no longer commit.

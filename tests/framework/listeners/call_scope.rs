@@ -219,6 +219,20 @@ async fn execute_cannot_commit_the_work_of_a_failed_inner_execute(app: TestApp) 
 }
 
 #[corriere::test]
+async fn plain_template_joins_the_innermost_execute(app: TestApp) {
+    let app = app.config("templates.jms_template.transacted = true");
+    let app = app.listeners([]).start().await;
+    let template: &JmsTemplate = &app.bean("jms_template");
+    let outer = template.execute(async |_| {
+        _ = send_in_execute(&template.detached(), template, "failed").await;
+        send_in_execute(&template.detached(), template, "inner").await?;
+        template.convert_and_send_to("out", "outer").await
+    });
+    outer.await.unwrap();
+    assert_eq!(drain(&app, "out").await, ["inner", "outer"]);
+}
+
+#[corriere::test]
 async fn detached_execute_in_a_handler_covers_only_its_own_template(app: TestApp) {
     let handler = async |_: String, template: Bean<JmsTemplate>| {
         let detached = template.detached();
