@@ -34,23 +34,41 @@ pub(super) async fn run<T, R: Future<Output = Result<T, TemplateError>>>(
         propagation,
     });
 
-    let has_transaction = session.is_transacted() || session.is_capturing();
-    let mut unfinished = Unfinished(has_transaction.then(|| session.clone()));
+    let reason = "the callback of an `execute` has failed or was dropped";
+    let unfinished = Unfinished::begin(&session, reason);
     let value = EXECUTIONS
         .scope(executions, async { callback(session).await })
         .await?;
-    unfinished.0 = None;
+    unfinished.finish();
     Ok(value)
 }
 
-/// A guard that keeps a transaction from committing half of a callback's work. The transaction may
-/// belong to a caller that ignores the callback's failure.
-struct Unfinished(Option<Session>);
+/// A guard that keeps a transaction from committing half of a template call's work. The transaction
+/// may belong to a caller that ignores the call's failure, or that drops the call.
+pub(super) struct Unfinished {
+    session: Option<Session>,
+    reason: &'static str,
+}
+
+impl Unfinished {
+    /// Guards the transaction of `session`, if it has one. A failed commit reports `reason`.
+    pub(super) fn begin(session: &Session, reason: &'static str) -> Self {
+        let has_transaction = session.is_transacted() || session.is_capturing();
+        Self {
+            session: has_transaction.then(|| session.clone()),
+            reason,
+        }
+    }
+
+    pub(super) fn finish(mut self) {
+        self.session = None;
+    }
+}
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        if let Some(session) = &self.0 {
-            session.set_rollback_only("the callback of an `execute` has failed or was dropped");
+        if let Some(session) = &self.session {
+            session.set_rollback_only(self.reason);
         }
     }
 }

@@ -107,6 +107,7 @@ use crate::converter::MessageConverter;
 ///
 /// Calls that do not join a transaction are independent of each other. If the template is
 /// [transacted](JmsTemplateBuilder::transacted), each of these calls runs in its own transaction.
+/// A single receive needs no transaction, and is acknowledged as on any other template.
 #[derive(Clone, Debug)]
 pub struct JmsTemplate {
     sessions: Arc<SessionPool>,
@@ -354,9 +355,7 @@ impl JmsTemplate {
     /// The template never prefetches messages. On a topic, it sees only the messages that are
     /// published during the call.
     ///
-    /// This method is cancel safe on a non-transacted template. A
-    /// [transacted](JmsTemplateBuilder::transacted) template commits before returning the message,
-    /// so dropping the future during that commit can lose the message.
+    /// This method is cancel safe.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -388,9 +387,9 @@ impl JmsTemplate {
     ///
     /// The message is acknowledged only if the conversion succeeds. Otherwise the message returns
     /// to its queue. Once it exceeds the redelivery limit, it moves to the dead-letter queue.
-    /// Outside a transaction, the first conversion failure does not increment the message's
-    /// delivery count. If the template has joined a transaction, that transaction can no longer
-    /// commit. To skip such messages instead, use [`JmsTemplate::receive`].
+    /// Unless the template is transacted, the first conversion failure does not increment the
+    /// message's delivery count. If the template has joined a transaction, that transaction can no
+    /// longer commit. To skip such messages instead, use [`JmsTemplate::receive`].
     ///
     /// ```
     /// use corriere::prelude::*;

@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 use super::destination::DestinationRef;
 use super::error::TemplateError;
+use super::execution::Unfinished;
 use super::session_pool::{Lease, Purpose, Settlement};
 use super::{Carries, JmsTemplate, ReceiveTimeout};
 use crate::converter::ConversionError;
@@ -171,18 +172,51 @@ impl JmsTemplate {
             Err(error) => return lease.settle(Err(error.into())).await,
         };
 
+        let reason = "`receive_and_convert` was dropped before it had converted its message";
+        let unfinished = Unfinished::begin(lease.session(), reason);
         let fetched = self.fetch_schema(delivery.message()).await;
+        unfinished.finish();
+
         let outcome =
             match fetched.and_then(|()| self.settings.converter.decode(delivery.message())) {
                 Ok(value) => acknowledge(&delivery)
                     .await
                     .map(|()| Some(value))
                     .map_err(Into::into),
-                Err(error) => Err(release_unconverted(&lease, &delivery, error).await),
+                Err(error) => Err(self.release_unconverted(&lease, &delivery, error).await),
             };
 
         drop(consumer);
         lease.settle(outcome).await
+    }
+
+    /// Requeues a message whose conversion failed, and returns the conversion error. If the
+    /// template has joined a transaction, the rollback of that transaction requeues the message.
+    async fn release_unconverted(
+        &self,
+        lease: &Lease<'_>,
+        delivery: &Delivery,
+        error: ConversionError,
+    ) -> TemplateError {
+        if lease.settlement() == Settlement::Joined {
+            // A commit would acknowledge a message that nobody has seen.
+            lease.session().set_rollback_only(&format!(
+                "`receive_and_convert` failed: {error}; use `receive` to skip such messages"
+            ));
+            return error.into();
+        }
+
+        let kind = match error {
+            ConversionError::Unavailable { .. } => CauseKind::Resource,
+            _ if self.sessions.is_transacted() => CauseKind::Failure,
+            _ => CauseKind::Conversion,
+        };
+        let cause = Cause::failure(error.to_string()).with_kind(kind);
+        // If the release fails, the message is requeued when the session closes.
+        let _ = delivery
+            .release(Release::Redeliver { delay: None, cause })
+            .await;
+        error.into()
     }
 
     pub(super) async fn fetch_schema(&self, message: &Message) -> Result<(), ConversionError> {
@@ -229,32 +263,4 @@ async fn acknowledge(delivery: &Delivery) -> Result<(), JmsError> {
         Poll::Ready(outcome) => outcome,
         Poll::Pending => Ok(()),
     }
-}
-
-/// Requeues a message whose conversion failed, and returns the conversion error. If the template
-/// has joined a transaction, the rollback of that transaction requeues the message.
-async fn release_unconverted(
-    lease: &Lease<'_>,
-    delivery: &Delivery,
-    error: ConversionError,
-) -> TemplateError {
-    let kind = match lease.settlement() {
-        Settlement::Joined => {
-            // A commit would acknowledge a message that nobody has seen.
-            lease.session().set_rollback_only(&format!(
-                "`receive_and_convert` failed: {error}; use `receive` to skip such messages"
-            ));
-            return error.into();
-        }
-        _ if matches!(error, ConversionError::Unavailable { .. }) => CauseKind::Resource,
-        Settlement::Transacted => CauseKind::Failure,
-        Settlement::Auto => CauseKind::Conversion,
-    };
-
-    let cause = Cause::failure(error.to_string()).with_kind(kind);
-    // If the release fails, the message is requeued when the session closes.
-    let _ = delivery
-        .release(Release::Redeliver { delay: None, cause })
-        .await;
-    error.into()
 }

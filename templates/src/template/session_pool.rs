@@ -64,9 +64,26 @@ struct State {
     last_generation: u64,
     current: Option<PoolConnection>,
     /// Idle sessions of the current connection.
-    idle: Vec<Session>,
+    idle: IdleSessions,
     /// The time of the latest warning about a long wait for a session.
     warned_at: Option<Instant>,
+}
+
+/// Idle sessions by their mode. A transacted template has both kinds.
+#[derive(Default)]
+struct IdleSessions {
+    auto: Vec<Session>,
+    transacted: Vec<Session>,
+}
+
+impl IdleSessions {
+    fn of(&mut self, mode: AcknowledgeMode) -> &mut Vec<Session> {
+        if mode == AcknowledgeMode::Transacted {
+            &mut self.transacted
+        } else {
+            &mut self.auto
+        }
+    }
 }
 
 /// The kind of operation for which a session is borrowed from the pool.
@@ -104,6 +121,7 @@ pub(super) enum Settlement {
 
 struct PoolSlot<'a> {
     pool: &'a SessionPool,
+    mode: AcknowledgeMode,
     generation: u64,
     lent_out: bool,
     _permit: Option<SemaphorePermit<'a>>,
@@ -158,10 +176,17 @@ impl SessionPool {
                 slot: None,
             });
         }
-        match self.try_lease_idle(needs_permit) {
+
+        // A receive of its own needs no transaction. A caller who gave up during the commit would
+        // lose the message.
+        let mode = match purpose {
+            Purpose::Receive => AcknowledgeMode::Auto,
+            Purpose::Send(..) | Purpose::Callback => self.mode,
+        };
+        match self.try_lease_idle(mode, needs_permit) {
             Some(lease) => Ok(lease),
             // Boxing the slow path keeps the future of every send small.
-            None => Box::pin(self.lease_pooled(purpose, needs_permit)).await,
+            None => Box::pin(self.lease_pooled(purpose, mode, needs_permit)).await,
         }
     }
 
@@ -191,7 +216,7 @@ impl SessionPool {
     }
 
     /// Leases an idle session from the pool. Returns `None` if no session is immediately available.
-    fn try_lease_idle(&self, needs_permit: bool) -> Option<Lease<'_>> {
+    fn try_lease_idle(&self, mode: AcknowledgeMode, needs_permit: bool) -> Option<Lease<'_>> {
         let permit = if needs_permit {
             Some(self.send_permits.try_acquire().ok()?)
         } else {
@@ -203,9 +228,10 @@ impl SessionPool {
             .as_ref()
             .filter(|current| current.connection.is_open())?
             .generation;
-        let session = state.idle.pop()?;
+        let session = state.idle.of(mode).pop()?;
         let slot = PoolSlot {
             pool: self,
+            mode,
             generation,
             lent_out: false,
             _permit: permit,
@@ -235,9 +261,9 @@ impl SessionPool {
     /// Opens a non-transacted session on the pool's connection. The session does not return to the
     /// pool.
     pub(super) async fn dedicated_session(&self) -> Result<Session, JmsError> {
-        let (current, idle) = self.checkout().await?;
+        let (current, idle) = self.checkout(self.mode).await?;
         if let Some(idle) = idle {
-            self.recycle(idle, current.generation);
+            self.recycle(idle, self.mode, current.generation);
         }
         let session = current
             .connection
@@ -347,6 +373,7 @@ impl SessionPool {
     async fn lease_pooled(
         &self,
         purpose: Purpose<'_>,
+        mode: AcknowledgeMode,
         needs_permit: bool,
     ) -> Result<Lease<'_>, TemplateError> {
         let permit = match purpose {
@@ -356,18 +383,19 @@ impl SessionPool {
             _ => None,
         };
 
-        let (current, idle) = self.checkout().await?;
+        let (current, idle) = self.checkout(mode).await?;
         let session = match idle {
             Some(session) => session,
             None => current
                 .connection
-                .create_session(self.mode)
+                .create_session(mode)
                 .await
                 .inspect_err(|error| self.discard_if_lost(current.generation, error))?,
         };
 
         let slot = PoolSlot {
             pool: self,
+            mode,
             generation: current.generation,
             lent_out: false,
             _permit: permit,
@@ -419,15 +447,18 @@ impl SessionPool {
         false
     }
 
-    async fn checkout(&self) -> Result<(PoolConnection, Option<Session>), JmsError> {
-        if let Some(ready) = self.try_checkout() {
+    async fn checkout(
+        &self,
+        mode: AcknowledgeMode,
+    ) -> Result<(PoolConnection, Option<Session>), JmsError> {
+        if let Some(ready) = self.try_checkout(mode) {
             return Ok(ready);
         }
 
         let start = Instant::now();
         // Serialise connection attempts so that concurrent first calls share one connection.
         let mut last_failure = self.connect_lock.lock().await;
-        if let Some(ready) = self.try_checkout() {
+        if let Some(ready) = self.try_checkout(mode) {
             return Ok(ready);
         }
         // If a connection attempt failed while this call waited for the lock, return the same
@@ -465,27 +496,27 @@ impl SessionPool {
 
     /// Returns the current connection and an idle session, if any. Returns `None` if no connection
     /// is open.
-    fn try_checkout(&self) -> Option<(PoolConnection, Option<Session>)> {
+    fn try_checkout(&self, mode: AcknowledgeMode) -> Option<(PoolConnection, Option<Session>)> {
         let mut state = self.state.lock();
         let current = state
             .current
             .clone()
             .filter(|current| current.connection.is_open())?;
-        let session = state.idle.pop();
+        let session = state.idle.of(mode).pop();
         Some((current, session))
     }
 
     /// Puts `session` back in the pool. Drops the session instead if the pool is full or has
     /// reconnected since the session was opened.
-    fn recycle(&self, session: Session, generation: u64) {
+    fn recycle(&self, session: Session, mode: AcknowledgeMode, generation: u64) {
         let mut state = self.state.lock();
-        if state.idle.len() < self.limit
+        if state.idle.of(mode).len() < self.limit
             && state
                 .current
                 .as_ref()
                 .is_some_and(|current| current.generation == generation)
         {
-            state.idle.push(session);
+            state.idle.of(mode).push(session);
         }
     }
 
@@ -515,7 +546,7 @@ impl Lease<'_> {
     pub(super) fn settlement(&self) -> Settlement {
         match &self.slot {
             None => Settlement::Joined,
-            Some(slot) if slot.pool.mode == AcknowledgeMode::Transacted => Settlement::Transacted,
+            Some(slot) if slot.mode == AcknowledgeMode::Transacted => Settlement::Transacted,
             Some(_) => Settlement::Auto,
         }
     }
@@ -550,7 +581,7 @@ impl Lease<'_> {
             return outcome;
         };
         match &outcome {
-            Ok(_) if !slot.lent_out => slot.pool.recycle(self.session, slot.generation),
+            Ok(_) if !slot.lent_out => slot.pool.recycle(self.session, slot.mode, slot.generation),
             // Close the session explicitly, because the callback may have kept a clone of it.
             Ok(_) => drop(Box::pin(self.session.close()).await),
             Err(error) => {

@@ -7,8 +7,12 @@ use std::sync::Arc;
 
 use corriere_broker_simulation::FakeStore;
 use corriere_core::client::with_session;
-use corriere_core::{AcknowledgeMode, JmsError};
-use corriere_templates::{JmsTemplate, ReceiveTimeout};
+use corriere_core::{AcknowledgeMode, JmsError, Message};
+use corriere_templates::converter::{SchemaFetch, SchemaSource, Visit};
+use corriere_templates::erased_serde::Serialize;
+use corriere_templates::{
+    ConversionError, JmsTemplate, JsonConverter, MessageConverter, ReceiveTimeout,
+};
 
 use crate::templates::support::{Fixture, or_timeout, wait_until};
 
@@ -113,6 +117,83 @@ async fn receive_and_convert_is_cancel_safe() {
 }
 
 #[tokio::test]
+async fn cancelled_receive_of_a_transacted_template_loses_no_message() {
+    for converts in [false, true] {
+        let store = FakeStore::stalled();
+        let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
+        let template = fixture.builder().transacted(true).build().unwrap();
+        let send = tokio::spawn({
+            let template = fixture.template();
+            async move { template.convert_and_send(&7).await }
+        });
+        wait_until("the send reaches the store", || store.held() == 1).await;
+        store.complete_held(&Ok(()));
+        send.await.unwrap().unwrap();
+
+        // The store confirms nothing now, so a receive that waits for a commit is cancelled.
+        let receive = async || {
+            if converts {
+                let number = template.receive_and_convert::<u32>().await;
+                number.unwrap().is_some()
+            } else {
+                template.receive().await.unwrap().is_some()
+            }
+        };
+        let has_received = cancel_after(100, receive()).await == Some(true);
+        store.resume_writes();
+        assert!(has_received != or_timeout(receive()).await, "{converts}");
+    }
+}
+
+/// A converter whose schema registry never answers.
+#[derive(Debug, Default)]
+struct SilentRegistry(JsonConverter);
+
+impl MessageConverter for SilentRegistry {
+    fn to_message(&self, value: &dyn Serialize) -> Result<Message, ConversionError> {
+        self.0.to_message(value)
+    }
+
+    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
+        self.0.read(message, visit)
+    }
+
+    fn schemas(&self) -> Option<&dyn SchemaSource> {
+        Some(self)
+    }
+}
+
+impl SchemaSource for SilentRegistry {
+    fn fetch<'a>(&'a self, _: &'a Message) -> SchemaFetch<'a> {
+        Box::pin(std::future::pending())
+    }
+
+    fn check_writable(&self) -> Result<(), ConversionError> {
+        Ok(())
+    }
+
+    fn protobuf_body(&self, message: &Message) -> Result<bytes::Bytes, ConversionError> {
+        Err(ConversionError::read(message, "not Protobuf"))
+    }
+}
+
+#[tokio::test]
+async fn transaction_cannot_commit_a_message_whose_conversion_was_cancelled() {
+    let fixture = Fixture::start();
+    let template = fixture.builder().transacted(true).build().unwrap();
+    template.convert_and_send(&7).await.unwrap();
+    let waiting = template.with_message_converter(Arc::new(SilentRegistry::default()));
+    let executed = template.execute(async |_| {
+        let received = cancel_after(100, waiting.receive_and_convert::<u32>()).await;
+        assert!(received.is_none());
+        Ok(())
+    });
+    let error = or_timeout(executed).await.unwrap_err().to_string();
+    assert!(error.contains("was dropped"), "{error}");
+    assert_eq!(fixture.stats("orders").pending, 1);
+}
+
+#[tokio::test]
 async fn cancelled_send_does_not_affect_next_send() {
     let store = FakeStore::stalled();
     let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
@@ -181,11 +262,7 @@ async fn cancelling_a_template_execute_call_rolls_back_the_transaction() {
             template
                 .execute(|session| async move {
                     session
-                        .send(
-                            &orders,
-                            &corriere_core::Message::from_text("x"),
-                            &Default::default(),
-                        )
+                        .send(&orders, &Message::from_text("x"), &Default::default())
                         .await?;
                     reached.notify_one();
                     std::future::pending::<Result<(), corriere_templates::TemplateError>>().await
