@@ -170,9 +170,23 @@ fn make_new(message: &mut Message, target: &Destination) {
     }
 }
 
-/// Lets a copy from a list of scheduled messages keep its schedule when the application sends it.
-pub fn keep_schedule(listed: &mut Message) {
+/// Makes a copy from a listing or from the history count as a received message. Otherwise, the
+/// application could not send the copy again without it being dropped as its own duplicate.
+pub fn mark_listed(listed: &mut Message) {
+    listed.mark_properties_received();
+}
+
+/// Like [`mark_listed`], but the copy keeps its schedule when the application sends it.
+pub fn mark_listed_as_scheduled(listed: &mut Message) {
+    mark_listed(listed);
     listed.mark_still_scheduled();
+}
+
+/// Like [`mark_listed`], for a [restored](dead_letter::restore) dead letter. The copy keeps its
+/// [`MESSAGE_KEY`] when the application sends it back to its source.
+pub fn mark_listed_as_dead(listed: &mut Message) {
+    mark_listed(listed);
+    listed.mark_listed_dead_letter();
 }
 
 /// Removes the previous sender's [`MESSAGE_KEY`] from a received message that is being forwarded to
@@ -182,11 +196,20 @@ pub fn keep_schedule(listed: &mut Message) {
 /// that failed in the source.
 #[inline]
 pub(crate) fn renew_if_forwarded(message: &mut Message, target: &Destination) {
-    if !message.has_received_properties() || message.properties().get(MESSAGE_KEY).is_none() {
+    if !message.has_received_properties() {
         return;
     }
-    let is_returning = message.original_destination().as_ref() == Some(target)
-        && message.headers().destination.as_ref() != Some(target);
+    let is_listed_dead_letter = message.take_listed_dead_letter();
+    if message.properties().get(MESSAGE_KEY).is_none() {
+        return;
+    }
+
+    let is_from_target = message.headers().destination.as_ref() == Some(target);
+    let is_returning = if is_from_target {
+        is_listed_dead_letter
+    } else {
+        message.original_destination().as_ref() == Some(target)
+    };
     if !is_returning {
         message.properties_mut_unchecked().remove(MESSAGE_KEY);
     }

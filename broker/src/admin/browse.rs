@@ -7,7 +7,7 @@ use corriere_broker_store::{Recipient, StoreError, StoredId};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{ProviderError, QueuePart};
 use corriere_core::schedule::SUSPENDED;
-use corriere_core::{Message, Value};
+use corriere_core::{Message, Value, identity};
 use easy_ext::ext;
 use tokio::sync::oneshot;
 
@@ -61,6 +61,17 @@ pub struct PendingMessage {
 }
 
 impl PendingMessage {
+    /// Returns a copy that becomes a new message if the application sends it.
+    fn into_listed(mut self) -> Arc<Message> {
+        let message = Arc::make_mut(&mut self.message);
+        if self.state == MessageState::Delayed && self.failed_deliveries == 0 {
+            identity::mark_listed_as_scheduled(message);
+        } else {
+            identity::mark_listed(message);
+        }
+        self.message
+    }
+
     fn new(entry: &BrowsedMessage, message: Arc<Message>, runtime: &BrokerRuntime) -> Self {
         let message = message.unreceived();
         if let Some((target, due)) = &entry.job {
@@ -167,7 +178,7 @@ impl QueueCursor {
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Arc<Message>, ProviderError>> {
         Some(match self.next_with_state().await? {
-            Ok(pending) => Ok(pending.message),
+            Ok(pending) => Ok(pending.into_listed()),
             Err(error) => Err(ProviderError::Store {
                 reason: error.to_string(),
             }),

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::identity;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
@@ -125,6 +126,14 @@ impl Criteria {
             }
         }
 
+        let mark = match self.state {
+            State::Scheduled => identity::mark_listed_as_scheduled,
+            State::Dead => identity::mark_listed_as_dead,
+            State::Waiting | State::Retrying | State::Running => identity::mark_listed,
+        };
+        for queued in &mut page.messages {
+            mark(&mut queued.message);
+        }
         Ok(page)
     }
 

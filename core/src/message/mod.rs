@@ -147,6 +147,8 @@ pub struct Message {
     is_returning: bool,
     /// Whether this is a received message whose schedule no broker has acted on.
     is_still_scheduled: bool,
+    /// Whether this is a dead letter that a listing shows as it was in its source.
+    is_listed_dead_letter: bool,
     /// Whether the message must wait for its retry in the broker instead of a database. See
     /// [`keep_in_broker`].
     must_stay_in_broker: bool,
@@ -187,6 +189,7 @@ impl Message {
             properties_are_read_only: false,
             is_returning: false,
             is_still_scheduled: false,
+            is_listed_dead_letter: false,
             must_stay_in_broker: false,
         }
     }
@@ -369,6 +372,16 @@ impl Message {
         std::mem::take(&mut self.is_still_scheduled)
     }
 
+    /// Marks a dead letter whose `JMSDestination` is the destination in which it has failed.
+    pub(crate) fn mark_listed_dead_letter(&mut self) {
+        self.is_listed_dead_letter = true;
+    }
+
+    /// Removes the mark of [`Self::mark_listed_dead_letter`], and returns whether it was set.
+    pub(crate) fn take_listed_dead_letter(&mut self) -> bool {
+        std::mem::take(&mut self.is_listed_dead_letter)
+    }
+
     /// Forgets how the message was received, because it is being sent again.
     #[inline]
     pub(crate) fn clear_original(&mut self) {
@@ -482,6 +495,11 @@ impl Message {
     #[inline]
     pub(crate) fn has_received_properties(&self) -> bool {
         self.properties_are_read_only
+    }
+
+    /// Makes the properties read-only, because a previous sender has set them.
+    pub(crate) fn mark_properties_received(&mut self) {
+        self.properties_are_read_only = true;
     }
 
     /// Makes the properties of a received message writable, as if the application had set them.

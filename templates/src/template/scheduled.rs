@@ -63,7 +63,7 @@ impl JmsTemplate {
 
         let mut list = Vec::new();
         for outbox in outboxes {
-            for (due, message) in outbox
+            for (due, mut message) in outbox
                 .list(destination, limit)
                 .await
                 .map_err(TemplateError::Outbox)?
@@ -75,6 +75,7 @@ impl JmsTemplate {
                     .map(ToString::to_string)
                     .unwrap_or_default();
                 let schedule = Schedule::of(&message)?.unwrap_or_default();
+                identity::mark_listed_as_scheduled(&mut message);
                 list.push(ScheduledMessage {
                     id,
                     schedule,
@@ -215,7 +216,7 @@ pub impl JmsTemplate {
                     .map(|time| Timestamp(time.unsigned_abs()));
                 let schedule = Schedule::of(&reply)?.unwrap_or_default();
                 let mut message = reply.into_message();
-                identity::keep_schedule(&mut message);
+                identity::mark_listed_as_scheduled(&mut message);
                 list.push(ScheduledMessage {
                     id,
                     schedule,

@@ -1,7 +1,9 @@
 //! A received message that the application sends again is a new message.
 
 use corriere::prelude::*;
+use corriere::service::State;
 use corriere::testing::RunningTestApp;
+use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::message::DUPLICATE_ID;
 
 use crate::listeners::support::{queue, text_of};
@@ -101,4 +103,82 @@ async fn schedule_that_the_handler_sets_delays_the_forwarded_message(app: TestAp
 
     app.advance(secs(60));
     assert_eq!(app.take_one::<i64>("out").await, 7);
+}
+
+/// Sends `copy` to `orders` with a delay, and checks that it arrives then.
+async fn check_runs_again(app: &RunningTestApp, copy: &Message) {
+    let again = app.template().to("orders").delay(secs(5)).send(copy);
+    again.await.unwrap();
+    let before = pending(app, "orders");
+    app.advance(secs(5));
+    assert_eq!(pending(app, "orders"), before + 1);
+}
+
+#[corriere::test]
+async fn message_from_a_listing_or_the_history_is_not_its_own_duplicate(app: TestApp) {
+    let listener = ListenerDef::new("orders", async |_: String| {}).queue("orders");
+    let app = app.listeners([listener.set("history", "1h")]).start().await;
+    let listener = app.application().service().listener("orders").unwrap();
+    let send = async |id: &str| {
+        let send = app.template().to("orders").duplicate_id(id);
+        send.convert_and_send("order").await.unwrap();
+    };
+    send("handled").await;
+    app.idle().await;
+    let registry = app.application().listener_registry();
+    registry.stop("orders").await.unwrap();
+    send("waiting").await;
+
+    let waiting = listener.messages(State::Waiting).list().await.unwrap();
+    check_runs_again(&app, &waiting.messages[0].message).await;
+
+    let history = listener.history().list().await.unwrap();
+    check_runs_again(&app, &history.attempts[0].message).await;
+
+    let mut cursor = app.broker().queue("orders").unwrap().browse();
+    check_runs_again(&app, &cursor.next().await.unwrap().unwrap()).await;
+}
+
+#[corriere::test]
+async fn scheduled_message_from_any_listing_keeps_its_schedule(app: TestApp) {
+    let listener = ListenerDef::new("reminders", async |_: String| {}).queue("reminders");
+    let app = app.listeners([listener]).start().await;
+    let reminder = app.template().to("reminders").delay(secs(60));
+    let reminder = reminder.duplicate_id("7").convert_and_send("call");
+    reminder.await.unwrap();
+
+    let listener = app.application().service().listener("reminders").unwrap();
+    let mut page = listener.messages(State::Scheduled).list().await.unwrap();
+    let jobs = app.broker().scheduled(&queue("reminders")).unwrap();
+    let browsed = jobs.browse().next().await.unwrap().unwrap();
+    for copy in [&page.messages.remove(0).message, &*browsed] {
+        app.template().to("later").send(copy).await.unwrap();
+    }
+    assert_eq!(pending(&app, "later"), 0);
+    app.advance(secs(60));
+    assert_eq!(pending(&app, "later"), 2);
+}
+
+#[corriere::test]
+async fn listed_dead_letter_keeps_its_key_only_at_its_source(app: TestApp) {
+    let refuse = async |_: String| Err::<(), _>(ListenerError::dead_letter("invalid"));
+    let listener = ListenerDef::new("orders", refuse).queue("orders");
+    let app = app.listeners([listener]).start().await;
+    let send = app.template().to("orders").property(MESSAGE_KEY, "7");
+    send.convert_and_send("order").await.unwrap();
+    app.idle().await;
+    let listener = app.application().service().listener("orders").unwrap();
+    let dead = listener.messages(State::Dead).list().await.unwrap();
+    let registry = app.application().listener_registry();
+    registry.stop("orders").await.unwrap();
+
+    for (target, key) in [("orders", Some("7")), ("elsewhere", None)] {
+        let letter = &dead.messages[0].message;
+        app.template().to(target).send(letter).await.unwrap();
+        assert_eq!(key_of(&app.take_message(target).await).as_deref(), key);
+    }
+}
+
+fn key_of(message: &Message) -> Option<String> {
+    message.property(MESSAGE_KEY).unwrap()
 }

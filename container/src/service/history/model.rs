@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corriere_core::{Message, Timestamp};
+use corriere_core::{Message, Timestamp, identity};
 
 use crate::history::{Gap, Output, Record};
 
@@ -48,6 +48,7 @@ impl Attempt {
     pub(super) fn decode(id: u64, listener: &'static str, record: &Record) -> Option<Self> {
         let (details, mut message) = record.attempt()?;
         message.headers_mut().delivery_count = details.attempt;
+        identity::mark_listed(&mut message);
         Some(Self {
             id: id.to_string(),
             key: details.key,
