@@ -12,7 +12,10 @@
 //!    ([`of`]).
 //! 3. Forwarding a received message creates a new message, unless the sender asks to keep the
 //!    message's identity ([`keep`]).
-//! 4. A message that a handler sends is never a duplicate of the message that it is handling.
+//! 4. A message that a handler sends is never a duplicate of the message that it is handling, or of
+//!    an earlier message whose key was passed on to that message.
+
+pub(crate) mod path;
 
 use std::hash::Hasher;
 
@@ -212,6 +215,7 @@ pub(crate) fn renew_if_forwarded(message: &mut Message, target: &Destination) {
     };
     if !is_returning {
         message.properties_mut_unchecked().remove(MESSAGE_KEY);
+        message.properties_mut_unchecked().remove(path::PATH);
     }
 }
 

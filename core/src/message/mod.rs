@@ -355,6 +355,11 @@ impl Message {
         self.is_returning = true;
     }
 
+    /// Returns whether the message has the mark of [`Self::mark_returning`].
+    pub(crate) fn is_returning(&self) -> bool {
+        self.is_returning
+    }
+
     /// Removes the mark of [`Self::mark_returning`], and returns whether it was set.
     #[inline]
     pub(crate) fn take_returning(&mut self) -> bool {

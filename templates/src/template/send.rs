@@ -10,7 +10,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::client::set_send_headers;
+use corriere_core::client::{prepare_message_key, set_send_headers};
 use corriere_core::id::ConnectionId;
 use corriere_core::internal::SessionInternals;
 use corriere_core::{
@@ -229,7 +229,8 @@ pub impl<'a, D> SendBuilder<'a, D> {
     ) -> Result<(MessageId, Message), TemplateError> {
         let (destination, options) = self.resolve()?;
         let message = create(&*self.template.settings.converter)?;
-        let Prepared { message, span } = self.prepare(&destination, Arc::new(message))?;
+        let Prepared { mut message, span } = self.prepare(&destination, Arc::new(message))?;
+        prepare_message_key(&mut message, &destination);
 
         let mut message = Arc::unwrap_or_clone(message);
         let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);

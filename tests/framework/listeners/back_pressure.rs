@@ -78,6 +78,10 @@ impl SessionOwner for NoOwner {
         match *self {}
     }
 
+    fn visit_inputs(&self, _: &mut dyn FnMut(&Message)) {
+        match *self {}
+    }
+
     fn try_turn(&self, _: Access) -> bool {
         match *self {}
     }

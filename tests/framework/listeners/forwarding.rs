@@ -6,7 +6,7 @@ use corriere::testing::RunningTestApp;
 use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::message::DUPLICATE_ID;
 
-use crate::listeners::support::{queue, text_of};
+use crate::listeners::support::{Log, queue, text_of};
 
 fn pending(app: &RunningTestApp, name: &str) -> u64 {
     let counts = app.broker().counts(&queue(name));
@@ -181,4 +181,124 @@ async fn listed_dead_letter_keeps_its_key_only_at_its_source(app: TestApp) {
 
 fn key_of(message: &Message) -> Option<String> {
     message.property(MESSAGE_KEY).unwrap()
+}
+
+/// Copies the body and the properties of `input`.
+fn copy_of(input: &Message) -> Message {
+    let mut copy = Message::new(input.body().clone());
+    for (name, value) in input.properties().iter() {
+        copy.set_property(name, value.clone()).unwrap();
+    }
+    copy
+}
+
+fn round_of(message: &Message) -> i32 {
+    message.property("round").unwrap().unwrap()
+}
+
+/// Skips duplicates, and passes an order on to `checks` until its third round.
+#[jms_listener(queue = "orders", idempotent(key = "JMSMessageID"))]
+async fn counts_rounds(input: Message, template: Bean<JmsTemplate>) -> Result<(), TemplateError> {
+    let round = round_of(&input) + 1;
+    let send = template.to(if round < 3 { "checks" } else { "done" });
+    send.property("round", round).send(&copy_of(&input)).await?;
+    Ok(())
+}
+
+#[corriere::test]
+async fn copied_key_is_renewed_when_it_returns_and_repeats_still_match(app: TestApp) {
+    // Sends each copy twice, as a handler does that runs again after a crash.
+    let checks = async |input: Message, template: Bean<JmsTemplate>| {
+        for _ in 0..2 {
+            template.to("orders").send(&copy_of(&input)).await?;
+        }
+        Ok::<_, TemplateError>(())
+    };
+    let checks = ListenerDef::new("checks", checks).queue("checks");
+    let app = app.listeners([counts_rounds::DEF, checks]).start().await;
+    let send = app.template().to("orders").property(MESSAGE_KEY, "7");
+    send.property("round", 0)
+        .convert_and_send(&1)
+        .await
+        .unwrap();
+    assert_eq!(pending(app.idle().await, "done"), 1);
+}
+
+#[corriere::test]
+async fn key_is_renewed_if_the_handlers_copy_nothing_else(app: TestApp) {
+    // The first message has no key, so its id becomes the key.
+    let pass_on = |from: &str, to: &str| {
+        let handler = async |input: Message, log: Bean<Log>| {
+            let round = round_of(&input) + 1;
+            log.add(round.to_string());
+            let mut copy = Message::new(input.body().clone());
+            let key = key_of(&input).or(input.original_id());
+            copy.set_property(MESSAGE_KEY, key).unwrap();
+            copy.set_property("round", round).unwrap();
+            (round < 10).then_some(copy)
+        };
+        ListenerDef::new(from, handler)
+            .queue(from)
+            .set("send_to", to)
+    };
+    let listeners = [
+        pass_on("orders", "checks").set("idempotent.key", "JMSMessageID"),
+        pass_on("checks", "approvals"),
+        pass_on("approvals", "orders"),
+    ];
+    let app = app.listeners(listeners).bean(Log::default()).start().await;
+    let send = app.template().to("orders").property("round", 0);
+    send.convert_and_send(&1).await.unwrap();
+    app.idle().await;
+    assert_eq!(app.bean_by_type::<Bean<Log>>().all().len(), 10);
+}
+
+#[corriere::test]
+async fn passed_on_key_stays_the_same_and_its_path_is_bounded(app: TestApp) {
+    let step = async |input: Message, template: Bean<JmsTemplate>| {
+        let round = round_of(&input) + 1;
+        let send = template.to(format!("steps.{round}"));
+        send.property("round", round).send(&copy_of(&input)).await?;
+        let audit = template.to("audit").property("key", key_of(&input));
+        audit.convert_and_send(&round).await.map(drop)
+    };
+    let listeners = (0..40).map(|number| {
+        ListenerDef::new(format!("step_{number}"), step).queue(format!("steps.{number}"))
+    });
+    let app = app.listeners(Vec::from_iter(listeners)).start().await;
+    let send = app.template().to("steps.0").property(MESSAGE_KEY, "7");
+    send.property("round", 0)
+        .convert_and_send(&1)
+        .await
+        .unwrap();
+
+    let last = app.take_message("steps.40").await;
+    let path = last.property::<String>("corriereMessageKeyPath").unwrap();
+    assert!(path.unwrap().split(' ').count() <= 32);
+    let mut unchanged = 0;
+    for _ in 0..40 {
+        let audit = app.take_message("audit").await;
+        unchanged += usize::from(audit.properties().get("key") == Some(&"7".into()));
+    }
+    assert_eq!(unchanged, 33);
+}
+
+#[corriere::test]
+async fn dead_letter_that_a_listener_sends_back_keeps_its_key_each_time(app: TestApp) {
+    let refuse = async |input: Message, log: Bean<Log>| {
+        log.add(key_of(&input).unwrap_or_default());
+        match log.all().len() {
+            0..3 => Err(ListenerError::dead_letter("not yet")),
+            _ => Ok(()),
+        }
+    };
+    let send_back = ListenerDef::new("send_back", async |letter: Message| letter);
+    let listeners = [
+        ListenerDef::new("orders", refuse).queue("orders"),
+        send_back.queue("DLQ.orders").set("send_to", "orders"),
+    ];
+    let app = app.listeners(listeners).bean(Log::default()).start().await;
+    let send = app.template().to("orders").property(MESSAGE_KEY, "7");
+    send.convert_and_send(&1).await.unwrap();
+    assert_eq!(app.bean_by_type::<Bean<Log>>().wait_for(3).await, ["7"; 3]);
 }

@@ -1,4 +1,5 @@
-//! Tests handlers that copy their message, with all its properties, back to their own queue.
+//! Tests handlers that copy their message, with all its properties, back to a queue that it has
+//! passed.
 
 use corriere::prelude::*;
 use corriere_core::identity::MESSAGE_KEY;
@@ -46,11 +47,24 @@ async fn by_reply(input: Message, _: Inbox, template: Bean<JmsTemplate>) -> Opti
     None
 }
 
+/// Sends each round through the queue `checks`, whose handler copies it back.
+async fn by_detour(input: Message, _: Inbox, template: Bean<JmsTemplate>) {
+    let (queue, copy) = next_round(&input);
+    let queue = match &*queue {
+        "detour" => "checks",
+        "checks" => "detour",
+        done => done,
+    };
+    template.to(queue).send(&copy).await.unwrap();
+}
+
 async fn check_rounds(url: &str) {
     let listeners = [
         ListenerDef::new("template", by_template),
         ListenerDef::new("send_in", by_send_in),
         ListenerDef::new("reply", by_reply).set("send_to", "reply"),
+        ListenerDef::new("detour", by_detour),
+        ListenerDef::new("checks", by_detour),
         ListenerDef::new("idempotent", resend).set("idempotent.key", "JMSMessageID"),
     ];
     let queues = listeners.each_ref().map(|listener| listener.id);
@@ -71,7 +85,7 @@ async fn check_rounds(url: &str) {
         let key = passed_on.property::<String>(MESSAGE_KEY).unwrap();
         assert_eq!(key.as_deref(), Some("kept"), "{queue}");
 
-        run_from(queue, 1, "copied").await;
+        run_from(queue, 1, &format!("copied from {queue}")).await;
     }
     app.stop().await;
 }

@@ -15,7 +15,7 @@ use corriere_core::client::{
 };
 use corriere_core::internal::{ClockInternals, JmsErrorInternals};
 use corriere_core::provider::ConsumerProblem;
-use corriere_core::{Delivery, JmsError, MessageId, Session};
+use corriere_core::{Delivery, JmsError, Message, MessageId, Session};
 use corriere_templates::send_middleware::Outputs;
 use corriere_templates::telemetry::SendObservation;
 use futures_util::task::AtomicWaker;
@@ -506,6 +506,14 @@ impl SessionOwner for Window {
         for output in outputs {
             let bytes = output.size();
             machine.on_output(output, bytes);
+        }
+    }
+
+    fn visit_inputs(&self, visit: &mut dyn FnMut(&Message)) {
+        if let Some(job) = self.lock().newest() {
+            for delivery in job.deliveries() {
+                visit(delivery);
+            }
         }
     }
 

@@ -17,6 +17,7 @@ mod flush_timer;
 mod handler;
 mod listener;
 mod loss;
+mod message_key;
 mod number_set;
 mod output;
 mod owner;
@@ -69,6 +70,7 @@ pub use handler::{
 };
 pub use listener::ListenerFailure;
 pub use loss::LossWatch;
+pub use message_key::prepare_message_key;
 pub use output::Output;
 pub use owner::{
     Committing, OwnedSession, Rejected, Rejection, RunTransaction, Sending, SessionOwner,
@@ -130,8 +132,7 @@ pub(super) struct SessionInner {
     calls: Calls,
     listener_lock: Arc<ListenerLock>,
     owner: OnceLock<Weak<dyn SessionOwner>>,
-    /// The deduplication keys of the latest handler call. They are outside `state`, because a send
-    /// reads them while it holds that lock.
+    /// The deduplication keys of the latest handler call.
     input_keys: Mutex<Vec<String>>,
     state: Mutex<SessionState>,
 }

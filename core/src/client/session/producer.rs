@@ -10,7 +10,7 @@ use crate::client::producer_window::ProducerWindow;
 use crate::destination::Destination;
 use crate::error::JmsError;
 use crate::id::{MessageId, ProducerId};
-use crate::identity::{self, MESSAGE_KEY};
+use crate::identity;
 use crate::internal::{MessageInternals, PropertiesInternals};
 use crate::message::{DELIVERY_COUNT, DELIVERY_TIME, DeliveryMode, Message, Priority};
 use crate::provider::{Command, ProviderError};
@@ -294,12 +294,6 @@ pub fn set_send_headers(
     headers.expiration = time_to_live.map(|time_to_live| now.saturating_add(time_to_live));
     headers.delivery_count = 0;
 
-    // A handler that copies all properties also copies the key. Its own listener would skip the
-    // new message as a duplicate.
-    if message.properties().get(MESSAGE_KEY).is_some() && duplicates_an_input(message) {
-        message.properties_mut_unchecked().remove(MESSAGE_KEY);
-    }
-
     // A resent dead letter is a new message and must not inherit the old delivery count.
     if message.properties().get(DELIVERY_COUNT).is_some() {
         message.properties_mut_unchecked().remove(DELIVERY_COUNT);
@@ -309,13 +303,4 @@ pub fn set_send_headers(
             .properties_mut_unchecked()
             .set_unchecked(DELIVERY_TIME, long(now.saturating_add(delay).0));
     }
-}
-
-/// Returns whether `message` has the deduplication key of a message that this task is handling.
-fn duplicates_an_input(message: &Message) -> bool {
-    let Some(session) = Session::current() else {
-        return false;
-    };
-    let keys = session.inner.input_keys.lock();
-    !keys.is_empty() && identity::of(message).is_some_and(|key| keys.contains(&key))
 }

@@ -139,6 +139,8 @@ impl SessionInner {
         mut message: Arc<Message>,
         options: &SendOptions,
     ) -> Result<MessageId, JmsError> {
+        super::prepare_message_key(&mut message, destination);
+
         if let Some(owner) = self.owner()
             && !is_handling_rejection()
         {

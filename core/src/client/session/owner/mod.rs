@@ -40,6 +40,9 @@ pub trait SessionOwner: Send + Sync {
     /// that it has held for the running call.
     fn replace_held(&self, replace: &mut dyn FnMut() -> Option<Vec<Output>>);
 
+    /// Calls `visit` with each message of the latest handler call that is not settled yet.
+    fn visit_inputs(&self, visit: &mut dyn FnMut(&Message));
+
     /// Grants `access` immediately if the owner has nothing to wait for and nothing to submit
     /// first.
     fn try_turn(&self, access: Access) -> bool;

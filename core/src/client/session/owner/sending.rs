@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Rejected, Rejection, RunTransaction, SessionOwner};
+use crate::client::session::prepare_message_key;
 use crate::client::session::producer::set_send_headers;
 use crate::client::session::send::SendGuard;
 use crate::client::session::{
@@ -221,6 +222,7 @@ impl SessionInner {
         options: &SendOptions,
     ) -> Result<(MessageId, Option<Output>), JmsError> {
         self.check_composite(destination)?;
+        prepare_message_key(&mut message, destination);
 
         let needs_session = !self.can_defer(destination, &message, options);
         let state = &mut *self.state.lock();
