@@ -230,7 +230,7 @@ pub impl<'a, D> SendBuilder<'a, D> {
         let (destination, options) = self.resolve()?;
         let message = create(&*self.template.settings.converter)?;
         let Prepared { mut message, span } = self.prepare(&destination, Arc::new(message))?;
-        prepare_message_key(&mut message, &destination);
+        prepare_message_key(&mut message, &destination)?;
 
         let mut message = Arc::unwrap_or_clone(message);
         let id = MessageId::new(ConnectionId::unique().as_str().into(), 1);

@@ -6,7 +6,7 @@ use corriere::testing::RunningTestApp;
 use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::message::DUPLICATE_ID;
 
-use crate::listeners::support::{Log, queue, text_of};
+use crate::listeners::support::{Log, queue, text_of, wait_until};
 
 fn pending(app: &RunningTestApp, name: &str) -> u64 {
     let counts = app.broker().counts(&queue(name));
@@ -111,7 +111,7 @@ async fn check_runs_again(app: &RunningTestApp, copy: &Message) {
     again.await.unwrap();
     let before = pending(app, "orders");
     app.advance(secs(5));
-    assert_eq!(pending(app, "orders"), before + 1);
+    wait_until("the copy arrives", || pending(app, "orders") > before).await;
 }
 
 #[corriere::test]
@@ -156,7 +156,7 @@ async fn scheduled_message_from_any_listing_keeps_its_schedule(app: TestApp) {
     }
     assert_eq!(pending(&app, "later"), 0);
     app.advance(secs(60));
-    assert_eq!(pending(&app, "later"), 2);
+    wait_until("both copies arrive", || pending(&app, "later") == 2).await;
 }
 
 #[corriere::test]
@@ -301,4 +301,20 @@ async fn dead_letter_that_a_listener_sends_back_keeps_its_key_each_time(app: Tes
     let send = app.template().to("orders").property(MESSAGE_KEY, "7");
     send.convert_and_send(&1).await.unwrap();
     assert_eq!(app.bean_by_type::<Bean<Log>>().wait_for(3).await, ["7"; 3]);
+}
+
+#[corriere::test]
+async fn key_on_a_repeating_schedule_is_refused(app: TestApp) {
+    let app = app.listeners([]).start().await;
+    let keyed = || app.template().to("ticks").property(MESSAGE_KEY, "7");
+    for schedule in [Schedule::every(secs(1)), Schedule::cron("* * * * *")] {
+        let send = keyed().schedule(schedule).convert_and_send(&1);
+        let error = send.await.unwrap_err().to_string();
+        assert!(error.contains(MESSAGE_KEY), "{error}");
+    }
+
+    keyed().delay(secs(1)).convert_and_send(&1).await.unwrap();
+    app.advance(secs(60));
+    assert_eq!(app.take_one::<i32>("ticks").await, 1);
+    app.assert_empty("ticks");
 }

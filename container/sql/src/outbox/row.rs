@@ -114,8 +114,15 @@ fn with_marks(message: &Message) -> Cow<'_, Message> {
 
 /// Removes the properties that `with_marks` has added for the relay. The destination of a stored
 /// reply becomes a reply address again, and an inherited `duplicate_id` is dropped if the `broker`
-/// would refuse it.
+/// would refuse it. So is the key of a recurring message.
 pub(super) fn take_marks(message: &mut Message, broker: Capabilities) {
+    // A row from an earlier release or from SQL can have such a key. The session would refuse the
+    // row for ever, which would block its message group.
+    if Schedule::of(message).is_ok_and(|it| it.is_some_and(|it| it.is_recurring())) {
+        message
+            .properties_mut_unchecked()
+            .set_unchecked(MESSAGE_KEY, "".into());
+    }
     if message
         .properties_mut_unchecked()
         .remove(INHERITED_ID)
@@ -199,4 +206,20 @@ fn row_key(message: &Message) -> String {
         .as_ref()
         .map(ToString::to_string)
         .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn stored_recurring_message_is_published_without_its_key() {
+        let mut message = Message::from_text("tick");
+        message.set_property(MESSAGE_KEY, "7").unwrap();
+        Schedule::every(Duration::from_secs(1)).apply_to(&mut message);
+        take_marks(&mut message, Capabilities::of(&[]));
+        assert_eq!(keys::property(&message, MESSAGE_KEY), None);
+    }
 }

@@ -6,27 +6,40 @@ use super::Session;
 use crate::destination::Destination;
 use crate::identity::path::KeyPath;
 use crate::identity::{self, MESSAGE_KEY};
-use crate::internal::{MessageInternals, PropertiesInternals};
-use crate::message::Message;
+use crate::internal::{MessageErrorInternals, MessageInternals};
+use crate::message::{Message, MessageError};
+use crate::schedule::Schedule;
 
 /// Renews the key of `message` if it would make the message a duplicate of one that has caused it.
 ///
 /// The caller must hold no lock of a session or its owner.
+///
+/// # Errors
+/// Fails if the message has a key and a repeating schedule.
 #[inline]
-pub fn prepare_message_key(message: &mut Arc<Message>, target: &Destination) {
+pub fn prepare_message_key(
+    message: &mut Arc<Message>,
+    target: &Destination,
+) -> Result<(), MessageError> {
     // A forwarded message loses its key anyway, and a dead letter that returns must keep its key.
-    if message.properties().get(MESSAGE_KEY).is_some()
-        && !message.has_received_properties()
-        && !message.is_returning()
+    if message.properties().get(MESSAGE_KEY).is_none()
+        || message.has_received_properties()
+        || message.is_returning()
     {
-        renew_if_copied(Arc::make_mut(message), target);
+        return Ok(());
     }
+    prepare_own_key(Arc::make_mut(message), target)
 }
 
-fn renew_if_copied(message: &mut Message, target: &Destination) {
+fn prepare_own_key(message: &mut Message, target: &Destination) -> Result<(), MessageError> {
     let Some(mut path) = KeyPath::of(message) else {
-        return;
+        return Ok(());
     };
+    if Schedule::of(message).is_ok_and(|it| it.is_some_and(|it| it.is_recurring())) {
+        let reason = "every firing of a repeating schedule would have this key, so an inbox would \
+                      skip all but the first; remove the property";
+        return Err(MessageError::property_value(MESSAGE_KEY, reason));
+    }
 
     if let Some(session) = Session::current() {
         message.headers_mut().destination = Some(target.clone());
@@ -34,13 +47,14 @@ fn renew_if_copied(message: &mut Message, target: &Destination) {
             // The listener skips duplicates of its input, so the handler runs only once. Each of
             // its copies can therefore get an id of its own.
             message.properties_mut_unchecked().remove(MESSAGE_KEY);
-            return;
+            return Ok(());
         }
         if let Some(owner) = session.inner.owner() {
             owner.visit_inputs(&mut |input| path.add_input(input));
         }
     }
     path.apply_to(message, target);
+    Ok(())
 }
 
 /// Returns whether `message` has a deduplication key that the listener of `session` will store.

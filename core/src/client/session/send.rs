@@ -139,7 +139,7 @@ impl SessionInner {
         mut message: Arc<Message>,
         options: &SendOptions,
     ) -> Result<MessageId, JmsError> {
-        super::prepare_message_key(&mut message, destination);
+        super::prepare_message_key(&mut message, destination)?;
 
         if let Some(owner) = self.owner()
             && !is_handling_rejection()

@@ -222,7 +222,7 @@ impl SessionInner {
         options: &SendOptions,
     ) -> Result<(MessageId, Option<Output>), JmsError> {
         self.check_composite(destination)?;
-        prepare_message_key(&mut message, destination);
+        prepare_message_key(&mut message, destination)?;
 
         let needs_session = !self.can_defer(destination, &message, options);
         let state = &mut *self.state.lock();
