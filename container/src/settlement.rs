@@ -24,6 +24,8 @@
 //!   is acknowledged.
 //! - A message is *overtaken* if an earlier message has returned to the broker, and this message
 //!   must be returned too in order to preserve their order.
+//! - An ack is *held* if the application has acknowledged a message that may still get a reply. The
+//!   machine sends that ack after the reply, and avoids running the handler again.
 //!
 //! # Where the decisions are made
 //!
@@ -74,6 +76,9 @@ const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
 /// [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a refused reply is resent while its message's ack is held, unless its destination is
+/// full. The default retries of a listener with one worker take as long.
+const MAX_REFUSAL_TIME: Duration = Duration::from_secs(6);
 
 /// The action to take on a message whose handler failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,6 +198,8 @@ pub struct Setup {
     pub mode: AckMode,
     /// Whether the handler takes a batch.
     pub is_batch: bool,
+    /// Whether the handler can return a reply.
+    pub can_reply: bool,
     /// The configured prefetch size.
     pub prefetch: Option<u32>,
     /// Whether the worker waits for the broker to confirm each ack, because `jms.sendAcksAsync` is
@@ -313,6 +320,8 @@ pub struct Resolution {
     pub failure: Failure,
     /// Whether the application has settled the message itself.
     pub is_settled: bool,
+    /// Whether the handler itself has returned `Ok`, so that the failure has come later.
+    pub has_handler_succeeded: bool,
     /// Whether the listener is paused or stopping.
     pub is_suspended: bool,
 }
@@ -465,7 +474,8 @@ enum Stage {
     /// The broker has rejected an output or a commit (`Some`), or the handler or the participant
     /// has failed (`None`).
     Failed(Option<Box<Rejection>>),
-    /// A destination is full. The message's retained outputs will be sent again after a backoff.
+    /// A destination is full, or has refused the reply to a message whose ack is held. The
+    /// message's retained outputs will be sent again after a backoff.
     BackingOff(Box<JmsError>),
     /// The machine has decided what to do about the message's failure, and the broker must be told.
     Decided(Box<Decision>),
@@ -497,6 +507,7 @@ struct Entry<M, O> {
     is_overtaken: bool,
     has_succeeded: bool,
     has_participant: bool,
+    is_ack_held: bool,
 }
 
 impl<M, O> Entry<M, O> {
@@ -554,7 +565,8 @@ pub struct Unsettled<M> {
 ///    attempt, and handling it may crash the process again.
 /// 2. Call [`on_received`](Self::on_received), and run the handler. For each transacted send of the
 ///    handler, ask [`can_hold`](Self::can_hold) whether the machine can retain the send. Call
-///    [`take_turn`](Self::take_turn) before any other use of the session.
+///    [`take_turn`](Self::take_turn) before any other use of the session. After the turn of an
+///    ack, ask [`can_hold_ack`](Self::can_hold_ack) whether the ack must wait for the reply.
 /// 3. Pass the handler's reply to [`on_output`](Self::on_output), and call
 ///    [`on_finished`](Self::on_finished).
 ///
@@ -576,6 +588,8 @@ pub struct Machine<M, O> {
     /// The latest backoff before the oldest message's outputs were resent, or zero if they have
     /// needed no backoff.
     retry_delay: Duration,
+    /// How much longer the reply for the held ack is resent if the broker refuses it.
+    refusal_time_left: Duration,
     /// The number of operations that are waiting for their turn to use the session. While any
     /// operation waits, the worker cannot move on from the current message.
     waiters: usize,
@@ -606,6 +620,7 @@ impl<M, O> Machine<M, O> {
             pending: None,
             is_recovering: false,
             retry_delay: Duration::ZERO,
+            refusal_time_left: Duration::ZERO,
             waiters: 0,
             last_yield: Duration::ZERO,
             broken: None,
@@ -648,8 +663,8 @@ impl<M, O> Machine<M, O> {
         self.is_recovering || self.is_broken()
     }
 
-    /// Returns whether the broker has refused the oldest message's outputs because a destination is
-    /// full, and they are being sent again.
+    /// Returns whether the broker has refused the oldest message's outputs, and they are being sent
+    /// again.
     #[must_use]
     pub fn is_resending(&self) -> bool {
         !self.retry_delay.is_zero()
@@ -710,6 +725,7 @@ impl<M, O> Machine<M, O> {
             is_overtaken: false,
             has_succeeded: false,
             has_participant: false,
+            is_ack_held: false,
         });
     }
 
@@ -786,6 +802,42 @@ impl<M, O> Machine<M, O> {
         } else {
             held
         })
+    }
+
+    /// Returns whether the application's ack of the current message must wait for the message's
+    /// reply. The ack must have had its [turn](Self::take_turn).
+    #[must_use]
+    pub fn can_hold_ack(&self) -> bool {
+        let awaits_reply = |entry: &Entry<M, O>| match entry.stage {
+            Stage::Running => true,
+            // A `manual` listener can acknowledge after its handler has returned.
+            Stage::Retained | Stage::BackingOff(_) | Stage::Failed(Some(_)) => {
+                self.setup.mode == AckMode::Manual && !entry.outputs.is_empty()
+            }
+            _ => false,
+        };
+        self.setup.can_reply
+            && !self.is_transacted()
+            && self.window.back().is_some_and(awaits_reply)
+    }
+
+    /// Records that the application has acknowledged the current message, and that the broker has
+    /// not been told.
+    pub fn on_ack_held(&mut self) {
+        if let Some(entry) = self.window.back_mut()
+            && !entry.is_ack_held
+        {
+            entry.is_ack_held = true;
+            self.refusal_time_left = MAX_REFUSAL_TIME;
+        }
+    }
+
+    /// Returns whether the ack of the current message is held. That message is then the only one in
+    /// the window.
+    #[must_use]
+    #[inline]
+    pub fn has_held_ack(&self) -> bool {
+        self.window.back().is_some_and(|entry| entry.is_ack_held)
     }
 
     /// Records that an operation has begun to wait for its turn.
@@ -905,7 +957,7 @@ impl<M, O> Machine<M, O> {
 
         let oldest = self.window.front_mut()?;
         match oldest.stage {
-            Stage::Accepted if self.setup.mode == AckMode::Manual => {
+            Stage::Accepted if self.setup.mode == AckMode::Manual && !oldest.is_ack_held => {
                 oldest.stage = Stage::Done(Report::Handled(DeliveryOutcome::LeftToListener));
                 self.remove_oldest()
             }
@@ -1174,6 +1226,11 @@ impl<M, O> Machine<M, O> {
         }
 
         let position = rejection.position;
+        if self.window[position].is_ack_held && self.resends_held_reply(&rejection.error) {
+            self.back_off(rejection.error);
+            return;
+        }
+
         // A remote broker reports a transacted send to a full destination only at the commit, so
         // treat that rejection as a failed send. The session's own transaction is an exception: the
         // handler's sends were discarded with the transaction, so there is nothing to resend.
@@ -1197,6 +1254,26 @@ impl<M, O> Machine<M, O> {
         } else {
             self.break_session(error, run.len);
         }
+    }
+
+    /// Returns whether the reply to a message whose ack is held is sent again after `error`.
+    fn resends_held_reply(&self, error: &JmsError) -> bool {
+        // After a partial send, each try gives the other subscribers a copy. A redelivery waits
+        // much longer between the tries.
+        let is_lost = matches!(error, JmsError::Provider(error) if error.ends_connection());
+        if is_lost || error.is_partial_send() {
+            return false;
+        }
+        error.is_full() || !self.refusal_time_left.is_zero()
+    }
+
+    /// Lets the oldest message wait before its outputs are sent again.
+    fn back_off(&mut self, error: JmsError) {
+        self.retry_delay = (self.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        if !error.is_full() {
+            self.refusal_time_left = self.refusal_time_left.saturating_sub(self.retry_delay);
+        }
+        self.window[0].stage = Stage::BackingOff(Box::new(error));
     }
 
     /// Decides what to tell the broker about a message whose commit has failed with `error`.
@@ -1271,8 +1348,7 @@ impl<M, O> Machine<M, O> {
             && self.can_resend(rejection)
             && should_resend
         {
-            self.retry_delay = (self.retry_delay * 2).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-            self.window[0].stage = Stage::BackingOff(Box::new(rejection.error.clone()));
+            self.back_off(rejection.error.clone());
         } else {
             self.window[0].stage = self.decide(oldest, resolution);
         }
@@ -1293,6 +1369,7 @@ impl<M, O> Machine<M, O> {
         Resolution {
             failure,
             is_settled,
+            has_handler_succeeded,
             ..
         }: Resolution,
     ) -> Stage {
@@ -1303,7 +1380,17 @@ impl<M, O> Machine<M, O> {
             return decide_for_batch(failure);
         }
 
+        // A failed handler has no reply to wait for, so its ack takes effect.
+        let sends_held_ack = entry.is_ack_held && !has_handler_succeeded;
+        let is_settled = is_settled || sends_held_ack;
+        // The resends of a refused reply have taken the place of the message's retries.
+        let has_exhausted_resends = entry.is_ack_held
+            && self.refusal_time_left.is_zero()
+            && failure.kind == CauseKind::Failure
+            && failure.disposition == (Disposition::Redeliver { delay: None });
+
         let (disposition, kind) = match failure.custody {
+            Custody::Broker if has_exhausted_resends => (Disposition::DeadLetter, failure.kind),
             Custody::Exhausted => (Disposition::DeadLetter, failure.kind),
             Custody::BackPressure => (failure.disposition, CauseKind::Resource),
             Custody::Broker | Custody::Stored { .. } | Custody::Duplicate => {
@@ -1357,7 +1444,11 @@ impl<M, O> Machine<M, O> {
         };
 
         let release = Release {
-            kind: ack,
+            kind: if sends_held_ack {
+                AckKind::Standard
+            } else {
+                ack
+            },
             rolls_back: entry.is_alone && self.is_transacted(),
             is_final,
         };

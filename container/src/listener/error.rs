@@ -63,6 +63,8 @@ struct Details {
     disposition: Disposition,
     source: Source,
     condition: Option<Condition>,
+    /// Whether the handler has succeeded, and its return value could not be turned into a reply.
+    is_of_reply: bool,
 }
 
 /// A classification that an extension attaches to its error, because the container cannot infer the
@@ -243,6 +245,16 @@ impl ListenerError {
         self.0.condition == Some(Condition::JobWait)
     }
 
+    /// Marks the error as a failure to turn a successful handler's return value into a reply.
+    pub(crate) fn into_reply_error(mut self) -> Self {
+        self.0.is_of_reply = true;
+        self
+    }
+
+    pub(crate) fn is_of_reply(&self) -> bool {
+        self.0.is_of_reply
+    }
+
     pub(crate) fn is_duplicate(&self) -> bool {
         self.0.condition == Some(Condition::Duplicate)
     }
@@ -337,6 +349,7 @@ impl<E: Into<Box<DynError>> + 'static> From<E> for ListenerError {
             disposition: disposition_of((*source).as_ref()),
             source,
             condition: None,
+            is_of_reply: false,
         }))
     }
 }

@@ -52,7 +52,8 @@ impl<T: IntoReply<Kind>, Kind> IntoOutcome<returned::Plain<Kind>> for T {
     type Reply = T;
 
     fn into_outcome(self, converter: &dyn MessageConverter) -> Outcome {
-        self.into_reply(converter).into()
+        let reply = self.into_reply(converter);
+        reply.map_err(ListenerError::into_reply_error).into()
     }
 }
 
@@ -63,7 +64,7 @@ impl<T: IntoReply<Kind>, E: IntoListenerError<IS_SEND>, Kind, const IS_SEND: boo
 
     fn into_outcome(self, converter: &dyn MessageConverter) -> Outcome {
         match self {
-            Ok(value) => value.into_reply(converter).into(),
+            Ok(value) => IntoOutcome::<returned::Plain<Kind>>::into_outcome(value, converter),
             Err(error) => Outcome::Failed(error.into_listener_error()),
         }
     }

@@ -82,6 +82,10 @@ impl SessionOwner for NoOwner {
         match *self {}
     }
 
+    fn hold_ack(&self, _: &dyn Fn(&Delivery) -> bool) -> bool {
+        match *self {}
+    }
+
     fn try_turn(&self, _: Access) -> bool {
         match *self {}
     }

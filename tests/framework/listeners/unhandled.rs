@@ -1,5 +1,7 @@
 //! A message is acknowledged if, and only if, something has dealt with it.
 
+use std::collections::BTreeMap;
+
 use corriere::core::Cause;
 use corriere::core::{Release, Session};
 use corriere::listener::Outcome;
@@ -15,7 +17,10 @@ use tracing::Level;
 use crate::listeners::support::{Log, UnackedDeliveries, queue, text_of, wait_until};
 
 fn pending(app: &RunningTestApp, name: &str) -> u64 {
-    app.broker().counts(&queue(name)).unwrap().pending
+    app.broker()
+        .counts(&queue(name))
+        .unwrap_or_default()
+        .pending
 }
 
 /// Releases the row `bad` as a dead letter the first time that it sees the row.
@@ -107,20 +112,45 @@ async fn acknowledging_another_consumer_leaves_the_input_of_the_handler(app: Tes
 }
 
 #[jms_listener(queue = "in", ack = "client", send_to = "out")]
-async fn acknowledges(text: String, delivery: Delivery) -> Result<String, ListenerError> {
-    delivery.acknowledge().await?;
+async fn acknowledges(
+    text: String,
+    delivery: Delivery,
+    log: Bean<Log>,
+) -> Result<String, ListenerError> {
+    log.add(&text);
+    match text.as_str() {
+        "durably" => delivery.acknowledge_durably().await?,
+        "session" => delivery.session().acknowledge().await?,
+        _ => delivery.acknowledge().await?,
+    }
+    match text.as_str() {
+        "fails" => return Err(ListenerError::redeliver("on purpose")),
+        "releases" => {
+            let cause = Cause::failure("too late");
+            delivery.release(Release::DeadLetter { cause }).await?;
+        }
+        _ => {}
+    }
     Ok(text)
 }
 
-/// Returns when the reply to an acknowledged message waits for its full queue.
-async fn block_reply(app: TestApp) -> RunningTestApp {
+async fn start(app: TestApp, listener: ListenerDef) -> RunningTestApp {
+    app.listeners([listener]).bean(Log::default()).start().await
+}
+
+fn calls(app: &RunningTestApp) -> usize {
+    app.bean_by_type::<Bean<Log>>().all().len()
+}
+
+/// Returns when the reply to the acknowledged message `text` waits for its full queue.
+async fn block_reply(app: TestApp, text: &str) -> RunningTestApp {
     let full = "broker.policies.out = { queue = 'out', max_messages = 1, full_policy = 'fail' }";
     let discard = |_: &ListenerError, _: &Invocation| Disposition::Discard;
-    let app = app.config(full).listeners([acknowledges::DEF]);
+    let app = app.config(full);
     let app = app.customize(move |app| app.error_handler(discard));
-    let app = app.start().await;
+    let app = start(app, acknowledges::DEF).await;
     app.send("out", "old").await;
-    app.send("in", "reply").await;
+    app.send("in", text).await;
 
     let container = app.application().listener_registry().get("acknowledges");
     let container = container.unwrap();
@@ -134,31 +164,94 @@ async fn block_reply(app: TestApp) -> RunningTestApp {
     app
 }
 
+#[tokio::test]
+async fn reply_to_an_acknowledged_message_waits_for_its_full_queue() {
+    for (mode, text, unacknowledged) in [
+        ("client", "reply", 1),
+        ("client", "session", 1),
+        ("client", "releases", 1),
+        ("manual", "reply", 1),
+        ("client", "durably", 0),
+    ] {
+        let app = TestApp::new().set("listeners.acknowledges.ack", mode);
+        let app = block_reply(app, text).await;
+        assert_eq!(pending(&app, "in"), unacknowledged, "{mode} {text}");
+        assert_eq!(app.take_one::<String>("out").await, "old");
+        assert_eq!(app.take_one::<String>("out").await, text);
+        app.idle().await.assert_empty("in").assert_empty("DLQ.in");
+        assert_eq!(calls(&app), 1);
+    }
+}
+
 #[corriere::test]
-async fn reply_to_an_acknowledged_message_waits_for_its_full_queue(app: TestApp) {
-    let app = block_reply(app).await;
+async fn reply_to_an_acknowledged_message_survives_a_lost_connection(app: TestApp) {
+    let app = block_reply(app, "reply").await;
+    app.drop_connections();
+    wait_until("the handler runs again", || {
+        app.advance(secs(1));
+        calls(&app) == 2
+    })
+    .await;
     assert_eq!(app.take_one::<String>("out").await, "old");
     assert_eq!(app.take_one::<String>("out").await, "reply");
 }
 
 #[corriere::test]
-async fn reply_to_an_acknowledged_message_is_reported_as_lost_at_the_deadline(app: TestApp) {
-    let log = LogCapture::global(Level::INFO);
+async fn acknowledged_message_returns_if_its_reply_misses_the_deadline(app: TestApp) {
     let app = app.set("listener_containers.default.shutdown_timeout", "50ms");
-    let app = block_reply(app).await;
+    let app = block_reply(app, "reply").await;
     let container = app.application().listener_registry().get("acknowledges");
     assert_eq!(container.unwrap().stop().await.abandoned.len(), 1);
-    let errors = log.lines_containing(&["ERROR", "reply is lost", "acknowledges"]);
-    assert!(!errors.is_empty());
+    assert_eq!(pending(&app, "in"), 1);
 }
 
 #[corriere::test]
-async fn rejected_reply_to_an_acknowledged_message_is_reported_as_lost(app: TestApp) {
-    let log = LogCapture::global(Level::INFO);
-    let listener = acknowledges::DEF.with_id("rejected");
-    let app = app.listeners([listener]).start().await;
+async fn rejected_reply_to_an_acknowledged_message_is_sent_again(app: TestApp) {
+    let app = start(app, acknowledges::DEF).await;
     app.fail_next_send("out");
     app.send("in", "reply").await;
+    app.idle().await.assert_empty("in");
+    assert_eq!((pending(&app, "out"), calls(&app)), (1, 1));
+}
+
+#[corriere::test]
+async fn acknowledged_message_is_dead_lettered_if_its_reply_is_never_accepted(app: TestApp) {
+    let app = start(app, acknowledges::DEF).await;
+    for _ in 0..20 {
+        app.fail_next_send("out");
+    }
+    app.send("in", "reply").await;
+    assert_eq!(app.idle().await.dead_letters("in").await.len(), 1);
+    assert_eq!(calls(&app), 1);
+}
+
+#[corriere::test]
+async fn acknowledged_message_is_dead_lettered_if_its_reply_cannot_be_encoded(app: TestApp) {
+    let handler = async |delivery: Delivery| {
+        delivery.acknowledge().await.unwrap();
+        // JSON has no such keys.
+        BTreeMap::from([((1, 2), 3)])
+    };
+    let listener = ListenerDef::new("encodes", handler).queue("in");
+    let app = start(app, listener.set("send_to", "out")).await;
+    app.send("in", "reply").await;
+    assert_eq!(app.idle().await.dead_letters("in").await.len(), 1);
+}
+
+#[corriere::test]
+async fn failure_of_a_replying_handler_does_not_undo_its_acknowledgement(app: TestApp) {
+    let app = start(app, acknowledges::DEF).await;
+    app.send("in", "fails").await;
+    app.idle().await.assert_empty("in").assert_empty("DLQ.in");
+    assert_eq!(calls(&app), 1);
+}
+
+#[corriere::test]
+async fn rejected_reply_to_a_durably_acknowledged_message_is_reported_as_lost(app: TestApp) {
+    let log = LogCapture::global(Level::INFO);
+    let app = start(app, acknowledges::DEF.with_id("rejected")).await;
+    app.fail_next_send("out");
+    app.send("in", "durably").await;
     app.idle().await;
     let errors = log.lines_containing(&["ERROR", "reply is lost", "rejected"]);
     assert_eq!(errors.len(), 1);

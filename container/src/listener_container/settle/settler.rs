@@ -32,7 +32,7 @@ use crate::listener_container::failure::{self, ReplyError};
 use crate::listener_container::retries::attempt::{FailedAttempt, NextAttempt};
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
-use crate::listener_container::state::window::{Call, Job, Window, WorkerMachine};
+use crate::listener_container::state::window::{Call, Handling, Job, Window, WorkerMachine};
 use crate::middleware::HandlerPanic;
 use crate::settlement::{
     self, Action, Custody, DeliveryOutcome, Disposition, Ending, Failure, FailureReport,
@@ -134,6 +134,7 @@ impl<'a> Settler<'a> {
             job.call = call;
         }
 
+        self.window.undo_feigned_ack(&mut machine);
         machine.on_finished(ending);
         let has_acks_to_transmit = self.act(&mut machine);
         has_acks_to_transmit
@@ -481,6 +482,8 @@ impl<'a> Settler<'a> {
             None => call.error.take().expect("a failed call has its error"),
         };
 
+        let has_handler_succeeded = call.invocation.has_handler_succeeded || error.is_of_reply();
+
         let (mut failure, refusal) = {
             let handler = if is_waiting_reply {
                 None
@@ -528,9 +531,17 @@ impl<'a> Settler<'a> {
         let resolution = Resolution {
             failure,
             is_settled: delivery.is_settled(),
+            has_handler_succeeded,
             is_suspended,
         };
-        self.return_call(call).on_resolved(resolution);
+        let mut machine = self.return_call(call);
+        // The ack is only held back, so the log of outcomes must show what the machine decides.
+        if machine.has_held_ack()
+            && let Some(notes) = machine.newest().and_then(|job| job.notes.as_mut())
+        {
+            notes.first = Handling::Succeeded;
+        }
+        machine.on_resolved(resolution);
     }
 
     /// Returns whether the listener guarantees that no later message overtakes one of `deliveries`.
@@ -630,12 +641,17 @@ impl<'a> Settler<'a> {
         stored
     }
 
-    /// Carries out `Step::BackOff`: waits before outputs are resent to a full destination.
+    /// Carries out `Step::BackOff`: waits before refused outputs are resent.
     async fn back_off(&self, delay: Duration, error: Box<JmsError>) {
         let listener = self.shared.listener.id;
-        let error = error.to_string();
-        tracing::warn!(listener, error, ?delay, "an output does not fit; retrying");
-        let can_return = self.with_oldest(|job| !job.delivery.is_settled()) == Some(true);
+        if error.is_full() {
+            tracing::warn!(listener, %error, ?delay, "an output does not fit; retrying");
+        } else {
+            tracing::warn!(listener, %error, ?delay, "the broker has refused a reply; retrying");
+        }
+        let is_acknowledged = self.window.lock().has_held_ack();
+        let can_return =
+            !is_acknowledged && self.with_oldest(|job| !job.delivery.is_settled()) == Some(true);
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
             () = self.shared.lifecycle.wait_for_suspension(Duration::ZERO), if can_return => {}
@@ -888,6 +904,7 @@ fn setup(shared: &Shared, session: &OwnedSession) -> Setup {
         listener: listener.id,
         mode: settings.acknowledge,
         is_batch: listener.batch,
+        can_reply: listener.replies,
         prefetch: settings.prefetch,
         waits_for_acks: session.waits_for_acks(),
         is_non_blocking: settings.options.redelivery.non_blocking == Some(true),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use corriere_core::client::{
     Access, BlockedTime, LossWatch, Output, OwnedSession, RunTransaction, SessionOwner,
 };
-use corriere_core::internal::{ClockInternals, JmsErrorInternals};
+use corriere_core::internal::{ClockInternals, DeliveryInternals, JmsErrorInternals};
 use corriere_core::provider::ConsumerProblem;
 use corriere_core::{Delivery, JmsError, Message, MessageId, Session};
 use corriere_templates::send_middleware::Outputs;
@@ -341,8 +341,7 @@ impl Window {
             .unwrap_or_default()
     }
 
-    /// Returns whether the broker has refused an output because its destination is full, and the
-    /// output is being sent again.
+    /// Returns whether the broker has refused an output, and the output is being sent again.
     pub(crate) fn is_resending(&self) -> bool {
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
@@ -398,6 +397,7 @@ impl Window {
     pub(crate) fn abandon(&self) -> Vec<Job> {
         let unsettled = {
             let mut machine = self.lock();
+            self.undo_feigned_ack(&mut machine);
             let unsettled = machine.on_abandoned();
             let earlier = unsettled
                 .iter()
@@ -416,6 +416,20 @@ impl Window {
         });
         self.abandoned.lock().extend(activities(borrowed));
         unsettled.into_iter().map(|it| it.message).collect()
+    }
+
+    /// Lets the machine settle the current message, if its handler has acknowledged it and that ack
+    /// is held back. Call this when the handler has ended.
+    #[inline]
+    pub(crate) fn undo_feigned_ack(&self, machine: &mut WorkerMachine) {
+        if machine.has_held_ack()
+            && let Some(job) = machine.newest()
+        {
+            self.session.undo_feigned_ack(&job.delivery);
+            if let Some(reply) = job.call.as_mut().and_then(|call| call.reply.as_mut()) {
+                reply.is_input_settled = false;
+            }
+        }
     }
 
     /// Returns the activities that [`Self::abandon`] has ended.
@@ -515,6 +529,26 @@ impl SessionOwner for Window {
                 visit(delivery);
             }
         }
+    }
+
+    fn hold_ack(&self, is_covered: &dyn Fn(&Delivery) -> bool) -> bool {
+        let mut machine = self.lock();
+        if !machine.can_hold_ack() {
+            return false;
+        }
+        let Some(current) = machine.unsettled().next_back() else {
+            return false;
+        };
+        let delivery = &current.message.delivery;
+        if !is_covered(delivery) || delivery.is_settled() {
+            return false;
+        }
+
+        if !current.has_succeeded {
+            self.session.feign_ack(delivery);
+        }
+        machine.on_ack_held();
+        true
     }
 
     fn try_turn(&self, access: Access) -> bool {

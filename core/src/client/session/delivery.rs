@@ -205,6 +205,9 @@ impl Delivery {
     /// Outside a listener container, this method returns immediately if the ack is batched.
     /// Otherwise, it waits until the ack has taken effect.
     ///
+    /// A listener that can return a reply holds the ack back, so that a crash cannot lose the
+    /// reply. It sends the ack once the broker has accepted the reply, or the handler has failed.
+    ///
     /// Once the future has been polled, dropping it does not cancel the ack.
     ///
     /// # Errors
@@ -239,7 +242,8 @@ impl Delivery {
     ///
     /// A durable acknowledgement survives a crash of this process or of the broker's process. Call
     /// this method instead of [`Delivery::acknowledge`] before a step that must never be repeated.
-    /// It costs a round trip to the broker.
+    /// It costs a round trip to the broker. It does not wait for the handler's reply, so a crash
+    /// can lose that reply.
     ///
     /// If the future is dropped, the message may or may not be acknowledged.
     ///
@@ -467,6 +471,10 @@ pub impl Delivery {
         }
 
         session.take_turn("acknowledge", Access::Use).await?;
+        if session.hold_ack(&|current| current.position() == self.position()) {
+            return Ok(());
+        }
+
         // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the
         // message.
         if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {

@@ -47,7 +47,7 @@ impl LossWatch {
         };
         (self.first..=self.last).any(|number| {
             (sink.is_stale(number) || tracker.buffer.is_revoked(number))
-                && tracker.unsettled.contains(number)
+                && (tracker.unsettled.contains(number) || tracker.held_ack == Some(number))
         })
     }
 

@@ -275,6 +275,9 @@ impl Session {
     /// - `Auto`, `DupsOk`: only flushes batched acknowledgements.
     /// - `Transacted`: does nothing.
     ///
+    /// A listener that can return a reply holds back the ack of its own message, as it does for
+    /// [`Delivery::acknowledge`].
+    ///
     /// Once the future has been polled, dropping it does not cancel the acknowledgement.
     ///
     /// # Errors
@@ -285,6 +288,7 @@ impl Session {
         self.inner.take_turn("acknowledge", Access::Use).await?;
         confirm_all(match self.inner.mode {
             AcknowledgeMode::Client | AcknowledgeMode::Individual => {
+                self.inner.hold_ack(&|_| true);
                 self.inner.settle_all(&AckKind::Standard, None)
             }
             AcknowledgeMode::Auto | AcknowledgeMode::DupsOk => self.inner.flush_acks(),

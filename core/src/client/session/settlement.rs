@@ -35,6 +35,10 @@ pub(super) struct DeliveryTracker {
     /// Delivery number of the last message passed to the application, or 0 if there was none.
     last_delivered: u64,
     pub(super) unsettled: NumberSet,
+    /// The delivery whose ack the session's owner holds back while the handler is running. It is
+    /// not in `unsettled`, so that the handler cannot settle it again. No ack can cover it, because
+    /// it is the latest delivery.
+    pub(super) held_ack: Option<u64>,
     /// Number of messages passed to the application since the last `MarkDelivered` command.
     unreported: u64,
     /// Running total of the bytes passed to the application.
@@ -92,6 +96,7 @@ impl DeliveryTracker {
             is_open: true,
             last_delivered: 0,
             unsettled: NumberSet::default(),
+            held_ack: None,
             unreported: 0,
             unreported_bytes: 0,
             batched: NumberSet::default(),
@@ -591,7 +596,7 @@ pub(super) fn remove_if_settled(state: &mut SessionState, subscription: Subscrip
     };
     if tracker.unsettled.is_empty() {
         state.unsettled.remove(subscription.0);
-        if !tracker.is_open {
+        if !tracker.is_open && tracker.held_ack.is_none() {
             state.subscriptions.remove(&subscription);
         }
     }

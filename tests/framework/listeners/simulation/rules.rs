@@ -65,6 +65,10 @@ struct Call {
     retained_bytes: usize,
     must_be_alone: bool,
     has_committed_participant: bool,
+    /// Whether the handler has acknowledged its message.
+    has_acknowledged: bool,
+    /// Whether the handler has returned `Ok`. Its participant can still fail.
+    has_returned_ok: bool,
     /// Whether something has happened since the call began that can justify running its handler
     /// again.
     is_disturbed: bool,
@@ -102,7 +106,12 @@ impl Judge<'_> {
                 })?;
                 self.calls[*call].must_be_alone = true;
             }
-            Event::Ended { call, result } => self.calls[*call].result = Some(*result),
+            Event::Acknowledged { call } => self.calls[*call].has_acknowledged = true,
+            Event::Ended { call, result } => {
+                let call = &mut self.calls[*call];
+                call.result = Some(*result);
+                call.has_returned_ok |= *result == CallResult::Succeeded;
+            }
             Event::ParticipantCommitted { call } => {
                 ensure(self.window == [*call], || {
                     format!("the participant of call {call} was not alone")
@@ -241,10 +250,13 @@ impl Judge<'_> {
             });
         }
 
-        ensure(call.is_complete(), || {
+        // A handler that acknowledges and then fails has no reply to lose.
+        let has_given_up = call.has_acknowledged && call.result.is_some() && !call.has_returned_ok;
+        ensure(call.is_complete() || has_given_up, || {
             format!("message {message} was acknowledged before its outputs")
         })?;
-        let has_participant = self.scenario.scripts[call.messages[0]].has_participant;
+        let has_participant =
+            self.scenario.scripts[call.messages[0]].has_participant && !has_given_up;
         ensure(!has_participant || call.has_committed_participant, || {
             format!("message {message} was acknowledged before its participant had committed")
         })?;
@@ -274,6 +286,13 @@ impl Judge<'_> {
         let is_postponed = call.is_some_and(|call| call.result == Some(CallResult::Postponed));
         ensure(!is_postponed || kind != CauseKind::Resource, || {
             format!("message {message} has lost its postponement")
+        })?;
+        // A refused reply is sent again, so only an interruption repeats an acknowledged message.
+        let has_acknowledged = call.is_some_and(|call| {
+            call.has_acknowledged && call.result == Some(CallResult::Succeeded)
+        });
+        ensure(!has_acknowledged || kind == CauseKind::Overtaken, || {
+            format!("message {message} runs again, although its handler has acknowledged it")
         })?;
         self.messages[message].was_postponed |= kind == CauseKind::Postponed;
         let is_own = call.is_some_and(|call| call.is_at_fault() && call.messages.len() == 1);

@@ -56,6 +56,8 @@ pub(super) enum Operation {
     /// Sends through another session.
     SendDetached,
     TakeSession,
+    /// Acknowledges the message before the handler returns.
+    Acknowledge,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,6 +94,7 @@ impl Scenario {
                 *random.pick(&modes)
             },
             is_batch,
+            can_reply: !is_batch,
             prefetch: Some(prefetch),
             waits_for_acks: random.one_in(15),
             is_non_blocking,
@@ -147,7 +150,13 @@ fn generate_scripts(random: &mut Random, is_batch: bool) -> Vec<Script> {
         Operation::SendDetached,
         Operation::TakeSession,
     ];
-    let operations = subset(random, &operations);
+    let mut operations = subset(random, &operations);
+    if is_batch {
+        // A batch has no reply, so only its sends can make its commit fail.
+        operations.push(Operation::Send);
+    } else if random.one_in(3) {
+        operations.push(Operation::Acknowledge);
+    }
     let failures = [
         Failure::Error(Disposition::Redeliver { delay: None }),
         Failure::Error(Disposition::Postpone { delay }),
@@ -169,7 +178,7 @@ fn generate_scripts(random: &mut Random, is_batch: bool) -> Vec<Script> {
             has_reply: !is_batch && !random.one_in(4),
             has_participant: has_participants && random.one_in(5),
             output_bytes,
-            has_invalid_output: has_invalid_outputs && random.one_in(15),
+            has_invalid_output: has_invalid_outputs && random.one_in(if is_batch { 2 } else { 15 }),
             failures: 0,
             failure: Failure::Crash,
         };

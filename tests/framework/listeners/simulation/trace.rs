@@ -26,6 +26,10 @@ pub(super) enum Event {
     TookSession {
         call: usize,
     },
+    /// A handler has acknowledged its message.
+    Acknowledged {
+        call: usize,
+    },
     Ended {
         call: usize,
         result: CallResult,

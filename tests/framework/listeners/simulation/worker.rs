@@ -375,7 +375,8 @@ impl Worker<'_> {
                 self.machine.on_output(output, output.bytes);
                 return Ok(true);
             }
-            Operation::Send | Operation::TakeSession => Access::Use,
+            Operation::Acknowledge if self.scenario.is_transacted() => return Ok(true),
+            Operation::Send | Operation::TakeSession | Operation::Acknowledge => Access::Use,
             Operation::SendDetached => Access::Follow,
         };
         let held = match self.machine.take_turn(access) {
@@ -394,6 +395,16 @@ impl Worker<'_> {
         }
         if operation == Operation::TakeSession {
             self.record(Event::TookSession { call: handler.call });
+            return Ok(true);
+        }
+
+        if operation == Operation::Acknowledge {
+            self.record(Event::Acknowledged { call: handler.call });
+            if self.machine.can_hold_ack() {
+                self.machine.on_ack_held();
+            } else {
+                self.acknowledge(1)?;
+            }
             return Ok(true);
         }
 
@@ -760,9 +771,12 @@ impl Worker<'_> {
                 .expect("the call has failed"),
         };
         let is_suspended = self.is_suspended();
+        let oldest = self.machine.unsettled().next().expect("a step has a job");
+        let has_handler_succeeded = oldest.has_succeeded;
         self.machine.on_resolved(Resolution {
             failure,
             is_settled: false,
+            has_handler_succeeded,
             is_suspended,
         });
     }

@@ -43,6 +43,13 @@ pub trait SessionOwner: Send + Sync {
     /// Calls `visit` with each message of the latest handler call that is not settled yet.
     fn visit_inputs(&self, visit: &mut dyn FnMut(&Message));
 
+    /// Offers the owner the application's ack of the current message, if that message `is_covered`
+    /// by the ack.
+    ///
+    /// Returns `true` if the owner holds the ack back until the broker has accepted the message's
+    /// reply. The caller must then send no ack for that message.
+    fn hold_ack(&self, is_covered: &dyn Fn(&Delivery) -> bool) -> bool;
+
     /// Grants `access` immediately if the owner has nothing to wait for and nothing to submit
     /// first.
     fn try_turn(&self, access: Access) -> bool;
@@ -402,6 +409,31 @@ impl OwnedSession {
         }
     }
 
+    /// Makes `delivery` look settled to its running handler, without telling the broker. It must be
+    /// its consumer's latest delivery.
+    pub fn feign_ack(&self, delivery: &Delivery) {
+        let (subscription, number) = delivery.position();
+        let state = &mut *self.inner().state.lock();
+        if let Some(tracker) = state.subscriptions.get_mut(&subscription)
+            && tracker.unsettled.remove(number)
+        {
+            tracker.held_ack = Some(number);
+            remove_if_settled(state, subscription);
+        }
+    }
+
+    /// Reverses [`Self::feign_ack`], so that the owner can settle `delivery`.
+    pub fn undo_feigned_ack(&self, delivery: &Delivery) {
+        let subscription = delivery.position().0;
+        let state = &mut *self.inner().state.lock();
+        if let Some(tracker) = state.subscriptions.get_mut(&subscription)
+            && let Some(number) = tracker.held_ack.take()
+        {
+            tracker.unsettled.insert(number);
+            state.unsettled.insert(subscription.0);
+        }
+    }
+
     /// Settles `delivery` with `kind`, unless the delivery is already settled.
     ///
     /// If `rolls_back` is set, this method also rolls back the session's own transaction, and
@@ -591,6 +623,11 @@ impl SessionInner {
     #[inline]
     pub(super) fn owner(&self) -> Option<Arc<dyn SessionOwner>> {
         self.owner.get()?.upgrade()
+    }
+
+    /// See [`SessionOwner::hold_ack`].
+    pub(super) fn hold_ack(&self, is_covered: &dyn Fn(&Delivery) -> bool) -> bool {
+        self.owner().is_some_and(|owner| owner.hold_ack(is_covered))
     }
 
     /// Waits until the owner, if there is one, lets `operation` reach the broker.
