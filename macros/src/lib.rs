@@ -89,6 +89,9 @@ use proc_macro::TokenStream;
 /// name, `#[header]` uses the name of the argument. The header is required unless the argument is
 /// an `Option`.
 ///
+/// A handler with a `Batch<T>` cannot take an argument that describes one message, such as a
+/// `#[header]` or a `Delivery`. It reads each message from `Batch::deliveries`.
+///
 /// The handler returns `()`, a reply, or a `Result` of either. A reply is any `Serialize` type, an
 /// `Option` of such a type, or a `Reply<T>`. If the handler returns an error, the error determines
 /// whether the message is redelivered, dead-lettered or discarded.

@@ -17,7 +17,7 @@ mod send_only;
 mod templates;
 
 /// The further argument of the handlers in [`pairs`]. This binary has no `Inbox`.
-type Extra = corriere::core::Headers;
+type Extra = corriere::listener::Shutdown;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_pair_of_features_loses_a_send_or_an_input() {

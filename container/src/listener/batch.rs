@@ -41,6 +41,49 @@ use super::{FromDelivery, Invocation, ListenerError};
 ///     Ok(())
 /// }
 /// ```
+///
+/// # Headers and properties
+///
+/// The messages of a batch can have different headers, so read them from
+/// [`deliveries`](Self::deliveries):
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// #[jms_listener(queue = "tenant.rows")]
+/// async fn import(rows: Batch<String>, _shutdown: Shutdown) {
+///     for (row, delivery) in rows.iter().zip(rows.deliveries()) {
+///         println!("{:?}: {row}", delivery.properties().get("tenant"));
+///     }
+/// }
+/// ```
+///
+/// An argument that [describes one message](FromDelivery::DESCRIBES_ONE_MESSAGE) does not compile
+/// beside a batch. This applies to a `#[header]`:
+///
+/// ```compile_fail,E0080
+/// use corriere::prelude::*;
+///
+/// #[jms_listener(queue = "tenant.rows")]
+/// async fn import(_rows: Batch<String>, #[header] _tenant: String) {}
+/// ```
+///
+/// It also applies to types such as `Delivery`, `Message`, `Headers` and `Properties`:
+///
+/// ```compile_fail,E0080
+/// use corriere::prelude::*;
+///
+/// #[jms_listener(queue = "tenant.rows")]
+/// async fn import(_delivery: Delivery, _rows: Batch<String>) {}
+/// ```
+///
+/// A closure follows the same rule:
+///
+/// ```compile_fail,E0080
+/// use corriere::prelude::*;
+///
+/// let import = ListenerDef::new("import", async |_: Batch<String>, _: Properties| {});
+/// ```
 #[derive(Debug)]
 pub struct Batch<T> {
     payloads: Vec<T>,

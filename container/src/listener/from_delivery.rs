@@ -178,6 +178,7 @@ impl FromDelivery for NativeRecord {
 
 #[diagnostic::do_not_recommend]
 impl FromDelivery for Shutdown {
+    const DESCRIBES_ONE_MESSAGE: bool = false;
     const CAN_ACKNOWLEDGE: bool = false;
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
@@ -186,6 +187,8 @@ impl FromDelivery for Shutdown {
 }
 
 impl FromDelivery for Session {
+    const DESCRIBES_ONE_MESSAGE: bool = false;
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let session = invocation.session().clone();
         session.take_turn().await?;
@@ -195,6 +198,7 @@ impl FromDelivery for Session {
 
 impl<T: ?Sized + Send + Sync + 'static> FromDelivery for Bean<T> {
     const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<T>()];
+    const DESCRIBES_ONE_MESSAGE: bool = false;
     const CAN_ACKNOWLEDGE: bool = false;
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {

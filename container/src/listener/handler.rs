@@ -114,6 +114,16 @@ macro_rules! into_handler {
             }
 
             fn into_handler(self) -> Handler {
+                const {
+                    let is_batch = false $(|| $argument::IS_BATCH)*;
+                    let describes_one = false $(|| $argument::DESCRIBES_ONE_MESSAGE)*;
+                    assert!(
+                        !(is_batch && describes_one),
+                        "a handler with a `Batch` has an argument that describes only one message; \
+                         read each message from `Batch::deliveries()`"
+                    );
+                }
+
                 Handler::Closure(Arc::new(move |invocation| {
                     let handler = self.clone();
                     Box::pin(async move {

@@ -29,6 +29,9 @@ impl<T: FromDelivery<via::Context>> Probe<T> {
     /// Whether the argument receives a batch of messages instead of a single message.
     pub const IS_BATCH: bool = T::IS_BATCH;
 
+    /// Whether the argument's value depends on a single message.
+    pub const DESCRIBES_ONE_MESSAGE: bool = T::DESCRIBES_ONE_MESSAGE;
+
     /// The beans that the extractor requires.
     pub const BEANS: &'static [BeanRequest] = T::BEANS;
 
@@ -54,6 +57,9 @@ pub trait NoContext {
 
     /// Always `false`, because the type is not an extractor such as `Batch<T>`.
     const IS_BATCH: bool = false;
+
+    /// Always `false`, because a second payload has an error message of its own.
+    const DESCRIBES_ONE_MESSAGE: bool = false;
 
     /// Always empty, because the type requires no beans.
     const BEANS: &'static [BeanRequest] = &[];

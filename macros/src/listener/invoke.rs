@@ -109,9 +109,13 @@ pub(super) fn handler_fn(
 ) -> TokenStream {
     let private = quote!(::corriere::__private);
     let paths = functions.iter().map(|function| &function.path);
-    let checks = functions
-        .iter()
-        .flat_map(|function| [check_arguments(function), check_return_type(function)]);
+    let checks = functions.iter().flat_map(|function| {
+        [
+            check_arguments(function),
+            check_batch(function),
+            check_return_type(function),
+        ]
+    });
     quote! {{
         #(#checks)*
 
@@ -163,6 +167,36 @@ fn check_arguments(function: &Function) -> TokenStream {
         )
     });
     quote!(#(#either)* #(#one_payload)* #(#named)*)
+}
+
+/// Generates compile-time assertions that no argument beside a `Batch` describes one message. Such
+/// an argument would give every message the values of the first.
+fn check_batch(function: &Function) -> TokenStream {
+    if function.arguments.len() < 2 {
+        return TokenStream::new();
+    }
+
+    let private = quote!(::corriere::__private);
+    let types = function.extractors();
+    let is_batch = quote!((false #(|| #private::Probe::<#types>::IS_BATCH)*));
+    let checks = function.arguments.iter().filter_map(|(argument, source)| {
+        let ty = &argument.ty;
+        let (describes_one, advice) = match source {
+            Source::Receiver => return None,
+            Source::Header(_) => (quote!(true), ""),
+            Source::Extractor => (
+                quote!(#private::Probe::<#ty>::DESCRIBES_ONE_MESSAGE),
+                "; an extractor that reads no message can set `DESCRIBES_ONE_MESSAGE` to `false`",
+            ),
+        };
+        let message = format!(
+            "this argument describes only one message of the `Batch`; read each message from \
+             `Batch::deliveries()`{advice}"
+        );
+        let message = LitStr::new(&message, ty.span());
+        Some(quote_spanned!(ty.span()=> const _: () = ::core::assert!(!(#is_batch && #describes_one), #message);))
+    });
+    quote!(#(#checks)*)
 }
 
 /// Generates a compile-time assertion that the handler does not return `Option<Result<..>>`. With

@@ -30,6 +30,8 @@ impl Ledgers {
 pub(super) struct OwnLedger(pub(super) Arc<Ledger>);
 
 impl FromDelivery for OwnLedger {
+    const DESCRIBES_ONE_MESSAGE: bool = false;
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         Ok(Self(invocation.bean::<Ledgers>()?.of(invocation)))
     }
