@@ -58,9 +58,9 @@ pub struct BrokerConfig {
     pub redelivery: RedeliveryPolicy,
     /// How undeliverable messages are handled. Default: one dead-letter queue per destination.
     pub dead_letter_strategy: DeadLetterStrategy,
-    /// Whether undeliverable non-persistent messages are dead-lettered instead of discarded.
-    /// Default: `false`.
-    pub dead_letter_non_persistent: bool,
+    /// Whether non-persistent messages that fail or expire are dead-lettered instead of discarded.
+    /// Default: `None`, which dead-letters only failed messages, except those of MQTT's QoS 0.
+    pub dead_letter_non_persistent: Option<bool>,
     /// The name of the dead-letter queue. Overrides the name that `dead_letter_strategy` would
     /// choose. `{name}` expands to the source queue's name, or to `topic.<topic>` for a topic.
     /// Default: `None`.
@@ -111,7 +111,7 @@ impl Default for BrokerConfig {
             prioritized_messages: true,
             redelivery: RedeliveryPolicy::default(),
             dead_letter_strategy: DeadLetterStrategy::default(),
-            dead_letter_non_persistent: false,
+            dead_letter_non_persistent: None,
             dead_letter_queue: None,
             dead_letter_expiration: Duration::ZERO,
             duplicate_id_cache_size: 20_000,

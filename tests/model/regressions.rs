@@ -455,7 +455,7 @@ fn messages_of_different_queues_that_expire_together_reach_a_shared_dead_letter_
     ];
     let config = BrokerConfig {
         dead_letter_strategy: DeadLetterStrategy::Shared,
-        dead_letter_non_persistent: true,
+        dead_letter_non_persistent: Some(true),
         ..BrokerConfig::default()
     };
     assert_no_violation(config, &history);

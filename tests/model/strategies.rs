@@ -15,16 +15,17 @@ pub(crate) fn config() -> impl Strategy<Value = BrokerConfig> {
     // The model cannot predict the size of non-persistent dead letters, so enable them only with
     // ample memory.
     let memory = prop_oneof![
-        3 => Just((64 * 1024 * 1024, false)),
-        2 => Just((64 * 1024 * 1024, true)),
-        3 => Just((4_000, false)),
+        2 => Just((64 * 1024 * 1024, Some(false))),
+        2 => Just((64 * 1024 * 1024, None)),
+        1 => Just((64 * 1024 * 1024, Some(true))),
+        3 => Just((4_000, Some(false))),
     ];
     (memory, dead_letters(), policy(), policies()).prop_map(
         |((memory_limit, dead_letter_non_persistent), dead_letters, redelivery, mut policies)| {
             for policy in &mut policies {
                 policy.dead_letter_non_persistent = policy
                     .dead_letter_non_persistent
-                    .map(|enabled| enabled && dead_letter_non_persistent);
+                    .map(|enabled| enabled && dead_letter_non_persistent != Some(false));
             }
             BrokerConfig {
                 memory_limit,

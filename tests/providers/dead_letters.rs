@@ -16,7 +16,7 @@ over_each_peer! {
     dead_letter_preserves_headers_and_properties,
     message_is_dead_lettered_on_first_failure_if_maximum_redeliveries_is_zero,
     message_is_dead_lettered_after_repeated_calls_to_recover,
-    only_a_jms_broker_drops_a_failed_non_persistent_message,
+    only_activemq_drops_a_failed_non_persistent_message,
     non_blocking_redelivery_dead_letters_a_message_at_the_redelivery_limit,
     delivery_count_is_reset_when_a_dead_letter_is_resent,
 }
@@ -199,7 +199,7 @@ async fn message_is_dead_lettered_after_repeated_calls_to_recover(peer: &Peer) {
     assert_eq!(peer.drain(&q, 0).await, []);
 }
 
-async fn only_a_jms_broker_drops_a_failed_non_persistent_message(peer: &Peer) {
+async fn only_activemq_drops_a_failed_non_persistent_message(peer: &Peer) {
     let q = peer.queue("q");
     let sender = peer.session(Auto).await;
     let options = SendOptions::default().with_delivery_mode(DeliveryMode::NonPersistent);
@@ -219,7 +219,7 @@ async fn only_a_jms_broker_drops_a_failed_non_persistent_message(peer: &Peer) {
     // ActiveMQ does not preserve order between persistent and non-persistent messages.
     failed.sort();
     assert_eq!(failed, ["light", "m1"]);
-    let expected: &[&str] = if peer.uses_kit() {
+    let expected: &[&str] = if peer.uses_kit() || peer.is_corriere() {
         &["light", "m1"]
     } else {
         &["m1"]

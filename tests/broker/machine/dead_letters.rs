@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::AdminAction;
 use corriere_broker::{BrokerConfig, DeadLetterStrategy};
-use corriere_core::internal::MessageInternals;
+use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::AckKind;
 use corriere_core::{Destination, Message, Timestamp};
 
@@ -165,16 +165,27 @@ fn message_in_a_dlq_is_never_dead_lettered_again() {
 }
 
 #[test]
-fn non_persistent_message_is_dead_lettered_only_if_the_config_allows_it() {
-    for keep in [false, true] {
+fn failed_non_persistent_message_is_dead_lettered_unless_the_config_or_its_qos_declines() {
+    for (setting, is_qos_0, keep) in [
+        (None, false, true),
+        (None, true, false),
+        (Some(false), false, false),
+        (Some(true), false, true),
+        (Some(true), true, true),
+    ] {
         let config = BrokerConfig {
-            dead_letter_non_persistent: keep,
+            dead_letter_non_persistent: setting,
             ..BrokerConfig::default()
         };
         let mut harness = Harness::with_config(config);
         let (connection, orders) = (harness.connect(), queue("orders"));
         let consumer = harness.consumer(connection, &orders, window(5));
-        harness.send(connection, non_persistent(&orders, 1));
+        let mut message = non_persistent(&orders, 1);
+        if is_qos_0 {
+            let properties = message.properties_mut_unchecked();
+            properties.set_unchecked("ActiveMQ.MQTT.QoS", corriere_core::Value::Int(0));
+        }
+        harness.send(connection, message);
         harness.ack(consumer, 1, 1, poison());
         let counts = harness.stats(&orders);
         assert_eq!(

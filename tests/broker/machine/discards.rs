@@ -81,6 +81,7 @@ fn each_way_to_drop_a_queue_message_reports_its_reason() {
     (policy.limits.max_messages, policy.limits.full_policy) = (Some(2), FullPolicy::DropOldest);
     let mut harness = Harness::with_config(BrokerConfig {
         policies: vec![policy],
+        dead_letter_non_persistent: Some(false),
         ..BrokerConfig::default()
     });
     let (connection, orders, latest) = (harness.connect(), queue("orders"), queue("latest"));

@@ -29,6 +29,7 @@ fn with_policies(policies: impl IntoIterator<Item = DestinationPolicy>) -> Harne
     Harness::with_config(BrokerConfig {
         redelivery: policy(),
         policies,
+        dead_letter_non_persistent: Some(false),
         ..BrokerConfig::default()
     })
 }

@@ -87,7 +87,7 @@ proptest! {
             memory_limit: 10_000,
             temp_directory: Some("unused".into()),
             send_timeout: Duration::from_secs(3_600),
-            dead_letter_non_persistent: true,
+            dead_letter_non_persistent: Some(true),
             ..limited(DestinationLimits { memory_limit: has_own_limit.then_some(4_000), ..Default::default() })
         });
         let harness = &mut harness;

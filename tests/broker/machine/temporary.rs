@@ -188,7 +188,7 @@ fn temporary_destination_cannot_be_created_with_an_invalid_or_duplicate_name() {
 fn messages_on_a_temporary_queue_are_neither_stored_nor_dead_lettered() {
     let config = BrokerConfig {
         redelivery: policy(),
-        dead_letter_non_persistent: true,
+        dead_letter_non_persistent: Some(true),
         ..BrokerConfig::default()
     };
     let mut harness = Harness::with_config(config);

@@ -187,7 +187,7 @@ fn numbers_and_booleans_are_parsed_from_strings() {
     );
     let broker = configuration.broker().unwrap();
     assert_eq!(broker.memory_limit, 1 << 20);
-    assert!(broker.dead_letter_non_persistent);
+    assert_eq!(broker.dead_letter_non_persistent, Some(true));
     assert_eq!(broker.redelivery.maximum_redeliveries, Some(3));
 }
 

@@ -118,7 +118,7 @@ fn every_supported_table_and_key_is_parsed() {
     assert_eq!(broker.send_timeout, Duration::from_secs(30));
     assert!(broker.prioritized_messages);
     assert_eq!(broker.dead_letter_strategy, DeadLetterConfig::Shared);
-    assert!(broker.dead_letter_non_persistent);
+    assert_eq!(broker.dead_letter_non_persistent, Some(true));
     assert_eq!(
         broker.redelivery,
         RedeliveryOverrides::default()

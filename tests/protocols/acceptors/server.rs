@@ -5,7 +5,7 @@ use std::sync::Arc;
 use corriere_broker::internal::BrokerInternals;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_broker_net::{BrokerContext, Listener, Network, Protocols};
-use corriere_broker_store::MemoryStore;
+use corriere_broker_store::{MemoryStore, MessageStore};
 use corriere_core::{Clock, Timestamp};
 use corriere_tests::broker_helpers::start_unique_broker;
 use corriere_tests::client_helpers::{queue, wait_until};
@@ -27,8 +27,18 @@ impl Server {
         config: BrokerConfig,
         network: Network,
     ) -> Self {
+        Self::start_on(Arc::new(MemoryStore), scheme, options, config, network).await
+    }
+
+    pub(crate) async fn start_on(
+        store: Arc<dyn MessageStore>,
+        scheme: &str,
+        options: &str,
+        config: BrokerConfig,
+        network: Network,
+    ) -> Self {
         let clock = Clock::manual(Timestamp(1_700_000_000_000));
-        let broker = start_unique_broker(config, Arc::new(MemoryStore), clock.clone());
+        let broker = start_unique_broker(config, store, clock.clone());
         let mut protocols = Protocols::default();
         protocols.add(|broker, _, options| corriere_broker_stomp::Stomp::new(broker, options));
         protocols.add(|broker, _, options| corriere_broker_amqp::Amqp::new(broker, options));

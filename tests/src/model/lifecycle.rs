@@ -233,14 +233,14 @@ impl Model {
         entry.holder = None;
         entry.pending_dead_letter = Some((cause.clone(), deliveries));
         let source = entry.queue_key.destination().clone();
+        let has_expired = matches!(cause, DeadLetterCause::Expired);
         let goes_to_dlq = (entry.message.headers().is_persistent()
-            || self.dead_letters_non_persistent(&source))
+            || self.dead_letters_non_persistent(&source, !has_expired))
             && self.dead_letter_strategy_for(&source) != DeadLetterStrategy::Discard
             && !self.is_dlq(&entry.queue_key)
             && !source.is_temporary();
         self.policy_coverage[1] +=
             u64::from(self.dead_letter_strategy_for(&source) != self.config.dead_letter_strategy);
-        let has_expired = matches!(cause, DeadLetterCause::Expired);
         let stats = self.stats_mut(&source);
         match (has_expired, goes_to_dlq) {
             (true, _) => stats.expired += 1,
@@ -261,6 +261,7 @@ impl Model {
         let queue = self.dead_letter_queue(&dead_letter.source);
         let message = Arc::new(build_dead_letter(&dead_letter, &entry.queue_key, &queue));
         let instance = self.next_instance();
+        self.has_had_non_persistent_dead_letter |= !message.headers().is_persistent();
         if message.headers().is_persistent() {
             // The move is a single batch, and the dead letter becomes visible once that is durable.
             let origin = Origin::DeadLettered(Box::new(dead_letter));

@@ -542,15 +542,7 @@ impl Model {
     /// - Usage may exceed half the limit only if nothing more can be paged out.
     /// - No send may be blocked while memory is available.
     pub(super) fn check_memory(&self, used: u64) -> CheckResult {
-        let overrides = self
-            .config
-            .policies
-            .iter()
-            .filter_map(|policy| policy.dead_letter_non_persistent);
-        if overrides
-            .chain([self.config.dead_letter_non_persistent])
-            .any(|enabled| enabled)
-        {
+        if self.has_had_non_persistent_dead_letter {
             // The model cannot predict the exact size of a non-persistent dead letter.
             return Ok(());
         }

@@ -61,12 +61,19 @@ impl Model {
         policy.unwrap_or(self.config.dead_letter_strategy)
     }
 
-    /// Returns whether non-persistent messages from `source` are dead-lettered.
-    pub(super) fn dead_letters_non_persistent(&self, source: &Destination) -> bool {
+    /// Returns whether a non-persistent message from `source` is dead-lettered when it fails, or
+    /// else when it expires.
+    pub(super) fn dead_letters_non_persistent(
+        &self,
+        source: &Destination,
+        has_failed: bool,
+    ) -> bool {
         let policy = self
             .policy_for(source)
             .and_then(|policy| policy.dead_letter_non_persistent);
-        policy.unwrap_or(self.config.dead_letter_non_persistent)
+        policy
+            .or(self.config.dead_letter_non_persistent)
+            .unwrap_or(has_failed)
     }
 
     /// Returns whether the queue's name marks it as a DLQ under any of the configured dead-letter

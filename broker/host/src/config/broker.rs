@@ -98,10 +98,11 @@ pub struct EmbeddedBrokerConfig {
         equivalent = "`deadLetterStrategy`"
     )]
     pub dead_letter_strategy: DeadLetterConfig,
-    /// Whether undeliverable non-persistent messages are dead-lettered. If `false`, they are
-    /// dropped and counted.
-    #[key(default = false, equivalent = "`processNonPersistent`")]
-    pub dead_letter_non_persistent: bool,
+    /// Whether non-persistent messages that fail or expire are dead-lettered. If `false`, they are
+    /// dropped and counted. If unset, only failed messages are dead-lettered, except those of
+    /// MQTT's QoS 0.
+    #[key(activemq = false, equivalent = "`processNonPersistent`")]
+    pub dead_letter_non_persistent: Option<bool>,
     /// The name of the dead-letter queue, instead of the name that `dead_letter_strategy` chooses.
     /// `{name}` stands for the source queue, or for `topic.<topic>`.
     #[key(expects = DEAD_LETTER_QUEUE, equivalent = "`deadLetterQueue`, `queuePrefix`, `queueSuffix`")]

@@ -21,7 +21,8 @@ use crate::handshake;
 use crate::input::Input;
 use crate::options::StompOptions;
 use crate::receipts::{Kind, Receipts, Request};
-use crate::session::Session;
+use crate::send_order::PendingWrites;
+use crate::session::{PreparedSend, Session};
 
 pub(crate) async fn serve(
     broker: &BrokerContext,
@@ -52,6 +53,8 @@ pub(crate) async fn serve(
                 session: Session::new(upstream, broker.network.clone(), encoder.version),
                 driver: Driver::new(Pending::in_order(), limits, broker.provider.clock()),
                 receipts: Receipts::new(client.address()),
+                writes: PendingWrites::default(),
+                held_send: None,
                 writer: &mut writer,
                 encoder: &mut encoder,
                 client,
@@ -85,6 +88,9 @@ struct Connection<'a> {
     session: Session,
     driver: Driver<Request>,
     receipts: Receipts,
+    writes: PendingWrites,
+    /// A send that would overtake one of `writes`. No later frame is handled before it.
+    held_send: Option<Box<PreparedSend>>,
     writer: &'a mut Writer,
     encoder: &'a mut Encoder,
     client: &'a Client,
@@ -104,7 +110,13 @@ impl Connection<'_> {
         let mut interruption = pin!(interruption(self.client));
         let mut is_paused = false;
         loop {
-            while !is_paused && let Some(raw) = input.next_buffered()? {
+            if let Some(send) = self.held_send.take() {
+                self.send_in_order(*send);
+            }
+            while !is_paused
+                && self.held_send.is_none()
+                && let Some(raw) = input.next_buffered()?
+            {
                 let frame = raw.parse(self.encoder.version)?;
                 if frame.command == "DISCONNECT" {
                     self.session.record_disconnect();
@@ -115,7 +127,10 @@ impl Connection<'_> {
                     // An `ERROR` can be many times as large as the frame that causes it.
                     is_paused = !self.driver.may_continue(self.encoder.buffer.len());
                 }
-                self.confirm_completed()?;
+                // The completion that frees a held send must come as an event.
+                if self.held_send.is_none() {
+                    self.confirm_completed()?;
+                }
                 self.driver.pace().await;
             }
             while let Ok(item) = inbound.try_recv() {
@@ -127,7 +142,9 @@ impl Connection<'_> {
                 self.writer.start_batch(&mut self.encoder.buffer);
             }
 
-            let demand = if is_paused {
+            let demand = if let Some(send) = &self.held_send {
+                Demand::Completion(send.cost.bytes)
+            } else if is_paused {
                 Demand::Memory(0)
             } else {
                 Demand::Input { assembled: 0 }
@@ -155,36 +172,59 @@ impl Connection<'_> {
 
     async fn submit(&mut self, frame: &Frame<'_>, frame_bytes: usize) -> Result {
         let (receipt, kind) = (frame.get("receipt"), self.kind_of(frame));
-        let (outcome, cost) = if matches!(kind, Kind::Send) {
-            let (outcome, cost) = self.session.send(frame).await?;
-            (
-                outcome,
-                Cost {
-                    bytes: cost.bytes + receipt.map_or(0, str::len),
-                    ..cost
-                },
-            )
-        } else {
-            let cost = Cost {
-                bytes: frame_bytes,
-                ..Cost::default()
-            };
-            match self.session.handle(frame).await? {
-                Some(outcome) => (outcome, cost),
-                None if receipt.is_some() => (Receipt::ready(Ok(Confirmation::Done)), cost),
-                None => return Ok(()),
-            }
+        if matches!(kind, Kind::Send) {
+            let send = self.session.prepare_send(frame).await?;
+            self.send_in_order(send);
+            return Ok(());
+        }
+
+        let outcome = match self.session.handle(frame).await? {
+            Some(outcome) => outcome,
+            None if receipt.is_some() => Receipt::ready(Ok(Confirmation::Done)),
+            None => return Ok(()),
         };
-        self.driver.track(
-            Request {
-                receipt: receipt.map(str::to_owned),
-                kind,
-                refusal: None,
-            },
-            outcome,
-            cost,
-        );
+        let is_write = matches!(kind, Kind::Commit(_));
+        if is_write {
+            self.writes.on_submitted(None);
+        }
+        let request = Request {
+            receipt: receipt.map(str::to_owned),
+            kind,
+            is_write,
+            refusal: None,
+        };
+        let cost = Cost {
+            bytes: frame_bytes,
+            ..Cost::default()
+        };
+        self.driver.track(request, outcome, cost);
         Ok(())
+    }
+
+    /// Submits `send`, or holds it if it would overtake an earlier message.
+    fn send_in_order(&mut self, send: PreparedSend) {
+        let headers = send.message.headers();
+        let destination = headers.destination.as_ref();
+        if !headers.is_persistent() && self.writes.could_be_overtaken(destination) {
+            self.held_send = Some(Box::new(send));
+            return;
+        }
+
+        let is_write = headers.is_persistent() && send.transaction.is_none();
+        if is_write {
+            self.writes.on_submitted(destination);
+        }
+        let request = Request {
+            receipt: send.receipt,
+            kind: Kind::Send,
+            is_write,
+            refusal: None,
+        };
+        let has_no_timeout = send.cost.has_no_timeout;
+        let outcome = self
+            .session
+            .send(send.message, send.transaction, has_no_timeout);
+        self.driver.track(request, outcome, send.cost);
     }
 
     /// Answers `frame` with `error`, after the frames before it.
@@ -197,6 +237,7 @@ impl Connection<'_> {
         let request = Request {
             receipt: frame.get("receipt").map(str::to_owned),
             kind: self.kind_of(frame),
+            is_write: false,
             refusal: Some(Box::new(error)),
         };
         self.driver
@@ -220,6 +261,9 @@ impl Connection<'_> {
     }
 
     fn confirm(&mut self, request: Request, outcome: Outcome) -> Result {
+        if request.is_write {
+            self.writes.on_completed();
+        }
         if let (
             Kind::Commit(deliveries),
             Err(ProviderError::RolledBack {
@@ -247,6 +291,7 @@ impl Connection<'_> {
             writer,
             encoder,
             client,
+            ..
         } = self;
         let limits = *driver.limits();
         if matches!(

@@ -29,6 +29,7 @@ mod message;
 mod options;
 mod protocol;
 mod receipts;
+mod send_order;
 mod session;
 
 pub use fuzzing::fuzz;

@@ -50,6 +50,9 @@ pub(crate) fn check_transformation(frame: &Frame<'_>) -> Result {
 }
 
 /// Converts a `SEND` frame to a message.
+///
+/// A client that waits for a receipt or a commit relies on its message, so that message is
+/// persistent unless the `persistent` header says otherwise.
 pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
     check_transformation(frame)?;
     let body_type = match frame.get(BodyType::HEADER) {
@@ -58,7 +61,11 @@ pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
         None => BodyType::Text,
     };
     let mut message = Message::new(mapping::decode_body(body_type, frame.body)?);
-    message.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+    message.headers_mut().delivery_mode = if is_confirmed(frame) {
+        DeliveryMode::Persistent
+    } else {
+        DeliveryMode::NonPersistent
+    };
     // In reverse order, the first value of a repeated header overwrites the other values.
     for (name, value) in frame
         .headers()
@@ -70,6 +77,11 @@ pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
         }
     }
     Ok(message)
+}
+
+/// Returns whether the client learns the result of a `SEND` frame from a receipt or a commit.
+pub(crate) fn is_confirmed(frame: &Frame<'_>) -> bool {
+    frame.get("receipt").is_some() || frame.get("transaction").is_some()
 }
 
 /// Replaces a value that ActiveMQ accepts although it is out of range.

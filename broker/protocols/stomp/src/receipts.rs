@@ -16,6 +16,8 @@ pub(crate) struct Request {
     /// The frame's `receipt` header.
     pub(crate) receipt: Option<String>,
     pub(crate) kind: Kind,
+    /// Whether the frame counts among the connection's `PendingWrites`.
+    pub(crate) is_write: bool,
     /// Why the frame was not submitted to the broker.
     pub(crate) refusal: Option<Box<Error>>,
 }
@@ -74,6 +76,7 @@ impl Receipts {
             receipt,
             kind,
             refusal,
+            ..
         } = request;
         let is_send = matches!(kind, Kind::Send);
         let (error, is_fatal) = match (refusal, outcome) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use corriere_broker_store::DeliveryState;
 use corriere_core::internal::RedeliveryOverridesInternals;
 use corriere_core::time::{Moment, Timestamp};
-use corriere_core::{Destination, RedeliveryPolicy};
+use corriere_core::{Destination, RedeliveryPolicy, Value};
 
 use crate::config::BrokerConfig;
 use crate::machine::cache::MessageRef;
@@ -21,6 +21,8 @@ use crate::reserved_names;
 /// The queue used by ActiveMQ's shared dead-letter strategy.
 const SHARED_DLQ: &str = "ActiveMQ.DLQ";
 const INDIVIDUAL_DLQ: &str = "DLQ.{name}";
+/// The property in which the MQTT acceptor records a message's QoS, as ActiveMQ's does.
+const MQTT_QOS: &str = "ActiveMQ.MQTT.QoS";
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Policy {
@@ -40,7 +42,7 @@ pub(crate) struct Policy {
     dlq_template: Option<String>,
     /// The same for expired messages, if they have a queue of their own.
     expiry_template: Option<String>,
-    dead_letter_non_persistent: bool,
+    dead_letter_non_persistent: Option<bool>,
 }
 
 impl Policy {
@@ -86,7 +88,7 @@ impl Policy {
                 .and_then(|policy| policy.expiry_queue.clone()),
             dead_letter_non_persistent: policy
                 .and_then(|policy| policy.dead_letter_non_persistent)
-                .unwrap_or(config.dead_letter_non_persistent),
+                .or(config.dead_letter_non_persistent),
         }
     }
 
@@ -133,9 +135,22 @@ impl Policy {
 
     /// Returns whether `message` is worth a dead letter. `has_failed` is `false` for a message that
     /// has expired, or that a client has suppressed as a duplicate.
-    pub(crate) fn keeps_dead_letter(&self, message: &MessageRef, _has_failed: bool) -> bool {
-        message.is_persistent() || self.dead_letter_non_persistent
+    ///
+    /// The answer can change from `true` to `false` once the body of `message` has been loaded.
+    pub(crate) fn keeps_dead_letter(&self, message: &MessageRef, has_failed: bool) -> bool {
+        if message.is_persistent() {
+            return true;
+        }
+        self.dead_letter_non_persistent
+            .unwrap_or_else(|| has_failed && !is_at_most_once(message))
     }
+}
+
+/// Returns whether an MQTT client has published `message` with QoS 0, and so has accepted its loss.
+fn is_at_most_once(message: &MessageRef) -> bool {
+    message
+        .body()
+        .is_some_and(|body| matches!(body.properties().get(MQTT_QOS), Some(Value::Int(0))))
 }
 
 fn queue_named(template: &str, source: &Destination, suffix: &str) -> Option<Destination> {

@@ -23,6 +23,7 @@ final class StompCases {
             "original-destination", "JMSXDeliveryCount", "JMSXGroupID", "JMSXGroupSeq", "JMSXGroupFirstForConsumer", "amq-msg-type", "transformation");
 
     private static final String UNKNOWN_SETTING = "An unknown setting or an invalid value in `SUBSCRIBE`";
+    private static final String CONFIRMED_SEND = "A send with a `receipt`, or in a transaction, without a `persistent` header";
 
     private final Random random;
     private final List<Tolerance.Case> cases = new ArrayList<>();
@@ -83,6 +84,7 @@ final class StompCases {
         for (String value : List.of("TRUE", "yes", "1")) {
             send("{}.a", "\npersistent:" + value, "body", "`persistent:1`, `yes` or `TRUE`");
         }
+        send("{}.a", "\nreceipt:kept", "body", CONFIRMED_SEND);
         send("{}.a", "\nJMS_AMQP_NATIVE:true", "body", "A `JMS_AMQP_*` header");
         send("{}.a", "\ntransformation:unknown", "body", "A `transformation` header");
         send("{}.a", "\nAMQ_SCHEDULED_DELAI:1", "body", "An unknown `AMQ_SCHEDULED_*` header");
@@ -119,9 +121,12 @@ final class StompCases {
         String version = Tolerance.pick(random, VERSIONS);
         String kind = kindFor(name);
         boolean isTransacted = !headers.contains("transaction") && random.nextInt(4) == 0;
-        String head = "SEND\ndestination:" + name + headers + (isTransacted ? "\ntransaction:t" : "")
-                + (random.nextBoolean() ? "\nreceipt:odd" : "")
-                + (!headers.contains("persistent") && random.nextBoolean() ? "\npersistent:true" : "");
+        String start = "SEND\ndestination:" + name + headers + (isTransacted ? "\ntransaction:t" : "")
+                + (random.nextBoolean() ? "\nreceipt:odd" : "");
+        // The brokers' defaults differ for a confirmed send, so the other cases name the mode.
+        String otherMode = start.contains("\nreceipt:") || start.contains("\ntransaction:") ? "\npersistent:false" : "";
+        boolean keepsMode = headers.contains("persistent") || CONFIRMED_SEND.equals(listed);
+        String head = start + (keepsMode ? "" : random.nextBoolean() ? "\npersistent:true" : otherMode);
         cases.add(new Tolerance.Case("STOMP " + version + " " + kind + " " + head + "\n\n" + body, listed, (target, prefix) -> {
             try (StompPeer observer = new StompPeer(target.stomp(), "1.2"); StompPeer client = new StompPeer(target.stomp(), version)) {
                 observer.request("SUBSCRIBE\nid:s\ndestination:" + kind + prefix + ".>", "");

@@ -38,7 +38,7 @@ final class Redelivery {
         suite.add("repeated_rollback_dead_letters", Redelivery::rollbacks);
         suite.add("redelivery_waits_for_its_delay", Redelivery::delays);
         suite.add("non_blocking_redelivery_lets_others_pass", Redelivery::nonBlocking);
-        suite.add("non_persistent_poison_is_dropped", Redelivery::nonPersistent);
+        suite.add("non_persistent_poison_is_dropped_only_with_activemq_defaults", Redelivery::nonPersistent);
         suite.add("delivery_count_accumulates_across_clients", Redelivery::counts);
         suite.add("backoff_grows_to_maximum_delay", Redelivery::backoff);
         suite.add("unlimited_redelivery", Redelivery::unlimited);
@@ -162,7 +162,13 @@ final class Redelivery {
         session.rollback();
         connection.close();
         context.assertEmpty(context.name());
-        for (Message deadLetter : context.drain(context.broker.deadLetterQueue(context.name()))) {
+        String dlq = context.broker.deadLetterQueue(context.name());
+        // Only ActiveMQ and the `activemq` preset have this shared queue.
+        if (!dlq.equals("ActiveMQ.DLQ")) {
+            context.deadLetter(dlq, "light poison");
+            return;
+        }
+        for (Message deadLetter : context.drain(dlq)) {
             assertTrue(!"light poison".equals(TestContext.text(deadLetter)), "non-persistent message was dead-lettered");
         }
     }

@@ -1,3 +1,4 @@
 mod delivery;
 mod errors;
+mod persistence;
 mod scenarios;

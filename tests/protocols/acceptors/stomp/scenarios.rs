@@ -108,8 +108,11 @@ async fn jms_headers_and_escaped_properties_are_preserved(url: &str) {
 async fn body_may_contain_nul_if_content_length_is_set(url: &str) {
     let mut peer = Peer::stomp(url).await;
     peer.subscribe("/queue/bodies").await;
-    peer.send("/queue/bodies\ncontent-length:3", &["a\0b"])
-        .await;
+    peer.send(
+        "/queue/bodies\ncontent-length:3\npersistent:false",
+        &["a\0b"],
+    )
+    .await;
     let message = peer.message("a\0b").await;
     assert_eq!(
         (message.get("content-length"), message.get("persistent")),

@@ -40,7 +40,7 @@ impl Server {
             DestinationPolicy::new(corriere_core::DestinationPattern::queue("bounded").unwrap());
         policy.limits.max_messages = Some(10);
         let mut config = BrokerConfig {
-            dead_letter_non_persistent: true,
+            dead_letter_non_persistent: Some(true),
             policies: vec![policy],
             ..BrokerConfig::default()
         };

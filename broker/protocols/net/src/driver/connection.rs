@@ -140,6 +140,9 @@ pub enum Demand {
     /// expanding it. Raise the amount in steps while inflating a message. Use zero to continue with
     /// buffered frames.
     Memory(usize),
+    /// The completion of a pending command. The driver reads nothing meanwhile, and the protocol
+    /// holds a decoded frame of this many bytes.
+    Completion(usize),
 }
 
 /// The output of a connection.
@@ -336,7 +339,11 @@ impl<T> Driver<T> {
         // The pending commands must be charged before their frames are released.
         self.charge(queued_bytes);
         self.release_frames(reader, needed_bytes);
-        let input = match self.admit(cx, needed_bytes, queued_bytes, has_unacked) {
+        let admitted = match demand {
+            Demand::Completion(_) => Err(Pause::Commands),
+            _ => self.admit(cx, needed_bytes, queued_bytes, has_unacked),
+        };
+        let input = match admitted {
             Ok(()) => self.poll_input(cx, reader, demand),
             Err(pause) => self
                 .poll_stall(cx, pause, write_count, has_unacked)
@@ -535,6 +542,7 @@ impl Demand {
                 received => received + SMALL_FRAME_BYTES,
             },
             Self::Memory(bytes) => bytes,
+            Self::Completion(bytes) => metered(bytes),
         }
     }
 }

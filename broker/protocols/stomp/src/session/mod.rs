@@ -14,7 +14,7 @@ use corriere_broker_net::{Inbound, Network, Upstream};
 use corriere_core::provider::{
     AcceptorCommand, AckKind, Cause, Command, ProviderError, Receipt, SendMessage,
 };
-use corriere_core::{SubscriptionId, TransactionId};
+use corriere_core::{Message, SubscriptionId, TransactionId};
 
 use self::destinations::Destinations;
 use self::subscription::{Delivery, Mode, has_message_id, parse_ack_header};
@@ -22,6 +22,16 @@ use self::subscriptions::Subscriptions;
 use crate::codec::{Encoder, Frame, Version};
 use crate::error::{Error, Result};
 use crate::message;
+
+/// A `SEND` frame that is ready to be submitted.
+#[derive(Debug)]
+pub(crate) struct PreparedSend {
+    pub(crate) message: Message,
+    pub(crate) transaction: Option<TransactionId>,
+    /// The frame's `receipt` header.
+    pub(crate) receipt: Option<String>,
+    pub(crate) cost: Cost,
+}
 
 #[derive(Debug)]
 pub(crate) struct Session {
@@ -123,8 +133,8 @@ impl Session {
         }
     }
 
-    /// Submits the message of a `SEND` frame.
-    pub(crate) async fn send(&mut self, frame: &Frame<'_>) -> Result<(Receipt, Cost)> {
+    /// Converts a `SEND` frame, and resolves its destinations.
+    pub(crate) async fn prepare_send(&mut self, frame: &Frame<'_>) -> Result<PreparedSend> {
         let transaction = find_transaction(&mut self.transactions, frame)?.map(|it| it.id.clone());
         let mut message = message::decode(frame)?;
         let headers = message.headers_mut();
@@ -138,15 +148,29 @@ impl Session {
         }
 
         // A timeout would lose the message, unless the client waits for a receipt or a commit.
-        let timeout = (frame.get("receipt").is_none() && transaction.is_none())
-            .then_some(SendMessage::NO_TIMEOUT);
-        let is_async_send = frame.get("receipt").is_none();
+        let receipt = frame.get("receipt").map(str::to_owned);
         let cost = Cost {
-            bytes: message.size(),
-            is_async_send,
-            has_no_timeout: timeout.is_some(),
+            bytes: message.size() + receipt.as_ref().map_or(0, String::len),
+            is_async_send: receipt.is_none(),
+            has_no_timeout: !message::is_confirmed(frame),
         };
-        Ok((self.upstream.send(message, transaction, timeout), cost))
+        Ok(PreparedSend {
+            message,
+            transaction,
+            receipt,
+            cost,
+        })
+    }
+
+    /// Submits a message to the broker.
+    pub(crate) fn send(
+        &mut self,
+        message: Message,
+        transaction: Option<TransactionId>,
+        has_no_timeout: bool,
+    ) -> Receipt {
+        let timeout = has_no_timeout.then_some(SendMessage::NO_TIMEOUT);
+        self.upstream.send(message, transaction, timeout)
     }
 
     /// Keeps the transaction of a refused frame from committing, if it would otherwise be
