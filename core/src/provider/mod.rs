@@ -61,7 +61,7 @@ pub use mailbox::{
     OpenMailbox,
 };
 pub use password_source::{Password, PasswordSource};
-pub use profile::{Profile, RetryDelays};
+pub use profile::{Lease, Profile, RetryDelays};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use rollback::RollbackReason;
 pub use scheme::{ProviderScheme, missing_feature, provider_for};

@@ -1,5 +1,7 @@
 //! The constant facts about a kind of broker.
 
+use std::time::Duration;
+
 use super::{Capabilities, Capability};
 
 /// The facts about a kind of broker that are known without connecting. A feature that a connection
@@ -52,6 +54,17 @@ pub struct Profile {
     ///
     /// A client cannot read that configuration.
     pub chooses_dead_letter_queues: bool,
+    /// The lease, if the broker can take a process's messages back without closing its connection.
+    pub lease: Option<Lease>,
+}
+
+/// The time for which a process keeps its messages after it was cut off from the broker.
+#[derive(Clone, Copy, Debug)]
+pub struct Lease {
+    /// The length of the lease.
+    pub duration: Duration,
+    /// The name of the URL option that sets the length.
+    pub option: &'static str,
 }
 
 /// Where a failed message waits for its next attempt.
@@ -84,6 +97,7 @@ impl Profile {
         closes_slowly: false,
         has_dead_letter_exchanges: false,
         chooses_dead_letter_queues: true,
+        lease: None,
     };
 
     /// Returns `false` if [`Self::capabilities`] rules `capability` out.

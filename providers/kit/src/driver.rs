@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use corriere_core::internal::CursorInternals;
-use corriere_core::provider::{Capability, Cursor, ProviderError, SubscriptionKind};
+use corriere_core::provider::{Capability, Cursor, Lease, ProviderError, SubscriptionKind};
 use corriere_core::{Destination, Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
@@ -141,6 +141,13 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// what is wrong, and how to fix it.
     fn check_redelivery(&self, _policy: &RedeliveryPolicy) -> Result<(), String> {
         Ok(())
+    }
+
+    /// Returns the lease, if the broker can take messages back without closing the connection.
+    ///
+    /// A listener whose batch could linger for that long is refused at startup.
+    fn lease(&self) -> Option<Lease> {
+        None
     }
 
     /// Returns the reason why the broker is blocking this process's sends, or `None` if it is not.

@@ -116,6 +116,7 @@ impl<D: Driver> Provider for KitProvider<D> {
             closes_slowly: D::CLOSES_SLOWLY,
             has_dead_letter_exchanges: D::HAS_DEAD_LETTER_EXCHANGES,
             chooses_dead_letter_queues: false,
+            lease: self.0.lease(),
         }
     }
 

@@ -39,7 +39,7 @@ mod writer;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::provider::{Capability, Lease, ProviderError};
 use corriere_core::{Destination, Message};
 use corriere_provider_kit::{Context, Driver, register_driver};
 use tokio::runtime::Handle;
@@ -99,6 +99,13 @@ impl Driver for PostgresDriver {
         _spare_bytes: usize,
     ) -> Result<(), ProviderError> {
         Outgoing::check(to, message)
+    }
+
+    fn lease(&self) -> Option<Lease> {
+        Some(Lease {
+            duration: self.0.lease,
+            option: "postgres.lease",
+        })
     }
 
     async fn connect(&self, context: Arc<Context>) -> Result<PostgresLink, ProviderError> {

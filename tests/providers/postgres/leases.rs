@@ -315,3 +315,28 @@ async fn renewal_marks_only_the_overdue_leases_as_missed() {
     let missed = "SELECT process FROM queue_leases WHERE lease = '1 h' AND missed_at IS NOT NULL";
     assert_eq!(schema.sql(missed), "3");
 }
+
+#[tokio::test]
+async fn batch_that_can_linger_for_a_whole_lease_is_refused_at_startup() {
+    use ::corriere::listener::{Batch, ListenerDef};
+    use corriere_tests::application_helpers::application_builder;
+
+    // Validation needs no server.
+    let url = "postgres://127.0.0.1:1/shop";
+    let errors = |url: &str, linger: &str| {
+        let listener = ListenerDef::new("import", async |_: Batch<u32>| {})
+            .queue("rows")
+            .set("batch.linger", linger);
+        let builder = application_builder(&format!("connection_factories.main.url = '{url}'"));
+        let checked = builder.add_listener(listener).check();
+        checked.err().map(|error| error.to_string())
+    };
+
+    let error = errors(url, "10s").unwrap();
+    for part in ["`import`", "`batch.linger`", "10s", "`postgres.lease`"] {
+        assert!(error.contains(part), "{error}");
+    }
+    assert!(errors(&format!("failover:({url})"), "1m").is_some());
+    assert_eq!(errors(url, "9s"), None);
+    assert_eq!(errors(&format!("{url}?postgres.lease=30000"), "20s"), None);
+}

@@ -11,7 +11,7 @@ use corriere_core::internal::{
     ConnectionFactoryInternals, DestinationInternals, SelectorInternals,
 };
 use corriere_core::nearest::nearest;
-use corriere_core::provider::{CauseKind, SubscriptionKind};
+use corriere_core::provider::{CauseKind, Lease, SubscriptionKind};
 use corriere_core::{Destination, Selector};
 use corriere_templates::MessageConverter;
 use easy_ext::ext;
@@ -289,7 +289,7 @@ impl Planner<'_> {
     }
 
     /// Reports an error if the provider does not support the listener's destination, selector or
-    /// `send_to` destination, or its redelivery policy.
+    /// `send_to` destination, its redelivery policy or its `batch.linger`.
     fn check_provider(&mut self, planned: &PlannedListener, table: &ListenerConfig) {
         let ContainerSettings {
             factory,
@@ -314,6 +314,23 @@ impl Planner<'_> {
             && let Err(reason) = provider.check_redelivery(&policy.for_message(false))
         {
             let reason = format!("listener `{}`: {reason}", planned.listener.id);
+            self.problems
+                .push(ConfigError::invalid(table.location.clone(), reason));
+        }
+
+        // An instance that is cut off would lose the batch while it lingers, and then run it after
+        // later messages of its groups.
+        let linger = planned.settings.options.batch.linger;
+        if planned.listener.batch
+            && let Some(Lease { duration, option }) = provider.profile().lease
+            && linger >= duration
+        {
+            let reason = format!(
+                "listener `{}`: a `batch.linger` of {linger:?} can outlast the lease of \
+                 {duration:?}, which would reorder messages; shorten it, or raise `{option}` in \
+                 the URL",
+                planned.listener.id
+            );
             self.problems
                 .push(ConfigError::invalid(table.location.clone(), reason));
         }
