@@ -40,6 +40,7 @@ mod network_failure;
 mod on_call;
 mod peer;
 mod pipeline;
+mod plain_topics;
 mod postgres;
 mod prefetch;
 mod properties;

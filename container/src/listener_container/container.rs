@@ -217,7 +217,8 @@ impl ListenerContainer {
         }
     }
 
-    /// Stops receiving and waits for running handlers to finish.
+    /// Stops receiving and waits for running handlers to finish. A topic listener without a durable
+    /// subscription first finishes the messages that were published before this call.
     ///
     /// If the `shutdown_timeout` expires first, the messages of the unfinished handlers are
     /// released for redelivery. The interrupted attempt does not count towards the redelivery

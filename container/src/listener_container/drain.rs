@@ -11,17 +11,23 @@ use corriere_core::Connection;
 use corriere_core::client::OwnedSession;
 use corriere_core::internal::{ConnectionFactoryInternals, DeliveryInternals};
 use futures_util::future::join_all;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::settle::report::{notify, report_abandoned};
 use super::state::Shared;
+use super::state::lifecycle::Cutoff;
 use super::state::window::Activity;
 use super::{AbandonedInvocation, ContainerState, DeliveryOutcome, DeliveryReport, StopReport};
 use crate::listener::AckMode;
+use crate::listener::current::ContainerId;
 use crate::settlement::interrupted;
 
 /// Timeout for each cleanup step (aborting tasks, releasing messages, closing), in case the broker
 /// is unresponsive.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest time for finishing a backlog, which keeps the deadline from overflowing.
+const MAX_BACKLOG_TIME: Duration = Duration::from_hours(24);
 
 /// Stops receiving and spawns a task that completes the shutdown. Idempotent.
 pub(super) fn begin(shared: &Arc<Shared>) {
@@ -29,12 +35,40 @@ pub(super) fn begin(shared: &Arc<Shared>) {
 }
 
 fn begin_within(shared: &Arc<Shared>, limit: Duration) {
-    if shared.lifecycle.begin_stop() {
-        shared.runtime().spawn(drain(
-            Arc::clone(shared),
-            shared.settings.shutdown_timeout.min(limit),
-        ));
+    let timeout = shared.settings.shutdown_timeout.min(limit);
+    if shared.lifecycle.begin_stop(cutoff(shared, timeout)) {
+        shared.runtime().spawn(drain(Arc::clone(shared), timeout));
     }
+}
+
+/// Returns the cutoff for a stop that begins now, or `None` if the broker keeps the backlog.
+fn cutoff(shared: &Shared, timeout: Duration) -> Option<Cutoff> {
+    let settings = &shared.settings;
+    if !settings.destination.is_topic() || settings.subscription.is_durable() {
+        return None;
+    }
+
+    // No handler may run in an application whose startup has failed. A handler that stops its own
+    // listener expects to be the last call.
+    let has_started = settings
+        .started
+        .as_ref()
+        .is_none_or(CancellationToken::is_cancelled);
+    let may_call = has_started && ContainerId::current() != Some(shared.id);
+    Some(Cutoff {
+        time: settings.clock.now(),
+        deadline: may_call.then(|| Instant::now() + timeout.min(MAX_BACKLOG_TIME)),
+    })
+}
+
+/// Warns that a listener stops before it has finished a backlog that ends with it.
+pub(super) fn warn_about_unhandled(shared: &Shared, at_least: usize) {
+    tracing::warn!(
+        listener = shared.listener.id,
+        topic = shared.settings.destination.name(),
+        at_least,
+        "stopping with unhandled messages, which only a durable subscription would keep"
+    );
 }
 
 /// Stops the container permanently. Idempotent.
@@ -84,7 +118,7 @@ pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
 }
 
 async fn drain(shared: Arc<Shared>, timeout: Duration) {
-    let began = tokio::time::Instant::now();
+    let began = Instant::now();
     let idle = wait_for_workers(&shared);
     // Use real time, so that shutdown completes even with a manual test clock.
     let in_time = tokio::time::timeout(timeout, idle).await.is_ok();
@@ -95,6 +129,9 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     };
     for abandoned in &abandoned {
         tracing::warn!("{abandoned}");
+    }
+    if !abandoned.is_empty() && shared.lifecycle.cutoff().is_some() {
+        warn_about_unhandled(&shared, abandoned.len());
     }
 
     let time_left = timeout.saturating_sub(began.elapsed()).max(STEP_TIMEOUT);

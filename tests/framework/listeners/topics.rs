@@ -1,12 +1,16 @@
 //! Tests for listeners that subscribe to topics.
 
+use std::time::Duration;
+
 use corriere::core::{Destination, SendOptions};
 use corriere::listener::Concurrency;
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::internal::SuspendInternals;
+use corriere_container::listener_container::ContainerSettings;
 use corriere_core::provider::SubscriptionKind;
+use corriere_tests::log_capture::LogCapture;
 
 use crate::listeners::support::{Fixture, Log, json};
 
@@ -88,4 +92,122 @@ async fn durable_subscription_requires_topic_and_client_id() {
         "{error:?}"
     );
     assert!(error.to_string().contains("queue://prices"), "{error}");
+}
+
+/// Handles nothing before the stop. The text says what else the handler does.
+#[jms_listener(topic = "prices")]
+async fn at_stop(
+    text: String,
+    shutdown: Shutdown,
+    delivery: Delivery,
+    log: Bean<Log>,
+) -> Result<(), ListenerError> {
+    log.add(text.clone());
+    shutdown.requested().await;
+    match text.as_str() {
+        "fails once" if delivery.delivery_count() == 1 => Err(ListenerError::redeliver("not yet")),
+        "stops early" => Err(ShuttingDown.into()),
+        "slow" => {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            Ok(())
+        }
+        "gated" => {
+            log.gate.acquire().await.unwrap().forget();
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+const LEFT_WARNING: &str = "stopping with unhandled messages";
+
+/// Starts `at_stop`, publishes `texts`, and waits until the first of them is running.
+async fn start_with_backlog(
+    fixture: &Fixture,
+    texts: &[&str],
+    configure: impl FnOnce(&mut ContainerSettings),
+) -> ListenerContainer {
+    let container = fixture.start_with(at_stop::DEF, configure).await;
+    for text in texts {
+        publish(fixture, text).await;
+    }
+    fixture.log.wait_for(1).await;
+    container
+}
+
+#[tokio::test]
+async fn stop_finishes_the_backlog_but_not_what_is_published_later() {
+    for subscription in [
+        SubscriptionKind::Unnamed,
+        SubscriptionKind::Shared("audit".into()),
+    ] {
+        let (logs, _guard) = LogCapture::capture();
+        let fixture = Fixture::new().await;
+        let is_shared = subscription.is_shared();
+        let container = start_with_backlog(&fixture, &["gated", "2", "3"], |settings| {
+            settings.subscription = subscription;
+        })
+        .await;
+
+        let stream = async {
+            fixture.clock.advance(Duration::from_millis(1));
+            for _ in 0..10 {
+                publish(&fixture, "later").await;
+            }
+            fixture.log.gate.add_permits(1);
+        };
+        let (report, ()) = tokio::join!(biased; container.stop(), stream);
+        assert!(report.is_clean());
+        let mut expected = vec!["gated", "2", "3"];
+        if is_shared {
+            // The message that ends the backlog could otherwise have gone to another instance.
+            expected.push("later");
+        }
+        assert_eq!(fixture.log.all(), expected);
+        assert_eq!(logs.lines_with(LEFT_WARNING), 0);
+    }
+}
+
+#[tokio::test]
+async fn stop_waits_for_a_retry_that_holds_the_backlog_back() {
+    let fixture = Fixture::new().await;
+    let container = start_with_backlog(&fixture, &["fails once", "2"], |_| {}).await;
+    let retry = async {
+        fixture.reports.wait_for(1).await;
+        fixture.advance_until_reports(2).await;
+    };
+    let (report, ()) = tokio::join!(container.stop(), retry);
+    assert!(report.is_clean());
+    assert_eq!(fixture.log.all(), ["fails once", "fails once", "2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_leaves_a_backlog_that_outlasts_the_timeout_and_counts_it() {
+    let (logs, _guard) = LogCapture::capture();
+    let fixture = Fixture::new().await;
+    let container = start_with_backlog(&fixture, &["slow"; 20], |settings| {
+        settings.shutdown_timeout = Duration::from_secs(3);
+    })
+    .await;
+    assert!(container.stop().await.is_clean());
+
+    let handled = fixture.log.all().len();
+    assert!((5..10).contains(&handled), "{handled}");
+    let left = format!("at_least={}", 20 - handled);
+    assert_eq!(logs.lines_containing(&[LEFT_WARNING, &left]).len(), 1);
+}
+
+#[tokio::test]
+async fn paused_listener_and_a_handler_that_stops_early_leave_the_backlog_with_a_warning() {
+    for first in ["paused", "stops early"] {
+        let (logs, _guard) = LogCapture::capture();
+        let fixture = Fixture::new().await;
+        let container = start_with_backlog(&fixture, &[first, "2", "3"], |_| {}).await;
+        if first == "paused" {
+            container.pause().unwrap();
+        }
+        assert!(container.stop().await.is_clean());
+        assert_eq!(fixture.log.all(), [first]);
+        assert_eq!(logs.lines_with(LEFT_WARNING), 1, "{}", logs.text());
+    }
 }

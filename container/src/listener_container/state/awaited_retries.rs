@@ -50,7 +50,8 @@ pub(crate) struct AwaitedRetry {
     pub(crate) is_back_pressure: bool,
     /// The time at which the broker removes the message, which ends the wait.
     expiration: Option<Timestamp>,
-    max_jitter: Duration,
+    /// How much later than `due_at` the next attempt can come.
+    pub(crate) max_jitter: Duration,
     /// Whether the next attempt has begun.
     pub(crate) is_running: bool,
 }

@@ -4,13 +4,33 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use corriere_core::client::OwnedSession;
+use corriere_core::{Message, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::hold::Hold;
 use crate::listener::Shutdown;
 use crate::listener_container::{ContainerState, StopReport};
+
+/// The end of the backlog of a stopping listener whose subscription is not durable. Nobody would
+/// get that backlog later, so the listener finishes it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cutoff {
+    /// When the stop began.
+    pub(crate) time: Timestamp,
+    /// The end of the shutdown timeout, or `None` if the listener must start no further call.
+    pub(crate) deadline: Option<Instant>,
+}
+
+impl Cutoff {
+    /// Returns whether `message` was published before the stop. A message without a timestamp
+    /// counts as such.
+    pub(crate) fn includes(self, message: &Message) -> bool {
+        message.headers().timestamp <= self.time
+    }
+}
 
 /// The state of a container, and the signals and tasks that must last until the container has
 /// stopped.
@@ -26,6 +46,8 @@ pub(crate) struct Lifecycle {
     report: Mutex<watch::Sender<Option<StopReport>>>,
     /// Tells the handlers that the container is stopping. A restart replaces it.
     shutdown: Mutex<Shutdown>,
+    /// The cutoff of the latest stop, if the listener's backlog ends with it.
+    cutoff: Mutex<Option<Cutoff>>,
     /// Whether the container has been stopped permanently and cannot be restarted.
     is_closed: AtomicBool,
     /// The task that hands due stored retries to the workers, while the container runs.
@@ -43,6 +65,7 @@ impl Lifecycle {
             pause: Mutex::new(pause),
             report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),
             shutdown: Mutex::default(),
+            cutoff: Mutex::default(),
             is_closed: AtomicBool::new(false),
             stored_retry_task: Mutex::default(),
             manual_sessions: Mutex::default(),
@@ -105,6 +128,7 @@ impl Lifecycle {
             if can_start {
                 *self.report.lock() = watch::Sender::new(None);
                 *self.shutdown.lock() = Shutdown::default();
+                *self.cutoff.lock() = None;
                 let is_paused = self.pause.lock().is_some();
                 *state = if is_paused {
                     ContainerState::Paused
@@ -117,9 +141,13 @@ impl Lifecycle {
     }
 
     /// Tells the workers and the handlers to stop. Returns `false` if they have been told before.
-    pub(crate) fn begin_stop(&self) -> bool {
+    pub(crate) fn begin_stop(&self, cutoff: Option<Cutoff>) -> bool {
         let has_begun = self.state.send_if_modified(|state| match state {
             ContainerState::Running | ContainerState::Paused => {
+                *self.cutoff.lock() = cutoff;
+                if *state == ContainerState::Paused {
+                    self.leave_backlog();
+                }
                 *state = ContainerState::Stopping;
                 true
             }
@@ -130,6 +158,17 @@ impl Lifecycle {
             self.shutdown().request();
         }
         has_begun
+    }
+
+    pub(crate) fn cutoff(&self) -> Option<Cutoff> {
+        *self.cutoff.lock()
+    }
+
+    /// Makes a stopping listener start no further call for its backlog.
+    pub(crate) fn leave_backlog(&self) {
+        if let Some(cutoff) = &mut *self.cutoff.lock() {
+            cutoff.deadline = None;
+        }
     }
 
     /// Enters the state `Stopping` without telling the handlers, as in a crash.

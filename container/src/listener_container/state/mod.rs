@@ -7,7 +7,7 @@
 pub(super) mod awaited_retries;
 pub(super) mod chain;
 mod handler_acks;
-mod lifecycle;
+pub(super) mod lifecycle;
 mod loss_record;
 #[cfg(feature = "metrics")]
 mod metrics;

@@ -252,7 +252,13 @@ pub(crate) async fn handle(
             let result = span.in_scope(|| inputs.sync_scope(prepare));
             finish(settler, invocation, has_participant, result)
         }
-        Outcome::Failed(error) => finish(settler, invocation, has_participant, Err(error)),
+        Outcome::Failed(error) => {
+            // A handler that stops early would do the same with the rest of the backlog.
+            if invocation.is_interrupted_by(&error) {
+                shared.lifecycle.leave_backlog();
+            }
+            finish(settler, invocation, has_participant, Err(error))
+        }
     };
 
     // Some messages, such as failed messages, must be settled before the worker moves on. The

@@ -5,6 +5,7 @@
 
 mod batcher;
 mod dispatch;
+mod final_backlog;
 mod loss;
 mod receive_loop;
 pub(super) mod retry;
@@ -238,7 +239,9 @@ impl Worker {
         let suspended = state.wait_for(|state| match state {
             ContainerState::Running => false,
             ContainerState::Paused => can_release && !self.keeps_groups_in_pause(window),
-            ContainerState::Stopping | ContainerState::Stopped => true,
+            // Closing the consumer would end a subscription whose backlog the worker must finish.
+            ContainerState::Stopping => self.shared.lifecycle.cutoff().is_none(),
+            ContainerState::Stopped => true,
         });
 
         // While the handler is suspended, the worker wakes only if messages are waiting behind the
@@ -500,7 +503,7 @@ mod tests {
             let shared = shared();
             shared.lifecycle.start();
             if state == ContainerState::Stopping {
-                shared.lifecycle.begin_stop();
+                shared.lifecycle.begin_stop(None);
             }
 
             let id = shared.workers.update(Pool::add_missing).unwrap();

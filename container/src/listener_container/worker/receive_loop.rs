@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::batcher::Batcher;
+use super::final_backlog::FinalBacklog;
 use super::scaling::Backlog;
 use super::{ActiveConsumer, BACKLOG_THRESHOLD, Next, Worker, close_consumer, dispatch, retry};
 use crate::controls::{Admission, Controls, SLOW_ADMISSION};
@@ -71,6 +72,8 @@ enum State<'a> {
     Handling(Delivery, Gathered),
     /// The worker handles a retried dead letter or a stored retry, if any is ready to start.
     Retrying,
+    /// The container is stopping, and the worker looks for a message that it must still handle.
+    Finishing,
     /// No message has arrived for the idle timeout.
     Idle,
     /// The connection or the consumer has failed.
@@ -118,6 +121,7 @@ pub(super) struct ReceiveLoop<'a> {
     /// The admission that `limits` have granted for the message or the pending retry that the
     /// worker is about to take.
     admission: Option<Admission>,
+    final_backlog: FinalBacklog<'a>,
 }
 
 /// Waits until `state` has an unseen change. The change stays marked as unseen, so that it still
@@ -162,6 +166,7 @@ impl<'a> ReceiveLoop<'a> {
                 .as_deref()
                 .filter(|controls| controls.has_limits()),
             admission: None,
+            final_backlog: FinalBacklog::new(&worker.shared, chain, &settler.window),
         }
     }
 
@@ -208,6 +213,7 @@ impl<'a> ReceiveLoop<'a> {
                 State::Gathering(first) => self.gather(first).await,
                 State::Handling(delivery, batch) => self.handle(delivery, batch).await,
                 State::Retrying => Box::pin(self.retry()).await,
+                State::Finishing => Box::pin(self.finish()).await,
                 State::Idle => self.retire_if_idle(),
                 State::Failed(error) => {
                     self.admission = None;
@@ -242,9 +248,8 @@ impl<'a> ReceiveLoop<'a> {
         self.is_container_paused = match current {
             ContainerState::Running => false,
             ContainerState::Paused => true,
-            ContainerState::Stopping | ContainerState::Stopped => {
-                return State::Leaving(Next::Exit);
-            }
+            ContainerState::Stopping => return State::Finishing,
+            ContainerState::Stopped => return State::Leaving(Next::Exit),
         };
         let concurrency = shared.workers.pool().concurrency();
         self.is_pool_elastic = concurrency.lower() < concurrency.upper();
@@ -313,6 +318,23 @@ impl<'a> ReceiveLoop<'a> {
             Some(_) if !is_paused => State::Receiving,
             _ => State::Paused(pause),
         }
+    }
+
+    /// Takes the next message of a backlog that ends with the listener, or else leaves.
+    async fn finish(&mut self) -> State<'a> {
+        let cutoff = self.worker.shared.lifecycle.cutoff();
+        let (Some(cutoff), Some(open)) = (cutoff, &self.consumer) else {
+            return State::Leaving(Next::Exit);
+        };
+        let next = self.final_backlog.next(&open.consumer, self.limits, cutoff);
+        let Some((delivery, admission)) = next.await else {
+            return State::Leaving(Next::Exit);
+        };
+
+        self.admission = admission;
+        // An unseen change brings the worker back here, and keeps a batch from lingering.
+        self.container_state.mark_changed();
+        self.take(delivery)
     }
 
     async fn pause(&mut self, pause: Option<Pause>) -> State<'a> {
