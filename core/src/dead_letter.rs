@@ -146,6 +146,26 @@ pub fn is_returning(message: &Message, source: &Destination, cause: &Cause) -> b
     cause.dead_letter_queue.as_deref() == Some(source) && message.original_destination().is_some()
 }
 
+/// Returns the source and the cause for a message that was `published_to` a topic which its
+/// subscription has since left for `topic`.
+///
+/// The source is `topic`, with `_` in place of each wildcard. The dead letter therefore belongs to
+/// the subscription's listener, which finds its dead letters by their source.
+#[must_use]
+pub fn of_former_topic(published_to: &Destination, topic: &Destination) -> (Destination, Cause) {
+    let cause = Cause::failure(format!(
+        "the message was published to {published_to}, but its subscription has since changed to \
+         {topic}"
+    ));
+    let first = topic.members().next().unwrap_or_else(|| topic.clone());
+    let segments = first.name().split('.').map(|segment| match segment {
+        "*" | ">" => "_",
+        _ => segment,
+    });
+    let source = Destination::topic(&Vec::from_iter(segments).join("."));
+    (source.unwrap_or(first), cause)
+}
+
 /// Builds the dead letter for `message`, which has failed `failures` times in `source`.
 ///
 /// The dead letter never expires. The caller must set its destination. A dead letter that

@@ -61,6 +61,7 @@ mod scheduling;
 mod selection;
 mod spi;
 mod stored_retries;
+mod subscription_edits;
 mod temporary;
 mod timelines;
 mod transactions;

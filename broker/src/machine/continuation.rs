@@ -66,6 +66,13 @@ pub(crate) enum OnStored {
         queue: QueueKey,
         request: RequestId,
     },
+    /// Note that the write `number` of a subscription's changed settings has ended, and reply to
+    /// the request that has `opened` a consumer.
+    SubscriptionChange {
+        queue: QueueKey,
+        number: u64,
+        opened: Option<(ConsumerKey, RequestId)>,
+    },
     /// Let the retained message of a topic leave memory.
     Retained(Destination, RetainedIds),
     /// Confirm a send or commit that has waited for the fact of a retained message. It succeeds

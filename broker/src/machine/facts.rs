@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_broker_store::{Fact, StoreOperation};
+use corriere_broker_store::{Fact, StoreOperation, SubscriptionName};
 use corriere_core::Destination;
 
 /// The key of a fact. Stores persist its text, so that must not change.
@@ -18,6 +18,8 @@ pub(crate) enum FactKey {
     Queue(Destination, QueueSetting),
     /// The renaming of a durable subscription, with its position among all of them.
     Rename(u64),
+    /// The changed settings of the durable subscription with this stored name.
+    Subscription(SubscriptionName),
     DuplicateId {
         destination: Destination,
         user: Box<str>,
@@ -71,6 +73,9 @@ impl fmt::Display for FactKey {
         match self {
             Self::Queue(queue, setting) => write!(f, "queue {} {}", setting.name(), queue.name()),
             Self::Rename(number) => write!(f, "rename {number}"),
+            Self::Subscription(SubscriptionName { client_id, name }) => {
+                write!(f, "subscription {} {client_id}{name}", client_id.len())
+            }
             Self::DuplicateId {
                 destination,
                 user,
@@ -107,6 +112,13 @@ impl FactKey {
                 Self::Queue(Destination::queue(second).ok()?, setting)
             }
             "rename" => Self::Rename(number()?),
+            "subscription" => {
+                let (client_id, name) = second.split_at_checked(first.parse().ok()?)?;
+                Self::Subscription(SubscriptionName {
+                    client_id: client_id.into(),
+                    name: name.into(),
+                })
+            }
             "duplicate" => {
                 let (destination, rest) = rest.split_once('\n')?;
                 let (user, id) = rest.split_once('\n')?;

@@ -38,6 +38,8 @@ pub(crate) enum Timer {
     ExpireDuplicateIds,
     /// Continues to add retained messages to a subscription that had no room for them.
     RetryReplay(QueueKey),
+    /// Writes the changed settings of a durable subscription again after the store rejected them.
+    StoreChange(QueueKey),
     Mailbox(MailboxTimer),
 }
 

@@ -11,6 +11,9 @@ pub const SHARED_CLIENT_ID: &str = "@shared";
 ///
 /// A named subscription requires a topic and is created on first use. The name of a shared
 /// subscription is not scoped to the client id. Each variant has its own namespace.
+///
+/// A listener does not replace a durable subscription whose settings it changes, but keeps the
+/// messages. A provider recognizes a listener by the `listener` of its redelivery overrides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SubscriptionKind {
     /// A queue consumer, or an unshared non-durable topic subscription.

@@ -14,12 +14,13 @@ use corriere_core::provider::{ProviderError, StartPosition, SubscriptionKind};
 use corriere_provider_kit::{Subscription, invalid_destination};
 use futures_util::StreamExt;
 use serde::de::IgnoredAny;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::connection::{Connection, REPLY_TIMEOUT};
 use crate::error::{Failure, may_not_publish};
 use crate::streams::Purpose;
+use crate::topic_history::{METADATA_KEY, TopicHistory};
 use crate::{message, names, streams};
 
 /// The time without a pull after which NATS deletes a non-durable subscription.
@@ -188,12 +189,52 @@ impl Consumer {
                 .into());
         }
 
+        if kind.is_durable() && subscription.redelivery.listener.is_some() {
+            return self.change_topic(&info.config, subscription).await;
+        }
+
         self.delete().await?;
         let discarded = info.num_pending + info.num_ack_pending as u64;
         if discarded > 0 {
             DiscardReason::SubscriptionReplaced.record(&subscription.destination, discarded);
         }
         self.create(subscription).await
+    }
+
+    /// Moves the consumer to the subscription's topic, and keeps its backlog.
+    async fn change_topic(
+        &self,
+        config: &Config,
+        subscription: &Subscription,
+    ) -> Result<Box<Info>, Failure> {
+        let mut history = TopicHistory::of(config)
+            .unwrap_or_else(|| TopicHistory::new(config.filter_subjects.clone()));
+        let subjects = &self.connection.endpoint.subjects;
+        let last_position = streams::last_position(&self.connection, &self.stream).await?;
+        history.change(subjects.filters(&subscription.destination), last_position);
+        self.store_history(&history).await
+    }
+
+    /// Stops selecting the former topics whose backlog is settled.
+    pub(crate) async fn leave_settled_topics(&self, info: &Info) -> Result<(), Failure> {
+        if let Some(mut history) = TopicHistory::of(&info.config)
+            && history.forget_settled(info)
+        {
+            self.store_history(&history).await?;
+        }
+        Ok(())
+    }
+
+    async fn store_history(&self, history: &TopicHistory) -> Result<Box<Info>, Failure> {
+        // An update must repeat all settings, including those that `async-nats` does not know.
+        let mut info: Value = self.connection.call(&self.operation("INFO"), None).await?;
+        let mut config = info["config"].take();
+        config["filter_subjects"] = json!(history.consumer_filters());
+        config["metadata"][METADATA_KEY] = json!(json!(history).to_string());
+        let request = json!({ "stream_name": self.stream, "action": "update", "config": config });
+        self.connection
+            .call(&self.operation("CREATE"), Some(request))
+            .await
     }
 
     /// Returns what has to change in a consumer that would lose or strand messages, or deliver the
@@ -410,14 +451,14 @@ impl Consumer {
         }
     }
 
-    /// Returns whether the consumer was created for another topic. One that an operator has created
-    /// with a single `filter_subject`, or with none, is used as it is.
+    /// Returns whether the consumer is for another topic. One that an operator has created with a
+    /// single `filter_subject`, or with none, is used as it is.
     fn has_other_topic(&self, config: &Config, subscription: &Subscription) -> bool {
-        let subject = self
-            .connection
-            .endpoint
-            .subjects
-            .of(&subscription.destination);
+        let subjects = &self.connection.endpoint.subjects;
+        if let Some(history) = TopicHistory::of(config) {
+            return history.current != subjects.filters(&subscription.destination);
+        }
+        let subject = subjects.of(&subscription.destination);
         config
             .filter_subjects
             .iter()

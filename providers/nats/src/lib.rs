@@ -21,6 +21,7 @@ mod names;
 mod publisher;
 mod receiver;
 mod streams;
+mod topic_history;
 
 use std::sync::Arc;
 

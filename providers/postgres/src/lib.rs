@@ -20,6 +20,7 @@
 
 mod browser;
 mod census;
+mod changes;
 mod claim;
 mod claimed;
 mod client;

@@ -14,6 +14,7 @@ use sqlx::postgres::PgRow;
 use sqlx::{Decode, Postgres, Row, Type};
 
 use crate::browser::Snapshot;
+use crate::changes::{self, Changes};
 use crate::claim::Tag;
 use crate::client::Client;
 use crate::database::Statement;
@@ -147,29 +148,22 @@ impl Link for PostgresLink {
         subscription: &Subscription,
     ) -> Result<PostgresReceiver, ProviderError> {
         let Subscription {
-            destination,
-            kind,
-            selector,
-            no_local,
-            ..
+            destination, kind, ..
         } = subscription;
-        let selector = selector.as_ref().map_or("", |selector| selector.as_str());
         let statement = self
             .statement(
-                "SELECT * FROM corriere.queue_open_consumer($1, $2, $3, $4, $5, $6, $7, $8, $9)",
+                "SELECT * FROM corriere.queue_open_receiver($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)",
             )
             .bind(self.client.id)
             .bind(self.client.next_request())
             .bind(destination.to_string())
             .bind(destination.is_topic().then(|| self.subscription_name(kind)))
             .bind(destination.is_wildcard().then(|| pattern(destination)))
-            .bind(format!(
-                "{}{selector}",
-                if *no_local { "no_local; " } else { "" }
-            ))
+            .bind(changes::filter(subscription))
             .bind(kind.is_durable())
             .bind(subscription.is_exclusive)
-            .bind(subscription.is_ordered);
+            .bind(subscription.is_ordered)
+            .bind(kind.is_durable() && subscription.redelivery.listener.is_some());
         let row = self.fetch_one(statement).await?;
 
         let Some(consumer) = self.column::<Option<i64>>(&row, 0)? else {
@@ -184,6 +178,9 @@ impl Link for PostgresLink {
             self.column(&row, 2)?,
         );
 
+        let filters: Vec<String> = self.column(&row, 4)?;
+        let changes = Changes::new(destination, self.column(&row, 3)?, &filters);
+
         let instance = Arc::clone(&self.instance);
         let client = Arc::clone(&self.client);
         Ok(PostgresReceiver::new(
@@ -192,6 +189,7 @@ impl Link for PostgresLink {
             consumer,
             self.column(&row, 1)?,
             subscription,
+            changes,
         ))
     }
 

@@ -10,7 +10,11 @@ use crate::settings::Settings;
 /// The tables and routines of the queues.
 pub const SCHEMA: Schema<'_> = Schema {
     component: "queue",
-    versions: &[&[], &[include_str!("../sql/tables/2.sql")]],
+    versions: &[
+        &[],
+        &[include_str!("../sql/tables/2.sql")],
+        &[include_str!("../sql/tables/3.sql")],
+    ],
     routines: &[
         include_str!("../sql/routines/sending.sql"),
         include_str!("../sql/routines/delays.sql"),
@@ -21,6 +25,7 @@ pub const SCHEMA: Schema<'_> = Schema {
         include_str!("../sql/routines/operating.sql"),
         include_str!("../sql/routines/interface.sql"),
         include_str!("../sql/routines/planner.sql"),
+        include_str!("../sql/routines/changes.sql"),
     ],
     oldest_compatible: 2,
 };

@@ -33,6 +33,7 @@ use sqlx::Row;
 use sqlx::postgres::PgRow;
 use tokio::time::{Instant, sleep_until};
 
+use crate::changes::Changes;
 use crate::claim::Tag;
 use crate::client::Client;
 use crate::database::only_row;
@@ -72,6 +73,8 @@ pub(crate) struct PostgresReceiver {
     epoch: i64,
     is_exclusive: bool,
     policy: RedeliveryPolicy,
+    /// `None` unless a listener has changed the subscription's topic or selector.
+    subscription_changes: Option<Changes>,
     pending: Pending,
     /// The groups that may have more messages than the last exchange had room for.
     busy_groups: HashSet<i64>,
@@ -170,6 +173,7 @@ impl PostgresReceiver {
         consumer: i64,
         queue: String,
         subscription: &Subscription,
+        subscription_changes: Option<Changes>,
     ) -> Self {
         let watch = Arc::new(Watch::new(subscription, queue, consumer));
         instance.add_watch(&watch);
@@ -185,6 +189,7 @@ impl PostgresReceiver {
             policy: subscription
                 .redelivery
                 .apply_to(&RedeliveryPolicy::default()),
+            subscription_changes,
             pending: Pending::default(),
             busy_groups: HashSet::new(),
             floor_id: 0,
@@ -618,6 +623,8 @@ impl PostgresReceiver {
                     incoming,
                     Cause::failure("the stored message cannot be decoded"),
                 );
+            } else if let Some(changes) = &self.subscription_changes {
+                changes.push(ids[index], incoming, window);
             } else {
                 window.push(incoming);
             }

@@ -20,6 +20,7 @@ mod names;
 mod publisher;
 mod queue_settings;
 mod receiver;
+mod subscriptions;
 mod topology;
 
 use std::sync::Arc;

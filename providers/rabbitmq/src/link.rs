@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{ProviderError, SubscriptionKind};
-use corriere_core::{ConnectionId, Destination, DiscardReason, Message};
+use corriere_core::{ConnectionId, Destination, Message};
 use corriere_provider_kit::{Batch, Confirm, Failed, Link, Subscription, invalid_destination};
 use lapin::types::ShortString;
 use tokio::sync::Mutex;
@@ -20,6 +20,7 @@ use crate::names::{internal_queue, routing_key};
 use crate::publisher::Publisher;
 use crate::queue_settings::{Kind, Origin, QueueSettings};
 use crate::receiver::{RabbitReceiver, Unacked};
+use crate::subscriptions::{FormerTopics, SubscriptionQueue};
 use crate::topology::{Topology, check_dead_letter_exchange};
 
 /// The kind of a queue that belongs to one connection.
@@ -164,12 +165,21 @@ impl RabbitLink {
         topology: &mut Topology,
         queue: &ShortString,
         subscription: &Subscription,
-    ) -> Result<QueueSettings, ProviderError> {
-        let Connector {
-            endpoint, context, ..
-        } = &*self.connector;
-        let report = |error| self.connector.report(&error);
-        if context.options().creation.is_off && !subscription.is_private() {
+    ) -> Result<(QueueSettings, FormerTopics), ProviderError> {
+        let connector = &*self.connector;
+        let report = |error| connector.report(&error);
+        if subscription.is_private() {
+            topology.declare_exclusive(queue).await.map_err(report)?;
+            if let Err(error) = topology.bind(queue, &subscription.destination).await {
+                // Each attempt to subscribe would leave another queue behind.
+                topology.delete(queue).await.map_err(report)?;
+                return Err(report(error));
+            }
+            let settings = QueueSettings::unread(Origin::Provider, EXCLUSIVE_KIND);
+            return Ok((settings, FormerTopics::default()));
+        }
+
+        if connector.context.options().creation.is_off {
             if !topology.exists(queue).await.map_err(report)? {
                 let reason = format!(
                     "its subscription's queue `{queue}` does not exist on RabbitMQ, and `create_destinations` is `false`"
@@ -177,36 +187,18 @@ impl RabbitLink {
                 return Err(invalid_destination(&subscription.destination, &reason));
             }
             let kind = topology.read_kind(queue.clone()).await.map_err(report)?;
-            return Ok(QueueSettings::unread(Origin::Foreign, kind));
+            let settings = QueueSettings::unread(Origin::Foreign, kind);
+            return Ok((settings, FormerTopics::default()));
         }
 
-        if !declare(topology, queue, subscription, &endpoint.queue_prefix)
-            .await
-            .map_err(report)?
-        {
-            let kind = &subscription.kind;
-            let holder = if kind.is_shared() {
-                "a consumer with a different topic"
-            } else {
-                "another consumer"
-            };
-            return Err(context.subscription_in_use(kind, holder));
-        }
-
-        let bound = topology.bind(queue, &subscription.destination).await;
-        if bound.is_err() && subscription.is_private() {
-            // Each attempt to subscribe would leave another queue behind.
-            topology.delete(queue).await.map_err(report)?;
-        }
-
-        let kind = if subscription.is_private() {
-            EXCLUSIVE_KIND
-        } else {
-            Kind::Quorum
+        let mut queue = SubscriptionQueue {
+            connector,
+            topology,
+            queue,
         };
-        bound
-            .map(|()| QueueSettings::unread(Origin::Provider, kind))
-            .map_err(report)
+        let former_topics = queue.declare(subscription).await?;
+        let settings = QueueSettings::unread(Origin::Provider, Kind::Quorum);
+        Ok((settings, former_topics))
     }
 
     /// Warns if a listener's failed messages would be stuck, because their dead-letter queue may
@@ -292,9 +284,13 @@ impl Link for RabbitLink {
             routing_key(destination)
         };
         let mut topology = self.topology.lock().await;
+        let mut former_topics = FormerTopics::default();
         let settings = if destination.is_topic() {
-            self.prepare_subscription(&mut topology, &queue, subscription)
-                .await?
+            let settings;
+            (settings, former_topics) = self
+                .prepare_subscription(&mut topology, &queue, subscription)
+                .await?;
+            settings
         } else if destination.is_temporary() {
             QueueSettings::unread(Origin::Provider, EXCLUSIVE_KIND)
         } else {
@@ -323,6 +319,7 @@ impl Link for RabbitLink {
             replies,
         )
         .await
+        .map(|receiver| receiver.with_former_topics(former_topics))
         .map_err(|error| self.connector.report(&error))
     }
 
@@ -351,18 +348,18 @@ impl Link for RabbitLink {
             return Err(self.connector.context.unknown_subscription(kind));
         }
 
-        if topology
-            .delete_if_unused(&queue)
-            .await
-            .map_err(report)?
-            .is_none()
-        {
+        if !topology.wait_until_unused(&queue).await.map_err(report)? {
             return Err(self
                 .connector
                 .context
                 .subscription_in_use(kind, "a consumer"));
         }
-        Ok(())
+        let mut queue = SubscriptionQueue {
+            connector: &self.connector,
+            topology: &mut topology,
+            queue: &queue,
+        };
+        queue.delete().await.map(drop).map_err(report)
     }
 
     async fn create_temporary(
@@ -421,37 +418,4 @@ impl Link for RabbitLink {
         }
         topology.close().await;
     }
-}
-
-/// Declares the queue of a topic subscription. Returns `false` if the subscription already exists
-/// for a different topic and cannot be replaced because it has consumers.
-async fn declare(
-    topology: &mut Topology,
-    queue: &ShortString,
-    subscription: &Subscription,
-    prefix: &str,
-) -> lapin::Result<bool> {
-    let Subscription {
-        destination, kind, ..
-    } = subscription;
-    if subscription.is_private() {
-        return topology.declare_exclusive(queue).await.map(|()| true);
-    }
-
-    if topology
-        .declare_subscription(queue, destination, kind.is_durable(), prefix)
-        .await?
-    {
-        return Ok(true);
-    }
-    let Some(discarded) = topology.delete_if_unused(queue).await? else {
-        return Ok(false);
-    };
-
-    if discarded > 0 {
-        DiscardReason::SubscriptionReplaced.record(destination, discarded.into());
-    }
-    topology
-        .declare_subscription(queue, destination, kind.is_durable(), prefix)
-        .await
 }

@@ -38,7 +38,7 @@ const DECLARATION_WAIT: Duration = Duration::from_secs(10);
 /// every refusal.
 const MIN_REDECLARATION_DELAY: Duration = Duration::from_secs(1);
 const MAX_REDECLARATION_DELAY: Duration = Duration::from_mins(1);
-/// How many times `delete_if_unused` checks a queue's consumer count before it gives up.
+/// How many times `wait_until_unused` checks a queue's consumer count before it gives up.
 const CONSUMER_CHECKS: u32 = 100;
 const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The queue argument that stores a subscription's topic. It is used to detect a change of topic,
@@ -406,24 +406,21 @@ impl Topology {
             .map(drop)
     }
 
-    /// Creates the queue of a named subscription. Returns `false` if the queue already exists but
-    /// was created for a different topic.
+    /// Creates the queue of a named subscription. Returns RabbitMQ's refusal if the queue already
+    /// exists but was created for a different topic.
     pub(crate) async fn declare_subscription(
         &mut self,
         queue: &ShortString,
-        topic: &Destination,
+        topic: &str,
         is_durable: bool,
         prefix: &str,
-    ) -> Result<bool> {
+    ) -> Result<Option<String>> {
         let mut arguments = FieldTable::default();
         arguments.insert(
             "x-dead-letter-exchange".into(),
             AMQPValue::LongString(format!("{prefix}.expired").into()),
         );
-        arguments.insert(
-            TOPIC_ARGUMENT.into(),
-            AMQPValue::LongString(topic.name().into()),
-        );
+        arguments.insert(TOPIC_ARGUMENT.into(), AMQPValue::LongString(topic.into()));
         if !is_durable {
             arguments.insert(
                 "x-expires".into(),
@@ -432,11 +429,14 @@ impl Topology {
         }
 
         let _guard = lock_declaration(queue).await;
-        match self.declare_quorum(queue, arguments).await {
-            Err(error) if matches!(reply(&error), Some((PRECONDITION_FAILED, text)) if text.contains(TOPIC_ARGUMENT)) => {
-                Ok(false)
+        let Err(error) = self.declare_quorum(queue, arguments).await else {
+            return Ok(None);
+        };
+        match reply(&error) {
+            Some((PRECONDITION_FAILED, text)) if text.contains(TOPIC_ARGUMENT) => {
+                Ok(Some(text.to_owned()))
             }
-            result => result.map(|()| true),
+            _ => Err(error),
         }
     }
 
@@ -450,6 +450,19 @@ impl Topology {
                 exchange(topic).into(),
                 binding_key(topic),
                 options,
+                arguments,
+            )
+            .await
+    }
+
+    pub(crate) async fn unbind(&mut self, queue: &ShortString, topic: &Destination) -> Result<()> {
+        let arguments = FieldTable::default();
+        self.channel()
+            .await?
+            .queue_unbind(
+                queue.clone(),
+                exchange(topic).into(),
+                binding_key(topic),
                 arguments,
             )
             .await
@@ -475,17 +488,16 @@ impl Topology {
         }
     }
 
-    /// Deletes `queue` and returns the number of messages that it held, or `None` if it has
-    /// consumers. The consumer count is checked several times, because RabbitMQ still counts a
-    /// cancelled consumer until its last ack has been replicated.
-    pub(crate) async fn delete_if_unused(&mut self, queue: &ShortString) -> Result<Option<u32>> {
+    /// Returns whether `queue` has no consumers. The count is checked several times, because
+    /// RabbitMQ still counts a cancelled consumer until its last ack has been replicated.
+    pub(crate) async fn wait_until_unused(&mut self, queue: &ShortString) -> Result<bool> {
         for _ in 0..CONSUMER_CHECKS {
             if self.consumer_count(queue).await?.unwrap_or(0) == 0 {
-                return self.delete(queue).await.map(Some);
+                return Ok(true);
             }
             tokio::time::sleep(CONSUMER_CHECK_INTERVAL).await;
         }
-        Ok(None)
+        Ok(false)
     }
 
     /// Deletes `queue`, and returns the number of messages that it held.

@@ -7,6 +7,7 @@ use corriere_database::{Dialect, Namespace};
 const TABLES: &[(&str, usize, u32)] = &[
     ("queue", 1, 0),
     ("queue", 2, 934_464_028),
+    ("queue", 3, 573_842_682),
     ("outbox", 1, 1_557_252_279),
     ("saga", 1, 3_135_542_495),
     ("dead_letters", 1, 2_908_409_131),
@@ -18,7 +19,7 @@ const TABLES: &[(&str, usize, u32)] = &[
 
 /// The component, the version and the checksum of the routines of that version. Never change a
 /// row. To change a routine, append a version to the schema and a row to this list.
-const ROUTINES: &[(&str, usize, u32)] = &[("queue", 2, 2_651_831_064)];
+const ROUTINES: &[(&str, usize, u32)] = &[("queue", 2, 2_651_831_064), ("queue", 3, 2_606_612_009)];
 
 /// Covers the statements as each database gets them, so a new column type for `{key}` counts too.
 fn checksum(statements: &[&str]) -> u32 {

@@ -26,3 +26,4 @@ mod runner;
 mod selection;
 mod stepped_broker;
 mod store_model;
+mod subscription_changes;

@@ -29,6 +29,7 @@ mod redelivery;
 mod scheduling;
 mod selection;
 pub(crate) mod subscriber;
+mod subscription_changes;
 mod subscription_crashes;
 mod subscriptions;
 pub(crate) mod support;

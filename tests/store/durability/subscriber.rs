@@ -115,8 +115,19 @@ impl Client {
         name: &str,
         selector: Option<&str>,
     ) -> Result<SubscriptionId, ProviderError> {
+        self.try_open(name, |subscribe| {
+            subscribe.selector = selector.map(|text| Selector::parse(text).unwrap());
+        })
+        .await
+    }
+
+    pub(crate) async fn try_open(
+        &self,
+        name: &str,
+        configure: impl FnOnce(&mut Subscribe),
+    ) -> Result<SubscriptionId, ProviderError> {
         let subscription = SubscriptionId(self.subscriptions.fetch_add(1, Ordering::Relaxed) + 1);
-        let subscribe = Subscribe {
+        let mut subscribe = Subscribe {
             subscription,
             session: SESSION,
             destination: prices(),
@@ -125,7 +136,7 @@ impl Client {
                 extension: None,
             },
             is_default_credit: false,
-            selector: selector.map(|text| Selector::parse(text).unwrap()),
+            selector: None,
             is_exclusive: false,
             priority: 0,
             no_local: false,
@@ -135,6 +146,7 @@ impl Client {
             cursor: Cursor::default(),
             options: SubscriptionOptions::default(),
         };
+        configure(&mut subscribe);
         self.submit(Command::OpenSubscription(Box::new(subscribe)))
             .await?;
         Ok(subscription)

@@ -4,8 +4,8 @@
 //! - Resubscribing with a different topic, selector or `no_local` value replaces the subscription.
 //!   The old subscription stops receiving messages, but keeps its backlog until the replacement is
 //!   persisted. If persisting fails, the old subscription is restored.
-//! - A repair of the store may have lost the settings. The first subscriber after it therefore
-//!   supplies them, and keeps the backlog.
+//! - A listener changes the subscription in place instead, and keeps the backlog. So does the first
+//!   subscriber after a repair of the store, which may have lost the settings.
 //! - `no_local` excludes messages from any connection with the same client id, even while the
 //!   subscription is inactive (Jakarta Messaging 3.1, section 8.3.3). ActiveMQ, by contrast,
 //!   excludes only messages from the subscriber's own connection.
@@ -16,9 +16,10 @@ use std::sync::Arc;
 
 use corriere_broker_store::SubscriptionName;
 use corriere_core::nearest::nearest;
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{Destination, Selector, Timestamp};
 
+use super::change::{Change, ChangeWrites};
 use super::registry::Destinations;
 use super::renames::{Renames, Swap};
 use super::topic::Filter;
@@ -38,6 +39,14 @@ pub(crate) struct Durable {
     /// no consumer.
     pub(crate) offline_since: Option<Timestamp>,
     pub(crate) rescue: Option<Rescue>,
+    /// `None` unless the settings have changed in place.
+    change: Option<ChangeWrites>,
+}
+
+impl Durable {
+    pub(crate) fn has_unstored_change(&self) -> bool {
+        self.change.as_ref().is_some_and(|writes| !writes.is_stored)
+    }
 }
 
 /// The state of a subscription that the store has recovered as
@@ -163,6 +172,7 @@ impl DurableSubscriptions {
             is_stored: false,
             offline_since: None,
             rescue: None,
+            change: None,
         });
         Some(queue)
     }
@@ -192,25 +202,81 @@ impl DurableSubscriptions {
             .any(|version| version.rescue.is_some())
     }
 
-    /// Gives a rescued subscription the settings of its subscriber.
-    pub(crate) fn adopt(
+    /// Records that a rescued subscription has had its first subscriber. Returns its queue.
+    pub(crate) fn adopt(&mut self, name: &SubscriptionName) -> Option<QueueKey> {
+        let current = self.versions.get_mut(name)?.last_mut()?;
+        current.rescue = Some(Rescue::Adopted);
+        Some(current.queue)
+    }
+
+    /// Gives a subscription the settings of `subscribe`. Returns its queue, which keeps its
+    /// messages.
+    pub(crate) fn change(
         &mut self,
         name: &SubscriptionName,
-        no_local: bool,
-        selector: Option<Selector>,
+        subscribe: &Subscribe,
         destinations: &mut Destinations,
-    ) {
+    ) -> Option<QueueKey> {
         let client_id = Arc::clone(&self.public_name(name).client_id);
-        if let Some(current) = self
-            .versions
-            .get_mut(name)
-            .and_then(|it| it.last_mut())
-            .expected()
-        {
-            (current.no_local, current.rescue) = (no_local, Some(Rescue::Adopted));
-            destinations
-                .set_durable_filter(current.queue, Filter::new(no_local, client_id, selector));
-        }
+        let current = self.versions.get_mut(name)?.last_mut()?;
+        destinations.move_subscription(current.queue, &subscribe.destination)?;
+        let filter = Filter::new(subscribe.no_local, client_id, subscribe.selector.clone());
+        destinations.set_durable_filter(current.queue, filter);
+        current.no_local = subscribe.no_local;
+        current.change.get_or_insert_default().is_stored = false;
+        Some(current.queue)
+    }
+
+    /// Completes a recovered subscription that was created with the settings of `change`.
+    pub(crate) fn recover_change(
+        &mut self,
+        name: &SubscriptionName,
+        change: Change,
+        destinations: &mut Destinations,
+    ) -> Option<()> {
+        let current = self.versions.get_mut(name)?.last_mut()?;
+        current.change.get_or_insert_default().is_stored = true;
+        let queue = destinations.queue_mut(current.queue)?;
+        queue.recover_change(change.stored_topic, change.has_former_topic);
+        Some(())
+    }
+
+    /// Returns the queue of a changed subscription, the number of a new write, and what to write.
+    pub(crate) fn begin_storing_change(
+        &mut self,
+        name: &SubscriptionName,
+        destinations: &Destinations,
+    ) -> Option<(QueueKey, u64, Change)> {
+        let current = self.versions.get_mut(name)?.last_mut()?;
+        let queue = destinations.queue(current.queue)?;
+        let change = Change {
+            stored_topic: queue.stored_topic().clone(),
+            topic: queue.destination().clone(),
+            no_local: current.no_local,
+            selector: destinations.durable_selector(current.queue).cloned(),
+            has_former_topic: queue.has_former_topic(),
+        };
+        let writes = current.change.as_mut()?;
+        writes.latest += 1;
+        Some((current.queue, writes.latest, change))
+    }
+
+    pub(crate) fn change_writes(
+        &mut self,
+        name: &SubscriptionName,
+        queue: QueueKey,
+    ) -> Option<&mut ChangeWrites> {
+        let (versions, index) = self.locate(name, queue)?;
+        versions[index].change.as_mut()
+    }
+
+    /// Returns whether the store may have a fact with changed settings of the subscription.
+    pub(crate) fn was_changed(&self, name: &SubscriptionName) -> bool {
+        self.versions
+            .get(name)
+            .into_iter()
+            .flatten()
+            .any(|version| version.change.is_some())
     }
 
     /// Marks a durable subscription as persisted. Returns the backing queues of any older

@@ -1,6 +1,7 @@
 //! Queues, topics, durable subscriptions and temporary destinations.
 
 mod bindings;
+mod change;
 mod durable;
 mod publications;
 mod registry;
@@ -12,6 +13,7 @@ mod selection;
 mod temporary;
 mod topic;
 
+pub(crate) use change::Change;
 pub(crate) use durable::DurableSubscriptions;
 pub(crate) use publications::{Publication, Publications};
 pub(crate) use registry::Destinations;

@@ -349,19 +349,47 @@ impl Destinations {
         let mut stats = self.queue(key)?.stats();
         stats.discard_all();
         if let Some(topic) = self.topic_of(key) {
-            topic.unsubscribe(key);
             topic.stats.add(&stats);
-            if !topic.destination.is_physical() && topic.queues().next().is_none() {
-                let pattern = topic.destination.clone();
-                self.remove(&pattern);
-            }
         }
+        self.leave_topic(key);
         let queue = self.queues.remove(&key)?;
         self.job_queues.remove(&key);
         if let QueueKind::NonDurable(_, Some(name)) = queue.kind() {
             self.shared.remove(name);
         }
         Some(queue.into_backlog())
+    }
+
+    /// Makes the queue of a durable subscription belong to `topic`, together with its statistics.
+    /// The caller must set its filter.
+    pub(super) fn move_subscription(&mut self, key: QueueKey, topic: &Destination) -> Option<()> {
+        let target @ Target::Topic(topic_key) = self.find_or_register(topic)? else {
+            return None;
+        };
+        if self.queue(key)?.target() != target {
+            self.leave_topic(key);
+            let topic = self.topics.get(&topic_key)?;
+            let queue = self.queues.get_mut(&key)?;
+            queue.change_topic(
+                topic_key,
+                topic.destination.clone(),
+                Arc::clone(&topic.policy),
+            );
+        }
+        Some(())
+    }
+
+    /// Removes a subscription from its topic. A wildcard or composite topic ends with its last
+    /// subscription.
+    fn leave_topic(&mut self, key: QueueKey) {
+        let Some(topic) = self.topic_of(key) else {
+            return;
+        };
+        topic.unsubscribe(key);
+        if !topic.destination.is_physical() && topic.queues().next().is_none() {
+            let pattern = topic.destination.clone();
+            self.remove(&pattern);
+        }
     }
 
     fn topic_of(&mut self, queue: QueueKey) -> Option<&mut Topic> {

@@ -13,6 +13,7 @@ use corriere_core::{Destination, DiscardReason, Timestamp};
 
 use super::routing::check_physical;
 use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::facts::FactKey;
 use crate::machine::ids::{QueueKey, RequestId, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
@@ -118,10 +119,16 @@ impl Machine {
     }
 
     pub(super) fn remove_subscription(&mut self, name: SubscriptionName) {
+        let was_changed = self.durables.was_changed(&name);
         for queue in self.durables.remove(&name) {
             self.delete_queue(queue, DiscardReason::SubscriptionDeleted);
         }
-        self.writes.push(StoreOperation::RemoveSubscription(name));
+        self.writes
+            .push(StoreOperation::RemoveSubscription(name.clone()));
+        if was_changed {
+            self.writes
+                .extend_last(FactKey::Subscription(name).delete());
+        }
     }
 
     pub(super) fn store_offline_since(

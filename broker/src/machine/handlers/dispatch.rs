@@ -7,6 +7,7 @@
 //! Expiry timers fire at the start of each state machine step, but a mass expiry takes several
 //! steps. The dispatcher therefore checks the expiration of each message.
 
+use corriere_core::dead_letter;
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
 use crate::machine::admission::Limit;
@@ -28,6 +29,9 @@ enum RunEnd {
     /// This message was already past its redelivery limit, which this consumer has set, when it was
     /// recovered.
     Exhausted(EntryKey, ConsumerKey),
+    /// This message was published to a topic that the subscription has left. The handler of this
+    /// consumer might misread it.
+    FormerTopic(EntryKey, ConsumerKey),
 }
 
 impl Machine {
@@ -129,6 +133,10 @@ impl Machine {
                     );
                     self.dead_letter(at, &self.redelivery_policy(key, at).attribute(&cause));
                 }
+                Some(RunEnd::FormerTopic(..)) if self.destinations.is_being_replaced(queue_key) => {
+                    break true;
+                }
+                Some(RunEnd::FormerTopic(at, key)) => self.dead_letter_of_former_topic(at, key),
             }
         };
         let Some(queue) = self.destinations.queue_mut(queue_key).expected() else {
@@ -182,6 +190,9 @@ impl Machine {
             if entry.awaits_expiry(now) {
                 return Some(RunEnd::Expired(queue_key.at(position)));
             }
+            if queue.former_topic_of(entry).is_some() {
+                return Some(RunEnd::FormerTopic(queue_key.at(position), key));
+            }
             if entry.is_recovered()
                 && consumer
                     .policy(queue_key)?
@@ -201,6 +212,18 @@ impl Machine {
             if !wants_more {
                 return Some(RunEnd::Saturated(key));
             }
+        }
+    }
+
+    #[cold]
+    fn dead_letter_of_former_topic(&mut self, at: EntryKey, key: ConsumerKey) {
+        self.context.budget().charge(COPY_COST);
+        let cause = self.destinations.queue(at.queue).and_then(|queue| {
+            let former = queue.former_topic_of(queue.backlog().get(at.position)?)?;
+            Some(dead_letter::of_former_topic(former, queue.destination()).1)
+        });
+        if let Some(cause) = cause.expected() {
+            self.dead_letter(at, &self.redelivery_policy(key, at).attribute(&cause));
         }
     }
 
@@ -233,6 +256,15 @@ impl Machine {
                 queue
                     .backlog_mut()
                     .make_available(position, self.context.now());
+                continue;
+            }
+            if queue.former_topic_of(entry).is_some() {
+                // The next run of the queue dead-letters the message.
+                consumer.unreserve(queue.key().at(position));
+                queue
+                    .backlog_mut()
+                    .make_available(position, self.context.now());
+                self.context.schedule_queue(queue);
                 continue;
             }
             if entry.is_paged_out() {

@@ -47,6 +47,7 @@ mod connection;
 mod deletion;
 mod rename;
 mod subscribe;
+mod subscription_change;
 mod temporary;
 mod transaction;
 

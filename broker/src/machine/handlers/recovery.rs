@@ -4,12 +4,13 @@
 //! prepared transactions and producer sequence numbers. Unprepared transactions are rolled back.
 //! Messages that were awaiting redelivery to a specific consumer become available to any consumer.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use corriere_broker_store::producers::split_user;
 use corriere_broker_store::{
     Fact, Hold, LifetimeStats, PageSummary, PreparedTransaction, RETAINED_QUEUE, Recipient,
-    Recovered, RecoveredMessage, StoredId,
+    Recovered, RecoveredMessage, StoredId, SubscriptionName,
 };
 use corriere_core::Selector;
 use corriere_core::collections::LookupMap;
@@ -19,7 +20,7 @@ use corriere_core::time::Moment;
 use crate::config::BrokerConfig;
 use crate::machine::admission::{DuplicateKey, RecoveredId};
 use crate::machine::cache::MessageRef;
-use crate::machine::destinations::{RetainedMessages, Swap};
+use crate::machine::destinations::{Change, RetainedMessages, Swap};
 use crate::machine::errors::Expected;
 use crate::machine::facts::FactKey;
 use crate::machine::ids::{EntryKey, QueueKey, Target};
@@ -81,21 +82,36 @@ impl Machine {
             }
         }
 
+        let mut changes = recover_changes(&recovered.facts);
         for durable in recovered.subscriptions {
-            // Only valid selectors are stored. If one no longer parses, keeping every message is
-            // the safe choice.
-            let selector = durable
-                .selector
-                .as_deref()
-                .and_then(|source| Selector::parse_stored(source).ok());
-            let (name, destinations) = (&durable.subscription, &mut machine.destinations);
-            if let Some(key) = machine.durables.create(
-                name,
-                &durable.topic,
-                durable.no_local,
-                selector,
-                destinations,
-            ) {
+            let name = &durable.subscription;
+            // A release that knows no changes may have replaced the subscription since.
+            let change = match changes.get(name) {
+                Some(change) if change.stored_topic == durable.topic => changes.remove(name),
+                _ => None,
+            };
+            let (topic, no_local, selector) = match &change {
+                Some(change) => (&change.topic, change.no_local, change.selector.clone()),
+                // Only valid selectors are stored. If one no longer parses, keeping every message
+                // is the safe choice.
+                None => {
+                    let source = durable.selector.as_deref();
+                    let selector = source.and_then(|source| Selector::parse_stored(source).ok());
+                    (&durable.topic, durable.no_local, selector)
+                }
+            };
+            let destinations = &mut machine.destinations;
+            if let Some(key) =
+                machine
+                    .durables
+                    .create(name, topic, no_local, selector, destinations)
+            {
+                if let Some(change) = change {
+                    machine
+                        .durables
+                        .recover_change(name, change, destinations)
+                        .expected();
+                }
                 machine.durables.mark_stored(name, key);
                 if durable.is_rescued {
                     machine.durables.mark_rescued(name);
@@ -115,6 +131,11 @@ impl Machine {
                     .mailboxes()
                     .recover_subscription(name, &durable.topic, key);
             }
+        }
+
+        // These facts would otherwise apply to a later subscription with the same name.
+        for name in changes.into_keys() {
+            machine.writes.push(FactKey::Subscription(name).delete());
         }
 
         for prepared in recovered.prepared {
@@ -147,6 +168,8 @@ impl Machine {
                 Some(FactKey::Rename(number)) => {
                     Swap::recovered(number, &value).map(|swap| swaps.push(swap))
                 }
+                // `recover_changes` has applied a valid fact.
+                Some(FactKey::Subscription(_)) => Change::recovered(&value).map(drop),
                 Some(FactKey::DuplicateId {
                     destination,
                     user,
@@ -252,4 +275,17 @@ impl Machine {
             .extend(acknowledged.map(|at| TransactedAck { at, delivery: None }));
         self.transactions.recover(prepared.xid, work, owner);
     }
+}
+
+/// Returns the changed settings of durable subscriptions, by their stored names.
+fn recover_changes(facts: &[Fact]) -> HashMap<SubscriptionName, Change> {
+    let mut changes = HashMap::new();
+    for fact in facts {
+        if let Some(FactKey::Subscription(name)) = FactKey::parse(&fact.key)
+            && let Ok(change) = Change::recovered(&fact.value)
+        {
+            changes.insert(name, change);
+        }
+    }
+    changes
 }

@@ -235,6 +235,7 @@ impl Machine {
             Timer::Cleanup => self.clean_up(),
             Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
             Timer::RetryReplay(queue) => self.continue_replays(queue),
+            Timer::StoreChange(queue) => self.retry_storing_change(queue),
             Timer::Mailbox(timer) => self.on_mailbox_timer(timer),
         }
     }
@@ -628,6 +629,11 @@ impl Machine {
                 } => {
                     self.on_subscription_stored(consumer, queue, request, error.clone());
                 }
+                OnStored::SubscriptionChange {
+                    queue,
+                    number,
+                    opened,
+                } => self.on_change_stored(queue, number, opened, outcome.is_ok()),
                 // Like a full journal, a failed write loses only delivery counts and delays.
                 OnStored::LateStates => self.late_states.set_writing(false),
                 OnStored::Rename(swap) => {

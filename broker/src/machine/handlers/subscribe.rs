@@ -1,8 +1,8 @@
 //! Handlers that open consumers and manage topic subscriptions.
 //!
 //! An unshared subscription has at most one active consumer. A durable subscription cannot be
-//! deleted or replaced while it has a consumer or in-flight messages. The broker persists each
-//! creation or deletion before replying to the client.
+//! deleted, changed or replaced while it has a consumer or in-flight messages. The broker persists
+//! each creation, change or deletion before replying to the client.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::routing::check_physical;
 use crate::machine::clients::{Browser, Consumer};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
-use crate::machine::facts::QueueSetting;
+use crate::machine::facts::{FactKey, QueueSetting};
 use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, Target};
 use crate::machine::queue::{Policy, Queue};
@@ -172,8 +172,8 @@ impl Machine {
         self.schedule_consumer(key);
     }
 
-    /// Attaches a consumer to a durable subscription, creating or replacing the subscription if
-    /// necessary.
+    /// Attaches a consumer to a durable subscription, creating, changing or replacing the
+    /// subscription if necessary.
     fn activate_durable(
         &mut self,
         consumer: ConsumerKey,
@@ -192,16 +192,37 @@ impl Machine {
         if !name.is_shared() {
             self.check_inactive(&name)?;
         }
-        if self.durables.awaits_subscriber(&name) {
-            self.adopt_rescued(consumer.0, &name, subscribe)?;
+        if !self.has_settings_of(&name, subscribe) {
+            self.check_inactive(&name).map_err(|_| {
+                in_use(
+                    self.durables.public_name(&name),
+                    CONFLICTING_CONSUMER.to_owned(),
+                )
+            })?;
+            self.check_settled(&name)?;
+            self.check_subscription_cost(subscribe)?;
+            self.check_user_selectors(consumer.0, subscribe)?;
+            if self.keeps_backlog(&name, subscribe) {
+                self.check_stored(&name)?;
+                self.change_subscription(consumer.0, &name, subscribe)?;
+            }
         }
 
-        let existing = self.durables.get(&name).filter(|durable| {
-            durable.no_local == no_local
-                && self.destinations.durable_selector(durable.queue) == subscribe.selector.as_ref()
-                && self.destinations.name(Target::Queue(durable.queue)) == Some(topic)
-        });
+        let is_reused = self.has_settings_of(&name, subscribe);
+        if is_reused && self.durables.awaits_subscriber(&name) {
+            self.adopt_rescued(&name, subscribe);
+        }
+        let existing = if is_reused {
+            self.durables.get(&name)
+        } else {
+            None
+        };
         let queue = match existing {
+            Some(durable) if durable.has_unstored_change() => {
+                let queue = durable.queue;
+                self.store_change(&name, Some((consumer, request)));
+                queue
+            }
             Some(durable) if durable.is_stored => {
                 self.clients.confirm_after_dispatch(consumer, request);
                 durable.queue
@@ -216,15 +237,6 @@ impl Machine {
                 durable.queue
             }
             None => {
-                self.check_inactive(&name).map_err(|_| {
-                    in_use(
-                        self.durables.public_name(&name),
-                        CONFLICTING_CONSUMER.to_owned(),
-                    )
-                })?;
-                self.check_settled(&name)?;
-                self.check_subscription_cost(subscribe)?;
-                self.check_user_selectors(consumer.0, subscribe)?;
                 let charge = self.charge_durable(consumer.0, &name, subscribe)?;
                 let initial = self.admit_retained(subscribe)?;
                 let queue = self.durables.create(
@@ -249,10 +261,15 @@ impl Machine {
                         Some(StoreOperation::RemoveSubscription(name.clone())),
                         stored,
                     );
-                    self.writes.extend_last(creation_of(&name, subscribe));
+                    self.writes
+                        .extend_last(creation_of(&name, topic, subscribe));
                 } else {
                     self.writes
-                        .begin_batch(Some(creation_of(&name, subscribe)), stored);
+                        .begin_batch(Some(creation_of(&name, topic, subscribe)), stored);
+                }
+                if self.durables.was_changed(&name) {
+                    self.writes
+                        .extend_last(FactKey::Subscription(name.clone()).delete());
                 }
                 self.replay_retained(queue, subscribe, initial);
                 queue
@@ -263,33 +280,38 @@ impl Machine {
         Ok(queue)
     }
 
-    /// Lets the first subscriber of a rescued subscription supply its settings, unless it wants
-    /// another topic. It does not wait for the write, because it must be able to drain a full
-    /// store.
-    fn adopt_rescued(
-        &mut self,
-        connection: ConnectionKey,
-        name: &SubscriptionName,
-        subscribe: &Subscribe,
-    ) -> Result<(), ProviderError> {
-        let Some(queue) = self.durables.get(name).expected().map(|it| it.queue) else {
-            return Ok(());
-        };
-        if self.destinations.name(Target::Queue(queue)) != Some(&subscribe.destination) {
-            return Ok(());
+    /// Returns whether the durable subscription `name` exists with the settings of `subscribe`.
+    fn has_settings_of(&self, name: &SubscriptionName, subscribe: &Subscribe) -> bool {
+        self.durables.get(name).is_some_and(|durable| {
+            durable.no_local == subscribe.no_local
+                && self.destinations.durable_selector(durable.queue) == subscribe.selector.as_ref()
+                && self.destinations.name(Target::Queue(durable.queue))
+                    == Some(&subscribe.destination)
+        })
+    }
+
+    /// Fails while the creation of the subscription is being stored, because that can still be
+    /// undone.
+    fn check_stored(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
+        if self.durables.get(name).is_some_and(|it| !it.is_stored) {
+            let holder = "its creation; try again".to_owned();
+            return Err(in_use(self.durables.public_name(name), holder));
         }
-        if self.destinations.durable_selector(queue) != subscribe.selector.as_ref() {
-            self.check_subscription_cost(subscribe)?;
-            self.check_user_selectors(connection, subscribe)?;
-        }
-        self.durables.adopt(
-            name,
-            subscribe.no_local,
-            subscribe.selector.clone(),
-            &mut self.destinations,
-        );
-        self.writes.push(creation_of(name, subscribe));
         Ok(())
+    }
+
+    /// Tells the store that a rescued subscription has the settings of its first subscriber. It
+    /// does not wait for the write, because the subscriber must be able to drain a full store.
+    fn adopt_rescued(&mut self, name: &SubscriptionName, subscribe: &Subscribe) {
+        let queue = self.durables.adopt(name);
+        if let Some(queue) = queue
+            .and_then(|key| self.destinations.queue(key))
+            .expected()
+        {
+            // With any other topic, the store would delete the messages.
+            self.writes
+                .push(creation_of(name, queue.stored_topic(), subscribe));
+        }
     }
 
     /// Completes the creation of a durable subscription. If the store write failed, deletes the
@@ -567,10 +589,14 @@ pub(super) fn in_use(name: &SubscriptionName, holder: String) -> ProviderError {
     }
 }
 
-fn creation_of(name: &SubscriptionName, subscribe: &Subscribe) -> StoreOperation {
+fn creation_of(
+    name: &SubscriptionName,
+    topic: &Destination,
+    subscribe: &Subscribe,
+) -> StoreOperation {
     StoreOperation::CreateSubscription {
         subscription: name.clone(),
-        topic: subscribe.destination.clone(),
+        topic: topic.clone(),
         no_local: subscribe.no_local,
         selector: subscribe
             .selector

@@ -22,7 +22,7 @@ use corriere_core::collections::LookupMap;
 use corriere_core::provider::Subscribe;
 use corriere_core::quota::Charge;
 use corriere_core::time::Moment;
-use corriere_core::{Destination, Timestamp};
+use corriere_core::{Destination, Timestamp, dead_letter};
 
 pub(crate) use arrivals::AgeProbe;
 use arrivals::Arrivals;
@@ -112,6 +112,8 @@ pub(crate) struct Queue {
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are
     /// discarded.
     is_closed: bool,
+    /// Whether this is a durable subscription that may hold messages of a topic that it has left.
+    has_former_topic: bool,
     /// Whether the store may hold settings of this queue.
     has_settings: bool,
     /// `None` unless the queue belongs to a mailbox or to a group of them.
@@ -170,6 +172,7 @@ impl Queue {
             store_charges: None,
             usage: Usage::default(),
             is_closed: false,
+            has_former_topic: false,
             has_settings: false,
             shedding: None,
             backlog_bytes: [0; 2],
@@ -206,8 +209,12 @@ impl Queue {
     ///
     /// For a wildcard or composite subscription, the topic is read from the message's headers. If
     /// the message is paged out or its headers name no physical topic, returns a topic named after
-    /// the subscription's pattern, with `*`, `>` and `,` replaced by `_`.
+    /// the subscription's pattern, with `*`, `>` and `,` replaced by `_`. A message of a topic that
+    /// the subscription has left counts as one of its current topic.
     pub(crate) fn source_of(&self, entry: &Entry) -> Destination {
+        if let Some(former) = self.former_topic_of(entry) {
+            return dead_letter::of_former_topic(former, &self.destination).0;
+        }
         if self.destination.is_physical() {
             return self.destination.clone();
         }
@@ -220,6 +227,41 @@ impl Queue {
         topic
             .or_else(substitute)
             .unwrap_or_else(|| self.destination.clone())
+    }
+
+    /// Returns the topic under which the store files the messages of a durable subscription.
+    pub(crate) fn stored_topic(&self) -> &Destination {
+        &self.addressee[0].destination
+    }
+
+    pub(crate) fn has_former_topic(&self) -> bool {
+        self.has_former_topic
+    }
+
+    /// Returns the topic of the message in `entry`, if the subscription has left that topic and the
+    /// message is in memory.
+    #[inline]
+    pub(crate) fn former_topic_of<'a>(&self, entry: &'a Entry) -> Option<&'a Destination> {
+        if !self.has_former_topic {
+            return None;
+        }
+        let topic = entry.body()?.headers().destination.as_ref()?;
+        (!self.destination.includes(topic)).then_some(topic)
+    }
+
+    /// Moves a durable subscription to another topic. Its stored topic stays.
+    pub(crate) fn change_topic(&mut self, key: TopicKey, topic: Destination, policy: Arc<Policy>) {
+        if let QueueKind::Durable(own, _) = &mut self.kind {
+            *own = key;
+        }
+        self.destination = topic;
+        self.policy = policy;
+        self.has_former_topic = true;
+    }
+
+    pub(crate) fn recover_change(&mut self, stored_topic: Destination, has_former_topic: bool) {
+        Arc::make_mut(&mut self.addressee)[0].destination = stored_topic;
+        self.has_former_topic = has_former_topic;
     }
 
     /// Describes the entry at `position` for a browse query.

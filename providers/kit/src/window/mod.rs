@@ -15,6 +15,7 @@ use corriere_core::internal::{MessageInternals, RedeliveryOverridesInternals};
 use corriere_core::provider::{Cause, Dispatch, Event, Subscribe};
 use corriere_core::{
     ConnectionId, Destination, Message, RedeliveryPolicy, Selector, SessionId, SubscriptionId,
+    dead_letter,
 };
 use tokio::time::Instant;
 
@@ -200,10 +201,23 @@ impl<T> Window<T> {
 
     /// Adds a message. If no consumer can take it, it waits in the window.
     pub fn push(&mut self, incoming: Incoming<T>) {
-        let entry = self.backlog.admit(incoming);
-        if !self.is_selected(&entry.incoming.message) {
-            return self.backlog.finish(entry);
+        if self.is_selected(&incoming.message) {
+            self.push_selected(incoming);
+        } else {
+            self.skip(incoming);
         }
+    }
+
+    /// Acknowledges a message without delivering it, because it is not for this subscription.
+    pub fn skip(&mut self, incoming: Incoming<T>) {
+        let entry = self.backlog.admit(incoming);
+        self.backlog.finish(entry);
+    }
+
+    /// Like [`Self::push`], but ignores the subscription's selector. Use it for a message that an
+    /// earlier selector has accepted.
+    pub fn push_selected(&mut self, incoming: Incoming<T>) {
+        let entry = self.backlog.admit(incoming);
 
         // The new message cannot overtake a message with the same key. Whatever keeps the earlier
         // message waiting also applies to the new message.
@@ -224,6 +238,21 @@ impl<T> Window<T> {
         let entry = self.backlog.admit(incoming);
         cause = self.first_policy.attribute(&cause);
         self.backlog.reject(entry, cause);
+    }
+
+    /// Dead-letters a message that was `published_to` a topic which the subscription has since left
+    /// for `topic`. The listener's handler might misread it.
+    pub fn dead_letter_of_former_topic(
+        &mut self,
+        mut incoming: Incoming<T>,
+        published_to: &Destination,
+        topic: &Destination,
+    ) {
+        let (source, cause) = dead_letter::of_former_topic(published_to, topic);
+        Arc::make_mut(&mut incoming.message)
+            .headers_mut()
+            .destination = Some(source);
+        self.dead_letter(incoming, cause);
     }
 
     /// Returns how many more messages the consumers can take now.

@@ -128,7 +128,12 @@ impl Monitor {
     pub(super) async fn run(self, consumer: Consumer, subscription: Subscription) {
         let reason = loop {
             match consumer.info().await {
-                Ok(Some(info)) => self.report(&consumer, &info, &subscription),
+                Ok(Some(info)) => {
+                    self.report(&consumer, &info, &subscription);
+                    if let Err(failure) = consumer.leave_settled_topics(&info).await {
+                        tracing::warn!(%consumer, %failure, "cannot stop selecting a former topic; retrying");
+                    }
+                }
                 Ok(None) => break "it has been deleted".to_owned(),
                 Err(failure) => break failure.to_string(),
             }

@@ -9,6 +9,7 @@ use async_nats::jetstream::AckKind;
 use async_nats::jetstream::consumer::Config;
 use async_nats::jetstream::consumer::pull::BatchConfig;
 use async_nats::{HeaderMap, StatusCode, Subject, Subscriber};
+use corriere_core::Destination;
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_provider_kit::{Incoming, Subscription, Window};
 use futures_util::{FutureExt, StreamExt};
@@ -27,6 +28,7 @@ use crate::consumers::{self, Consumer, INACTIVE_THRESHOLD};
 use crate::error::rejected;
 use crate::message::{self, Metadata, Original};
 use crate::names;
+use crate::topic_history::{Membership, TopicHistory};
 
 /// The time for which a pull waits for messages on the server.
 const PREFETCH_EXPIRY: Duration = Duration::from_millis(500);
@@ -76,6 +78,8 @@ pub(crate) struct PullReceiver {
     retries: BTreeSet<(Instant, u64)>,
     /// The subjects that the listener wants, if the consumer that it has named selects all.
     wanted: Option<Vec<String>>,
+    /// `None` unless a listener has changed the subscription's topic.
+    history: Option<TopicHistory>,
     /// The latest acknowledgement, unless the server is known to have processed it.
     unconfirmed_ack: Option<Subject>,
     recent_acks: RecentAcks,
@@ -155,6 +159,7 @@ impl PullReceiver {
             reclaims: !is_foreign && !subscription.is_non_blocking,
             monitor: Monitor::default(),
             search,
+            history: TopicHistory::of(&config),
             consumer,
             config,
             subscription: subscription.clone(),
@@ -330,7 +335,7 @@ impl PullReceiver {
     /// Pushes a message, or keeps it for [`Self::push_arrived`], which is not cancel safe.
     fn accept(&mut self, message: Incoming<Tag>, window: &mut Window<Tag>) {
         if message.requeues == 0 && self.arrived.is_empty() {
-            window.push(message);
+            self.push(message, window);
         } else {
             self.arrived.push(message);
         }
@@ -338,9 +343,26 @@ impl PullReceiver {
 
     async fn push_arrived(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         for message in self.take_arrived().await? {
-            window.push(message);
+            self.push(message, window);
         }
         Ok(())
+    }
+
+    fn push(&self, message: Incoming<Tag>, window: &mut Window<Tag>) {
+        let (Some(history), Some(record)) = (&self.history, message.message.native_record()) else {
+            return window.push(message);
+        };
+        match history.membership(message.tag.sequence, record.topic()) {
+            Membership::Current => window.push(message),
+            Membership::Never => window.skip(message),
+            Membership::Former => {
+                let subjects = &self.consumer.connection.endpoint.subjects;
+                let any_topic = Destination::topic(">").expect("`>` is a valid topic");
+                let published_to = subjects.destination(&any_topic, record.topic());
+                let topic = &self.subscription.destination;
+                window.dead_letter_of_former_topic(message, &published_to, topic);
+            }
+        }
     }
 
     /// Returns the messages that have arrived, after correcting their `requeues` by the recorded

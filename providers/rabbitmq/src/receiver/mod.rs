@@ -33,6 +33,7 @@ use crate::connector::Connector;
 use crate::direct_reply::Replies;
 use crate::error::REPLY_SUCCESS;
 use crate::queue_settings::{Kind, QueueSettings};
+use crate::subscriptions::FormerTopics;
 use crate::topology::{Topology, inspect};
 use crate::{letter, message, names};
 
@@ -73,6 +74,7 @@ pub(crate) struct RabbitReceiver {
     /// Whether the receiver may have missed the deletion of its queue, because it did not consume.
     may_be_unbound: bool,
     subscription: Subscription,
+    former_topics: FormerTopics,
     kind: Kind,
     /// Whether the first AMQP consumer must stay, and with it the size of the window.
     is_fixed: bool,
@@ -319,6 +321,7 @@ impl RabbitReceiver {
                 is_fixed,
             ),
             subscription,
+            former_topics: FormerTopics::default(),
             kind: settings.kind,
             is_fixed,
             probed,
@@ -332,6 +335,11 @@ impl RabbitReceiver {
             warn_at: None,
             _lag_guard: stopped.drop_guard(),
         })
+    }
+
+    pub(crate) fn with_former_topics(mut self, topics: FormerTopics) -> Self {
+        self.former_topics = topics;
+        self
     }
 
     /// Binds a listener's configured queue when the listener starts or resumes.
@@ -735,6 +743,9 @@ impl RabbitReceiver {
         let count = reader::returns(&delivery);
         self.returns
             .on_arrival(&self.subscription.destination, count);
+        let topic = &self.subscription.destination;
+        let (exchange, key) = (delivery.exchange.as_str(), delivery.routing_key.as_str());
+        let former_topic = self.former_topics.source_of(topic, exchange, key);
         let mut incoming = self.incoming(Some(tag), delivery);
         if self.subscription.redelivery.listener.is_none() {
             // A consumer may be opened for each receive, so nothing else remembers that its message
@@ -743,6 +754,9 @@ impl RabbitReceiver {
         }
         // The receiver detects crashes itself, so the kit must not estimate them too.
         incoming.crashes = Some(0);
+        if let Some(published_to) = former_topic {
+            return window.dead_letter_of_former_topic(incoming, &published_to, topic);
+        }
         match self.returns.give_up(count) {
             Some(cause) => window.dead_letter(incoming, Cause::failure(cause)),
             None => window.push(incoming),

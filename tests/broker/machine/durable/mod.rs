@@ -1,5 +1,6 @@
 //! Durable subscription tests and their harness helpers.
 
+mod changes;
 mod creation;
 mod removal;
 mod retention;
