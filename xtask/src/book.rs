@@ -13,7 +13,13 @@ use crate::programs::{NODE_DIRECTORY, find_or_install, install_node_packages};
 use crate::workspace::Workspace;
 
 /// The files and directories that the book can link to.
-const SOURCES: &[&str] = &["SECURITY.md", "benches/README.md", "docs", "examples"];
+const SOURCES: &[&str] = &[
+    "CHANGELOG.md",
+    "SECURITY.md",
+    "benches/README.md",
+    "docs",
+    "examples",
+];
 /// The pages whose links are checked as a repository browser shows them.
 const MARKDOWN_GLOBS: &[&str] = &[
     "*.md",

@@ -25,11 +25,6 @@ const EDITS: &[(&str, &str, &str)] = &[
         "Open a pull request at <{repository}>.",
     ),
     (
-        "CONTRIBUTING.md",
-        "Until the first release, the\n   [changelog](CHANGELOG.md) lists only capabilities.",
-        "Add a line\n   to the [changelog](CHANGELOG.md).",
-    ),
-    (
         "README.md",
         "`corriere = { path = \"../corriere\" }`, a checkout of this repository,",
         "`corriere = \"{version}\"`,\n",
@@ -39,10 +34,10 @@ const EDITS: &[(&str, &str, &str)] = &[
         "has had no release, no independent audit",
         "has had no independent audit",
     ),
-    ("README.md", "It is not on\ncrates.io, and its", "Its"),
+    ("README.md", "It is not on\ncrates.io, but its", "Its"),
     (
         "README.md",
-        "begin with the first release",
+        "already hold for `main`",
         "follow Cargo's rules",
     ),
     (
@@ -83,7 +78,7 @@ const EDITS: &[(&str, &str, &str)] = &[
     ("docs/guide/limitations.md", " It is not on crates.io.", ""),
     (
         "docs/guide/limitations.md",
-        "begin with the\n  first release",
+        "already hold\n  for `main`",
         "follow Cargo's rules",
     ),
     (
