@@ -23,7 +23,12 @@ const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config.toml");
 async fn main() -> anyhow::Result<()> {
     let config = std::env::var("CORRIERE_CONFIG").unwrap_or_else(|_| CONFIG.to_owned());
     let builder = Application::from_config(config)?.before_listeners(async |beans| {
-        beans.get::<AnyPool>()?.execute(services::TABLES).await?;
+        let pool = beans.get::<AnyPool>()?;
+        // If two instances create the tables at the same moment, one instance fails. Its second
+        // attempt then finds that the tables exist.
+        if pool.execute(services::TABLES).await.is_err() {
+            pool.execute(services::TABLES).await?;
+        }
         Ok(())
     });
     let app = builder.start().await?;
