@@ -121,6 +121,10 @@ async fn dead_letters_on_activemq() {
     .await;
     let setup = || Setup::remote(peer.url());
     run_all(vec![
+        // ActiveMQ itself makes no dead letter for a subscription without a name.
+        Box::pin(scenarios::letters_of_a_namesake_are_left_alone(
+            setup().with_named_queue(),
+        )),
         Box::pin(in_memory::stuck_message_is_run_dead_lettered_and_deleted(
             setup(),
         )),

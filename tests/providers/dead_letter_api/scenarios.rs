@@ -284,6 +284,10 @@ async fn dead_letter_without_a_service(setup: &Setup, number: u64) {
         .unwrap();
     let mut redelivery = RedeliveryOverrides::default();
     redelivery.listener = Some("orders".into());
+    if setup.config().contains("dead_letter_queue") {
+        let queue = Destination::queue(&format!("{}.failed", setup.name)).unwrap();
+        redelivery = redelivery.with_dead_letter_queue(queue);
+    }
     let options = ConsumerOptions::default().with_redelivery(redelivery);
     let topic = Destination::topic(&setup.name).unwrap();
     let consumer = session
