@@ -15,7 +15,8 @@ const DATA_DIRECTORY: &str = "data";
 const SEGMENT_BYTES: u64 = 4 << 20;
 const IGNORE_EVERYTHING: &str = "*\n";
 
-/// Returns `table` with the default store, if `is_allowed` and the table leaves the store open.
+/// Returns `table` with the default store, if `is_allowed`, and if the table neither names a store
+/// nor sets `persistent = false`.
 ///
 /// A standby and a member of a cluster never get it. Each of them would take a directory of its
 /// own for the shared store, and become a master.

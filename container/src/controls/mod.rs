@@ -29,7 +29,8 @@ use crate::listener::ListenerDef;
 /// this instance.
 pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 
-/// Returns the name of the crate that declares `listener`.
+/// Returns the name of the crate that declares `listener`, or the file of a closure. The keys of
+/// stored pauses contain this text, so it cannot become `ListenerDef::crate_name`.
 ///
 /// The crate's name identifies the service. A program's name would not, because a service can have
 /// a separate program for each of its roles.

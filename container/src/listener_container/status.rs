@@ -14,7 +14,7 @@ pub enum ContainerState {
     Running,
     /// Receiving is suspended until the container is resumed.
     Paused,
-    /// The container has stopped receiving and is waiting for running handlers.
+    /// The container is finishing its running handlers, and any backlog that would end with it.
     Stopping,
     /// The container has no workers and no connection.
     Stopped,

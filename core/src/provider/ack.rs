@@ -157,11 +157,11 @@ impl Cause {
 pub impl Cause {
     /// Creates the cause for the messages of a transaction that could not commit.
     ///
-    /// The messages are flagged as redelivered. `is_full` means that the commit failed because a
-    /// destination or the broker is full. In that case, the failure does not count as a delivery
-    /// attempt.
-    fn failed_commit(text: impl Into<Arc<str>>, is_full: bool) -> Self {
-        let kind = if is_full {
+    /// The messages are flagged as redelivered. `is_blameless` means that no single message is at
+    /// fault, because a destination or the broker is full, or because a batch has failed. The
+    /// failure then does not count as a delivery attempt.
+    fn failed_commit(text: impl Into<Arc<str>>, is_blameless: bool) -> Self {
+        let kind = if is_blameless {
             CauseKind::Overtaken
         } else {
             CauseKind::Failure

@@ -154,6 +154,8 @@ impl SubscriptionQueue<'_> {
         Ok(topics)
     }
 
+    /// Reads the topic of `queue` from the text of RabbitMQ's refusal to redeclare it. Returns
+    /// `None` if that text is cut off.
     async fn read_topic(
         &mut self,
         queue: &ShortString,

@@ -114,7 +114,7 @@ fn with_marks(message: &Message) -> Cow<'_, Message> {
 
 /// Removes the properties that `with_marks` has added for the relay. The destination of a stored
 /// reply becomes a reply address again, and an inherited `duplicate_id` is dropped if the `broker`
-/// would refuse it. So is the key of a recurring message.
+/// would refuse it. A recurring message loses its `corriereMessageKey`.
 pub(super) fn take_marks(message: &mut Message, broker: Capabilities) {
     // A row from an earlier release or from SQL can have such a key. The session would refuse the
     // row for ever, which would block its message group.

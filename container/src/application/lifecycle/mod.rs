@@ -335,7 +335,8 @@ impl Application {
     /// The shutdown has three steps:
     ///
     /// 1. Listeners stop receiving messages, starting with the listeners that have the highest
-    ///    `phase`. Running handlers are notified through [`Shutdown`](crate::listener::Shutdown),
+    ///    `phase`. A topic listener without a durable subscription first finishes its backlog.
+    ///    Running handlers are notified through [`Shutdown`](crate::listener::Shutdown),
     ///    and have up to their container's `shutdown_timeout` to finish. Any handler that is still
     ///    running is then aborted. The aborted call does not count towards its message's redelivery
     ///    limit.

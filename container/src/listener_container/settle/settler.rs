@@ -134,7 +134,7 @@ impl<'a> Settler<'a> {
             job.call = call;
         }
 
-        self.window.undo_feigned_ack(&mut machine);
+        self.window.unmark_held_ack(&mut machine);
         machine.on_finished(ending);
         let has_acks_to_transmit = self.act(&mut machine);
         has_acks_to_transmit

@@ -397,7 +397,7 @@ impl Window {
     pub(crate) fn abandon(&self) -> Vec<Job> {
         let unsettled = {
             let mut machine = self.lock();
-            self.undo_feigned_ack(&mut machine);
+            self.unmark_held_ack(&mut machine);
             let unsettled = machine.on_abandoned();
             let earlier = unsettled
                 .iter()
@@ -421,11 +421,11 @@ impl Window {
     /// Lets the machine settle the current message, if its handler has acknowledged it and that ack
     /// is held back. Call this when the handler has ended.
     #[inline]
-    pub(crate) fn undo_feigned_ack(&self, machine: &mut WorkerMachine) {
+    pub(crate) fn unmark_held_ack(&self, machine: &mut WorkerMachine) {
         if machine.has_held_ack()
             && let Some(job) = machine.newest()
         {
-            self.session.undo_feigned_ack(&job.delivery);
+            self.session.unmark_held_ack(&job.delivery);
             if let Some(reply) = job.call.as_mut().and_then(|call| call.reply.as_mut()) {
                 reply.is_input_settled = false;
             }
@@ -545,7 +545,7 @@ impl SessionOwner for Window {
         }
 
         if !current.has_succeeded {
-            self.session.feign_ack(delivery);
+            self.session.mark_ack_held(delivery);
         }
         machine.on_ack_held();
         true

@@ -260,8 +260,9 @@ impl Reader for OrderedReader {
                     continue;
                 }
                 if self.has_own_group() {
-                    // A namesake reads with the same group, so it needs a copy behind the offset.
-                    if self.owner.is_from_namesake(&delivery) {
+                    // Another service's listener with the same id shares this group. Resend its
+                    // letter, which the offset is about to pass.
+                    if self.owner.belongs_to_other_service(&delivery) {
                         send_back(delivery.session(), delivery.message().clone()).await?;
                         self.has_foreign = true;
                     }

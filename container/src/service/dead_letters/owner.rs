@@ -139,7 +139,7 @@ impl Owner {
 
     /// Returns whether `letter` belongs to a listener that differs from this listener only in its
     /// service.
-    pub(super) fn is_from_namesake(&self, letter: &Message) -> bool {
+    pub(super) fn belongs_to_other_service(&self, letter: &Message) -> bool {
         self.matches(letter) && self.names_other_service(letter)
     }
 

@@ -411,7 +411,7 @@ impl OwnedSession {
 
     /// Makes `delivery` look settled to its running handler, without telling the broker. It must be
     /// its consumer's latest delivery.
-    pub fn feign_ack(&self, delivery: &Delivery) {
+    pub fn mark_ack_held(&self, delivery: &Delivery) {
         let (subscription, number) = delivery.position();
         let state = &mut *self.inner().state.lock();
         if let Some(tracker) = state.subscriptions.get_mut(&subscription)
@@ -422,8 +422,8 @@ impl OwnedSession {
         }
     }
 
-    /// Reverses [`Self::feign_ack`], so that the owner can settle `delivery`.
-    pub fn undo_feigned_ack(&self, delivery: &Delivery) {
+    /// Reverses [`Self::mark_ack_held`], so that the owner can settle `delivery`.
+    pub fn unmark_held_ack(&self, delivery: &Delivery) {
         let subscription = delivery.position().0;
         let state = &mut *self.inner().state.lock();
         if let Some(tracker) = state.subscriptions.get_mut(&subscription)
