@@ -11,6 +11,7 @@ use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{
     ConnectionFactory, Destination, JmsError, Message, Release, SendOptions, Session,
 };
+use corriere_tests::client_helpers::wait_until;
 
 use crate::durability::support::{
     RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text, text,
@@ -216,6 +217,28 @@ async fn store_capacity_does_not_shrink_when_it_is_repeatedly_filled_and_drained
             or_timeout(send_with_retry(&session, &q, &name)).await;
         }
     }
+    broker.stop();
+}
+
+#[tokio::test]
+async fn full_disk_is_reported_after_a_restart_before_any_send_is_refused() {
+    let mut env = small_store();
+    env.options.store_limit = None;
+    // The messages fit into the segments, so they use up the spares.
+    env.options.max_file_length = 128 << 10;
+    env.sim_fs().limit(Some(2 << 20));
+    let mut broker = env.start();
+    fill(&env, &broker, &queue("q")).await;
+
+    for shutdown in [Shutdown::Stop, Shutdown::Kill] {
+        broker = env.restart(broker, shutdown);
+        let is_full = || broker.broker.describe_lack_of_space().is_some();
+        wait_until("the broker reports the full disk", is_full).await;
+    }
+
+    env.sim_fs().limit(None);
+    let has_space = || broker.broker.describe_lack_of_space().is_none();
+    wait_until("the broker notices the free space", has_space).await;
     broker.stop();
 }
 

@@ -526,6 +526,25 @@ impl Core {
         }
     }
 
+    /// Marks the store as full if the disk has no room for a spare segment beyond the reserved
+    /// ones. A full store needs that segment to recover, so a restart must not end the state.
+    fn detect_full_disk(&self) {
+        // A replica fails when its disk is full, and so never has that state.
+        if self.options.is_replica || !self.segments.fits(self.segments.max_file_length()) {
+            return;
+        }
+        for _ in self.segments.spares()..=Segments::RESERVED_SPARES {
+            if let Err(error) = self.segments.prepare_spare() {
+                if is_full(&error) {
+                    let directory = self.segments.directory().display();
+                    self.status.set_full(&format!("{directory}: {error}"));
+                    self.status.notify_watchers();
+                }
+                return;
+            }
+        }
+    }
+
     /// Tells the watchers if the store has started or stopped using the reserve for sends.
     fn report_reserve(&self) {
         if !self.reports_reserve.load(Ordering::Acquire) {

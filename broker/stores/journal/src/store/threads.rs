@@ -48,6 +48,7 @@ impl Threads {
     }
 
     fn spawn(core: &Arc<Core>) -> io::Result<Self> {
+        let is_restart = !core.segments.live().is_empty();
         Ok(Self {
             writer: Handle::spawn("journal", core, run_writer)?,
             acks: Handle::spawn("journal-acks", core, |core| {
@@ -58,7 +59,14 @@ impl Threads {
             indexer: Handle::spawn("journal-index", core, |core| {
                 core.shared_index.run(|| core.maintenance.page_out());
             })?,
-            housekeeper: Handle::spawn("journal-keep", core, run_housekeeper)?,
+            housekeeper: Handle::spawn("journal-keep", core, move |core| {
+                if is_restart {
+                    // The reserves for acknowledgements and checkpoints get the free space first.
+                    core.housekeep();
+                    core.detect_full_disk();
+                }
+                run_housekeeper(core);
+            })?,
             scrubber: Handle::spawn("journal-scrub", core, |core| {
                 core.scrubber.run(&core.checkpointer, &core.status);
             })?,
