@@ -15,7 +15,7 @@ use corriere_container::internal::ApplicationInternals;
 use corriere_core::RedeliveryOverrides;
 
 use crate::cluster::Cluster;
-use crate::config::{EmbeddedBrokerConfig, PolicyConfig};
+use crate::config::{EmbeddedBrokerConfig, PolicyConfig, with_default_store};
 use crate::embedded::EmbeddedBroker;
 use crate::{BrokerError, default_store};
 
@@ -105,7 +105,7 @@ impl Extension for Host {
         let Some(configured) = table else {
             return;
         };
-        let effective = &*default_store::apply(configured, plan.allows_default_store);
+        let effective = &*with_default_store(configured, plan.allows_default_store);
 
         // The default store does not satisfy an application with a data source. Its queues may be
         // in or beside its database, and would be left behind.
@@ -148,7 +148,7 @@ impl Extension for Host {
             return Ok(None);
         }
 
-        let table = &*default_store::apply(table, startup.allows_default_store);
+        let table = &*with_default_store(table, startup.allows_default_store);
         if startup.allows_default_store {
             default_store::warn_if_left_behind(table);
         }

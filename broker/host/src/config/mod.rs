@@ -3,6 +3,7 @@
 
 mod bridges;
 mod broker;
+mod default_store;
 mod login;
 mod network;
 mod pattern;
@@ -23,6 +24,7 @@ use corriere_config::{
 pub use self::bridges::{BridgeConfig, BridgeDirection};
 pub use self::broker::EmbeddedBrokerConfig;
 pub(crate) use self::broker::GENERATED_SUBDIRECTORY;
+pub(crate) use self::default_store::{DEFAULT_DATA_DIRECTORY, with_default_store};
 pub use self::login::{LdapConfig, LoginConfig, OidcConfig};
 pub use self::network::{NetworkConfig, PermissionConfig, TlsConfig, UserConfig};
 pub use self::pattern::PatternConfig;
@@ -73,7 +75,7 @@ fn list(configuration: &Configuration, listing: &mut EffectiveConfig) {
         return;
     };
     // This default depends on `store_limit`, and on whether the table names a store.
-    let broker = crate::default_store::apply(broker, true);
+    let broker = with_default_store(broker, true);
     let length = format!("\"{}\"", schema::size(broker.store.max_file_length));
     listing.set_default(
         &["broker"],
