@@ -381,7 +381,9 @@ impl<'a> TableReader<'a> {
             None => {}
         }
 
-        if key.is_optional {
+        // The default of an optional key applies only after inheritance. A key without a default
+        // can still get a value from the preset.
+        if key.is_optional && key.default.is_some() {
             return None;
         }
         parse(&key.default_value(self.reader.has_preset())?)
