@@ -51,7 +51,7 @@ use super::{FromDelivery, Invocation, ListenerError};
 /// use corriere::prelude::*;
 ///
 /// #[jms_listener(queue = "tenant.rows")]
-/// async fn import(rows: Batch<String>, _shutdown: Shutdown) {
+/// async fn print_tenants(rows: Batch<String>, _shutdown: Shutdown) {
 ///     for (row, delivery) in rows.iter().zip(rows.deliveries()) {
 ///         println!("{:?}: {row}", delivery.properties().get("tenant"));
 ///     }
