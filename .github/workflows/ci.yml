@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 90
     container:
       # The interoperability tests install Debian 12's packages.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The cluster and package tests create namespaces and mounts.
       options: --privileged --shm-size 2g
     steps:
@@ -30,6 +30,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: ./.github/actions/toolchains
       - run: rustup component add clippy rustfmt
       - uses: Swatinem/rust-cache@v2
         with:
@@ -46,12 +47,12 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal --no-self-update
+      - run: rustup toolchain install 1.100 --profile minimal --no-self-update
       - uses: Swatinem/rust-cache@v2
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}

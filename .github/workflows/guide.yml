@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@v4
         with:
@@ -27,7 +27,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: rustup toolchain install 1.95 --profile minimal --no-self-update
+      - run: rustup toolchain install 1.100 --profile minimal --no-self-update
       - run: cargo xtask book
       - uses: actions/upload-pages-artifact@v3
         with:

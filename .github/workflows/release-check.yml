@@ -15,7 +15,7 @@ jobs:
     timeout-minutes: 300
     container:
       # The same container as in ci.yml.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --shm-size 2g
     steps:
       - uses: actions/checkout@v4
@@ -25,6 +25,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - uses: ./.github/actions/toolchains
       - run: rustup component add clippy
       - name: Let the container's user clone the checkout, which the runner's user owns
         run: git config --global --add safe.directory '*'

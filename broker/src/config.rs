@@ -26,6 +26,7 @@ pub struct BrokerConfig {
     ///   limit, plus one message.
     /// - A message larger than the limit is accepted once no other messages are in memory, or once
     ///   the consumers of its destination are idle.
+    /// - An in-process client can send a body of up to 100 MiB, or up to the limit if that is more.
     /// - Dead-lettering never blocks on the limit.
     pub memory_limit: u64,
     /// Maximum number of index entries cached in memory for paged-out persistent messages. Each

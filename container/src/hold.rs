@@ -36,8 +36,10 @@ pub(crate) const MAX_SHORT_HOLD: Duration = Duration::from_secs(5);
 pub struct Hold {
     /// The kind of the hold.
     pub reason: HoldReason,
-    /// A description for an operator. It names the message, the error or the setting that causes
-    /// the hold.
+    /// A description for an operator. It names the message or the setting that causes the hold.
+    ///
+    /// The health checks show the description without a login. It therefore never has a payload, a
+    /// property, a group or a handler's error.
     pub description: String,
     /// The wall-clock time at which the listener was paused, or `None` if the hold is not a pause.
     #[serde(default)]

@@ -21,6 +21,7 @@ pub mod observability;
 pub mod sends;
 pub mod service;
 pub mod settlement;
+mod shorten;
 pub mod stored_retries;
 
 pub use application::extension;

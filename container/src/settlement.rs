@@ -1075,8 +1075,8 @@ impl<M, O> Machine<M, O> {
         let Some(run) = self.end() else { return };
         match result {
             Ok(()) => {
-                for position in 0..run.len {
-                    self.window[position].stage = settled();
+                for entry in self.window.iter_mut().take(run.len) {
+                    entry.stage = settled();
                 }
             }
             Err(error) => {

@@ -238,7 +238,7 @@ pub enum UrlError {
 #[non_exhaustive]
 pub enum QueueError {
     /// The queue does not exist.
-    #[error("broker `{broker}` has no queue `{queue}`{}", nearest.as_ref().map(|nearest| format!("; did you mean `{nearest}`?")).unwrap_or_default())]
+    #[error("broker `{broker}` has no queue `{queue}`{}", nearest.as_ref().map_or_default(|nearest| format!("; did you mean `{nearest}`?")))]
     #[non_exhaustive]
     NotFound {
         /// The broker name.

@@ -180,6 +180,13 @@ pub fn resend_id(id: &MessageId, salt: u64) -> MessageId {
     }
 }
 
+/// Returns whether `id` has the producer of an id that [`resend_id`] has returned. A send never
+/// returns such an id.
+#[must_use]
+pub fn is_resend_id(id: &MessageId) -> bool {
+    id.before_resend().is_some()
+}
+
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.producer, self.sequence)

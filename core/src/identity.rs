@@ -21,6 +21,7 @@ use std::hash::Hasher;
 
 use siphasher::sip128::{Hasher128, SipHasher24};
 
+pub use self::path::with_origin;
 use crate::dead_letter;
 use crate::destination::Destination;
 use crate::internal::{MessageInternals, PropertiesInternals};
@@ -46,8 +47,7 @@ pub fn of(message: &Message) -> Option<String> {
         .headers()
         .destination
         .as_ref()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+        .map_or_default(ToString::to_string);
     let mut identity = at(message, &destination)?;
 
     if message.original_destination().is_some() {
@@ -206,6 +206,7 @@ pub(crate) fn renew_if_forwarded(message: &mut Message, target: &Destination) {
     if message.properties().get(MESSAGE_KEY).is_none() {
         return;
     }
+    message.properties_mut_unchecked().remove(path::ORIGIN);
 
     let is_from_target = message.headers().destination.as_ref() == Some(target);
     let is_returning = if is_from_target {
@@ -266,8 +267,7 @@ fn digest(message: &Message) -> u128 {
     add(message
         .properties()
         .get(GROUP_ID)
-        .map(Value::to_string)
-        .unwrap_or_default()
+        .map_or_default(Value::to_string)
         .as_bytes());
     match message.body() {
         Body::Empty | Body::Text(None) => {}

@@ -22,6 +22,7 @@ pub use crate::id::ConnectionIdInternals;
 pub use crate::message::MessageInternals;
 pub use crate::message::error::MessageErrorInternals;
 pub use crate::message::headers::PriorityInternals;
+pub use crate::message::map::MapBodyInternals;
 pub use crate::message::properties::PropertiesInternals;
 pub use crate::provider::ack::CauseInternals;
 pub use crate::provider::capability::CapabilitiesInternals;

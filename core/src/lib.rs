@@ -32,6 +32,7 @@ pub mod codec;
 #[doc(hidden)]
 pub mod collections;
 pub mod dead_letter;
+pub mod encoding;
 pub mod identity;
 pub mod log;
 pub mod nearest;

@@ -68,16 +68,12 @@ fn similarity(mut name: &str, mut candidate: &str) -> f64 {
 
 /// Formats a "did you mean" hint to append to an error message.
 pub fn did_you_mean(nearest: Option<impl Display>) -> String {
-    nearest
-        .map(|nearest| format!("; did you mean `{nearest}`?"))
-        .unwrap_or_default()
+    nearest.map_or_default(|nearest| format!("; did you mean `{nearest}`?"))
 }
 
 /// Formats a "did you mean" suggestion in parentheses, for use in the middle of an error message.
 pub fn did_you_mean_inline(nearest: Option<impl Display>) -> String {
-    nearest
-        .map(|nearest| format!(" (did you mean `{nearest}`?)"))
-        .unwrap_or_default()
+    nearest.map_or_default(|nearest| format!(" (did you mean `{nearest}`?)"))
 }
 
 #[cfg(test)]

@@ -40,6 +40,32 @@ pub(crate) fn sanitize(text: &str) -> String {
     }
 }
 
+/// Removes the value that an error of serde quotes, because the value may be a secret.
+///
+/// Turns ``invalid type: string "1234", expected u32`` into ``invalid type: string, expected u32``.
+#[must_use]
+pub fn without_value(reason: &str) -> String {
+    const BEFORE_VALUE: [&str; 3] = ["invalid type: ", "invalid value: ", "unknown variant "];
+    let Some(start) = BEFORE_VALUE
+        .iter()
+        .filter_map(|phrase| reason.find(phrase))
+        .min()
+    else {
+        return reason.to_owned();
+    };
+
+    // The quoted value can itself contain ", expected ", so search for the last occurrence, which
+    // the deserializer wrote.
+    let end = reason
+        .rfind(", expected ")
+        .filter(|end| *end > start)
+        .unwrap_or(reason.len());
+    match reason[start..end].find(['`', '"']) {
+        Some(quote) => format!("{}{}", reason[..start + quote].trim_end(), &reason[end..]),
+        None => reason.to_owned(),
+    }
+}
+
 /// Formats an error and its causes, separated by colons.
 #[must_use]
 pub fn error_chain(error: &dyn std::error::Error) -> String {

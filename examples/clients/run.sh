@@ -8,8 +8,8 @@ build=$(mktemp -d)
 trap 'rm -r "$build"' EXIT
 
 case $language in
-c) cc c/order.c -lqpid-proton -o "$build/order" && "$build/order" "$@" ;;
-cpp) c++ cpp/order.cpp -lqpid-proton-cpp -o "$build/order" && "$build/order" "$@" ;;
+c) cc -std=c23 c/order.c -lqpid-proton -o "$build/order" && "$build/order" "$@" ;;
+cpp) c++ -std=c++23 cpp/order.cpp -lqpid-proton-cpp -o "$build/order" && "$build/order" "$@" ;;
 csharp) mcs csharp/Order.cs -out:"$build/Order.exe" && mono "$build/Order.exe" "$@" ;;
 java)
     mvn --batch-mode --quiet --file java/pom.xml package >&2

@@ -6,7 +6,7 @@ use lettre::message::Mailbox;
 use rust_decimal::Decimal;
 use thiserror::Error;
 
-use crate::input::{LineRecord, OrderRecord, RawOrder};
+use crate::input::{LineRecord, Notation, OrderRecord, RawOrder, Unreadable};
 
 /// Maximum field length in characters. Long enough for any e-mail address, and short enough for a
 /// mail header line.
@@ -69,6 +69,16 @@ pub(crate) enum ValidationError {
     Email { value: String },
     #[error("invalid date: `{field}` is `{value}`; expected a calendar date in YYYY-MM-DD format")]
     Date { field: &'static str, value: String },
+    #[error(
+        "ambiguous date: `{field}` is `{value}`, which can mean {first} or {second}; expected \
+         YYYY-MM-DD"
+    )]
+    AmbiguousDate {
+        field: &'static str,
+        value: String,
+        first: Date,
+        second: Date,
+    },
     #[error("invalid ship date: {shipped} is earlier than the order date {ordered}")]
     ShippedBeforeOrdered { shipped: Date, ordered: Date },
     #[error("invalid number: `{field}` is `{value}`; expected {expected}")]
@@ -76,6 +86,16 @@ pub(crate) enum ValidationError {
         field: &'static str,
         value: String,
         expected: &'static str,
+    },
+    #[error(
+        "ambiguous number: `{field}` is `{value}`, which can mean {first} or {second}; expected no \
+         thousands separator, and two or four decimal places"
+    )]
+    AmbiguousNumber {
+        field: &'static str,
+        value: String,
+        first: Decimal,
+        second: Decimal,
     },
     #[error(
         "invalid price: `{product}` costs {price}; expected a non-negative amount below one billion \
@@ -122,24 +142,25 @@ impl Order {
             return Err(ValidationError::NoLines);
         }
 
+        let notation = entry.notation;
         let order = Self {
             id,
-            ordered: date("order_date", &record.order_date)?,
+            ordered: date("order_date", &record.order_date, notation)?,
             shipped: match record.shipped_date.trim() {
                 "" => None,
-                shipped => Some(date("shipped_date", shipped)?),
+                shipped => Some(date("shipped_date", shipped, notation)?),
             },
             company: required("company", &record.company)?,
             contact: required("contact_name", &record.contact_name)?,
             email: address(&record.email)?,
             ship_to: ship_to(record)?,
-            freight: decimal("freight", &record.freight)?,
+            freight: decimal("freight", &record.freight, notation)?,
             lines: entry
                 .lines
                 .iter()
-                .map(Line::parse)
+                .map(|line| Line::parse(line, notation))
                 .collect::<Result<_, _>>()?,
-            total: decimal("total", &record.total)?,
+            total: decimal("total", &record.total, notation)?,
         };
 
         order.check_consistency()?;
@@ -181,11 +202,14 @@ impl Order {
 }
 
 impl Line {
-    fn parse(record: &LineRecord) -> Result<Self, ValidationError> {
+    fn parse(record: &LineRecord, notation: Notation) -> Result<Self, ValidationError> {
         let product = required("product", &record.product)?;
-        let unit_price = decimal("unit_price", &record.unit_price)?;
+        let unit_price = decimal("unit_price", &record.unit_price, notation)?;
         let quantity = integer("quantity", &record.quantity)?;
-        let discount = decimal("discount", &record.discount)?;
+        let discount = match record.discount.trim().strip_suffix('%') {
+            Some(percent) => decimal("discount", percent, notation)? / Decimal::ONE_HUNDRED,
+            None => decimal("discount", &record.discount, notation)?,
+        };
 
         if !is_amount(unit_price, 4) {
             return Err(ValidationError::Price {
@@ -269,40 +293,55 @@ fn required(field: &'static str, value: &str) -> Result<String, ValidationError>
 /// Parses an e-mail address.
 ///
 /// Rejects non-ASCII addresses, which require SMTPUTF8, and addresses that lettre cannot use in a
-/// header, such as `jo@[127.0.0.1]`.
+/// header. Also rejects `"a b"@x.example` and `jo@[127.0.0.1]`, which many mail servers refuse.
 fn address(value: &str) -> Result<Address, ValidationError> {
-    let value = check_length("email", value)?;
-    let address = value.parse::<Address>().ok().filter(|_| value.is_ascii());
-    let address = address.filter(|address| {
-        value
-            .parse()
-            .is_ok_and(|Mailbox { email, .. }| email == *address)
+    let value = check_length("email", value)?.trim();
+    let is_plain = value.is_ascii() && !value.contains(['"', '[']);
+    let address = value.parse::<Address>().ok().filter(|address| {
+        let mailbox = value.parse();
+        is_plain && mailbox.is_ok_and(|Mailbox { email, .. }| email == *address)
     });
     address.ok_or_else(|| ValidationError::Email {
         value: value.to_owned(),
     })
 }
 
-fn date(field: &'static str, value: &str) -> Result<Date, ValidationError> {
-    // jiff also accepts other ISO 8601 forms, such as `20250101` and date-times. None of them has
-    // this length.
-    let date = check_length(field, value)?
-        .parse()
-        .ok()
-        .filter(|_| value.len() == "YYYY-MM-DD".len());
-    date.ok_or_else(|| ValidationError::Date {
-        field,
-        value: value.to_owned(),
+fn date(field: &'static str, text: &str, notation: Notation) -> Result<Date, ValidationError> {
+    notation.date(check_length(field, text)?).map_err(|error| {
+        let value = text.to_owned();
+        match error {
+            Unreadable::Invalid => ValidationError::Date { field, value },
+            Unreadable::Ambiguous(first, second) => ValidationError::AmbiguousDate {
+                field,
+                value,
+                first,
+                second,
+            },
+        }
     })
 }
 
-fn decimal(field: &'static str, value: &str) -> Result<Decimal, ValidationError> {
-    Decimal::from_str_exact(check_length(field, value)?)
-        .map_err(|_| not_a_number(field, value, "a decimal number"))
+fn decimal(
+    field: &'static str,
+    text: &str,
+    notation: Notation,
+) -> Result<Decimal, ValidationError> {
+    notation
+        .number(check_length(field, text)?)
+        .map_err(|error| match error {
+            Unreadable::Invalid => not_a_number(field, text, "a decimal number"),
+            Unreadable::Ambiguous(first, second) => ValidationError::AmbiguousNumber {
+                field,
+                value: text.to_owned(),
+                first,
+                second,
+            },
+        })
 }
 
 fn integer(field: &'static str, value: &str) -> Result<i64, ValidationError> {
     check_length(field, value)?
+        .trim()
         .parse()
         .map_err(|_| not_a_number(field, value, "an integer"))
 }
@@ -352,6 +391,7 @@ mod tests {
                 ..LineRecord::default()
             }],
             duplicate_of: None,
+            notation: Notation::default(),
         }
     }
 
@@ -419,8 +459,8 @@ mod tests {
             "invalid e-mail"
         );
         assert_eq!(
-            category(|_, record, _| set(&mut record.order_date, "02.01.2025")),
-            "invalid date"
+            category(|_, record, _| set(&mut record.order_date, "02/01/2025")),
+            "ambiguous date"
         );
         assert_eq!(
             category(|_, record, _| set(&mut record.shipped_date, "soon")),
@@ -439,8 +479,8 @@ mod tests {
             "invalid number"
         );
         assert_eq!(
-            category(|_, _, line| set(&mut line.unit_price, "7,00")),
-            "invalid number"
+            category(|_, _, line| set(&mut line.unit_price, "7,000")),
+            "ambiguous number"
         );
         assert_eq!(
             category(|_, _, line| set(&mut line.unit_price, "-7")),
@@ -524,7 +564,8 @@ mod tests {
     }
 
     #[test]
-    fn dates_must_be_valid_calendar_dates_in_yyyy_mm_dd_format() {
+    fn dates_must_be_valid_calendar_dates() {
+        let date = |field, text| date(field, text, Notation::default());
         for bad in [
             "2025-02-29",
             "1900-02-29",
@@ -537,15 +578,7 @@ mod tests {
             assert!(date("date", bad).is_err(), "{bad}");
         }
 
-        for bad in [
-            "",
-            "2025-1-01",
-            "25-01-01",
-            "2025-01-01T00:00",
-            "+025-01-01",
-            "2025/01/01",
-            "-1-01-01",
-        ] {
+        for bad in ["", "25-01-01", "2025-01-01T00:00", "+025-01-01", "-1-01-01"] {
             assert!(date("date", bad).is_err(), "{bad}");
         }
 
@@ -657,11 +690,14 @@ mod tests {
             "jo@[127.0.0.1]",
             "<jo@x.example>",
             "Jo <jo@x.example>",
-            " jo@x.example",
         ] {
             assert_eq!(email(bad), "invalid e-mail", "{bad}");
         }
-        for good in ["jo+orders@x.example", "o'neil_jr@sub.x-y.example"] {
+        for good in [
+            "jo+orders@x.example",
+            " jo@x.example",
+            "o'neil_jr@sub.x-y.example",
+        ] {
             assert_eq!(email(good), "valid", "{good}");
         }
     }

@@ -72,7 +72,7 @@ fn error_for_a_row_with_too_many_fields_includes_the_location() {
     });
     assert_startup_error(
         &output,
-        "order_lines.csv:838:23: expected the end of the row after 5 fields",
+        "order_lines.csv:838:23: expected 5 fields, found 6",
     );
 }
 

@@ -18,6 +18,7 @@ mod poison_message;
 mod resume;
 mod small_examples;
 mod smtp;
+mod spreadsheets;
 mod spring_samples;
 mod summary;
 

@@ -20,9 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The directory of the example binaries, which are built on first use.
 pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
-    // The test binary is in `<target>/<profile>/deps`.
-    let test = env::current_exe().unwrap();
-    let profile = test.ancestors().nth(2).unwrap();
+    let profile = corriere_tests::target_dir::profile();
     let name = profile
         .file_name()
         .filter(|name| *name != "debug")

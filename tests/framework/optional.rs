@@ -20,6 +20,7 @@ mod jobs;
 mod outbox;
 mod pairs;
 mod pairs_with_inbox;
+mod privacy;
 mod protobuf;
 mod responders;
 mod sagas;

@@ -70,7 +70,7 @@ async fn unreadable_message_is_dead_lettered_unchanged_and_the_listener_continue
         ),
         (
             with_type_id(Message::from_bytes(vec![0x08, 3]), "shop.Refund"),
-            "has type id `shop.Refund`; expected `shop.Order`",
+            "has another type id; expected `shop.Order`",
         ),
     ] {
         app.send_message(QUOTES, &message).await;

@@ -8,7 +8,6 @@
     clippy::unwrap_used,
     reason = "a panic in a test helper fails the test"
 )]
-#![expect(clippy::unwrap_used, reason = "a panic here fails the test")]
 
 mod amqp;
 mod asyncapi;

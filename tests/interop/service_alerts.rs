@@ -417,10 +417,7 @@ async fn listener_that_stays_degraded_fires() {
     );
 
     let (_, health) = corriere_tests::http_client::get(&worker.address, "/health/ready");
-    assert!(
-        health.contains(&format!("429 (message `{id}`)")),
-        "{health}"
-    );
+    assert!(health.contains(&format!("message `{id}`")), "{health}");
 }
 
 /// `ListenerOnlyFails` relies on this difference.

@@ -51,12 +51,7 @@ async fn axis_gets_replies_and_faults_from_a_listener() {
         .unwrap();
 
     // `cargo xtask interop` builds this jar in the target directory.
-    let transport = std::env::current_exe()
-        .unwrap()
-        .ancestors()
-        .nth(3)
-        .unwrap()
-        .join("axis-jms.jar");
+    let transport = corriere_tests::target_dir::root().join("axis-jms.jar");
     let mut jars: Vec<_> = JARS
         .split(' ')
         .map(|jar| format!("/usr/share/java/{jar}.jar"))

@@ -12,6 +12,7 @@ trap 'echo "lifecycle.sh:$LINENO failed: $BASH_COMMAND"; systemctl status corrie
 
 step() { echo "package test: $*"; }
 fails() { ! "$@" >/dev/null 2>&1; }
+anonymously() { env -u CORRIERE_USER -u CORRIERE_PASSWORD "$@"; }
 main_pid() { systemctl show --property MainPID --value corriere; }
 has_restarted() { [ "$(main_pid)" != 0 ] && [ "$(main_pid)" != "$1" ]; }
 
@@ -47,18 +48,26 @@ test -z "$problems"
 zcat /usr/share/man/man1/corriere.1.gz | grep -x '.SS corriere user add' >/dev/null
 bash -ec '. /usr/share/bash-completion/completions/corriere; complete -p corriere' >/dev/null
 
-step 'the service starts with the default configuration, without privileges'
+step 'installing creates an administrator whose password only root can read'
+password_file=/etc/corriere/operator.password
+test "$(stat -c '%U %a' $password_file)" = 'root 600'
+fails runuser -u corriere -- cat $password_file
+grep -Ex '[0-9a-f]{48}' $password_file >/dev/null
+CORRIERE_PASSWORD=$(cat $password_file)
+export CORRIERE_USER=operator CORRIERE_PASSWORD
+sha256sum $password_file /etc/corriere/users.toml >logins.sha256
+
+step 'the service starts with the default configuration, without privileges, and needs a login'
 systemctl --quiet enable --now corriere
 eventually corriere queues
+fails anonymously corriere queues
 test "$(ps -o user= -p "$(main_pid)")" = corriere
 corriere send orders 'first order' >/dev/null
 
-step 'the service starts with users and TLS, as in the guide'
+step 'the service starts with TLS, as in the guide'
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=broker \
   -keyout broker.key -out broker.pem 2>/dev/null
 install -o corriere -m 0600 broker.pem broker.key /etc/corriere/
-export CORRIERE_USER=operator CORRIERE_PASSWORD=secret
-echo secret | runuser -u corriere -- corriere user add operator --group admins --file /etc/corriere/users.toml >/dev/null
 sed -i -E 's/^#([a-z])/\1/' /etc/corriere/broker.toml
 cp /etc/corriere/broker.toml edited.toml
 systemctl restart corriere
@@ -85,7 +94,7 @@ runuser -u corriere -- "${restore[@]}" <monday.backup >/dev/null
 systemctl start corriere
 expect_message
 
-step 'upgrading restarts the broker, and keeps the messages and the configuration'
+step 'upgrading restarts the broker, and keeps the messages, the configuration and the logins'
 dpkg-deb --raw-extract "$package" next
 sed -i 's/^Version: .*/&+next/' next/DEBIAN/control
 dpkg-deb -Znone --build next next.deb >/dev/null
@@ -95,6 +104,7 @@ has_restarted "$pid"
 test "$(readlink "/proc/$(main_pid)/exe")" = /usr/bin/corriere
 expect_message
 cmp edited.toml /etc/corriere/broker.toml
+sha256sum --quiet --check logins.sha256
 systemctl --quiet is-enabled corriere
 
 step 'removing stops the broker, and reinstalling finds the messages and the configuration'
@@ -111,6 +121,39 @@ step 'purging removes the configuration file and disables the service'
 dpkg --purge corriere >/dev/null 2>&1
 test ! -e /etc/corriere/broker.toml
 test ! -L /etc/systemd/system/multi-user.target.wants/corriere.service
+
+step 'installing after a purge keeps the logins'
+dpkg --install "$package" >/dev/null
+sha256sum --quiet --check logins.sha256
+systemctl start corriere
+expect_message
+fails anonymously corriere queues
+dpkg --purge corriere >/dev/null 2>&1
+
+step 'upgrading a broker without users adds no login'
+mv /etc/corriere kept
+# The first packages had their configuration as a conffile, and no users.
+dpkg-deb --raw-extract "$package" former
+grep -v ^users_file former/usr/share/corriere/broker.toml | tee open.toml >former/etc/corriere/broker.toml
+echo /etc/corriere/broker.toml >former/DEBIAN/conffiles
+rm former/DEBIAN/postinst
+dpkg-deb -Znone --build former former.deb >/dev/null
+dpkg --install former.deb >/dev/null
+dpkg --install next.deb >/dev/null
+cmp open.toml /etc/corriere/broker.toml
+test "$(ls /etc/corriere)" = broker.toml
+systemctl start corriere
+eventually anonymously corriere queues
+dpkg --purge corriere >/dev/null 2>&1
+
+step 'installing keeps a configuration that it finds'
+install -D -m 0644 open.toml /etc/corriere/broker.toml
+dpkg --install "$package" >/dev/null
+cmp open.toml /etc/corriere/broker.toml
+test "$(ls /etc/corriere)" = broker.toml
+dpkg --purge corriere >/dev/null 2>&1
+rm -rf /etc/corriere
+mv kept /etc/corriere
 
 step 'the broker from the archive finds the messages that the purge has kept'
 tar --extract --file corriere-*.tar.gz --directory /usr/local --strip-components 1 --no-overwrite-dir

@@ -431,6 +431,35 @@ async fn dead_letters_that_their_listener_cannot_show_get_a_row_but_no_warning()
     release.stop().await;
 }
 
+#[tokio::test]
+async fn dead_letters_of_a_former_topic_get_no_row_and_no_warning() {
+    let shop = Shop::on_the_journal();
+    let on_topic = |topic: &'static str| {
+        ListenerDef::new("audit", mail)
+            .topic(topic)
+            .set("subscription", "audit")
+            .set("shared", true)
+            .set("dead_letter_queue", "failed.{destination}")
+    };
+    let old = shop.deploy([on_topic("created")]).await;
+    let container = old.app.listener_registry().get("audit").unwrap();
+    with_timeout("the subscription", container.ready()).await;
+    old.send("topic://created", &["dead"]).await;
+    old.wait_for_failures("audit", 1).await;
+    old.stop().await;
+
+    let (log, _guard) = LogCapture::capture();
+    let release = shop.deploy([on_topic("shipped")]).await;
+    let container = release.app.listener_registry().get("audit").unwrap();
+    with_timeout("the subscription", container.ready()).await;
+    assert_eq!(log.lines_containing(&["declares no listener"]), [""; 0]);
+    assert!(release.abandoned().await.is_empty());
+    let listener = release.app.service().listener("audit").unwrap();
+    let causes = listener.messages(State::Dead).causes().await.unwrap();
+    assert_eq!(causes.messages, 1);
+    release.stop().await;
+}
+
 #[corriere::scheduled(every = "1h", queue = "ticks")]
 async fn tick() {}
 

@@ -2,8 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use corriere::prelude::{Application, ListenerDef};
+use corriere_container::internal::SuspendInternals;
+use corriere_container::listener_container::ListenerContainer;
 use corriere_core::AcknowledgeMode::{self, Auto, Transacted};
 use corriere_core::internal::ConsumerInternals;
 use corriere_core::{ConnectionFactory, Consumer, Destination, Message, SendOptions, Session};
@@ -16,6 +21,8 @@ use crate::peer::{
     HANG_TIMEOUT, Peer, first_deliveries, next, next_unacked, or_timeout, receive_summaries,
     redeliver, text, wait_until,
 };
+use crate::rabbitmq::application;
+use crate::rabbitmq_returns::fill;
 
 /// A lock that keeps two clusters from competing for the CPU, which would make nodes suspect each
 /// other.
@@ -25,11 +32,14 @@ const MESSAGES: usize = 120;
 const NAMES_REQUEST: u8 = 110;
 const PORT_REQUEST: u8 = 122;
 
-/// Creates a session on a connection that fails over between `nodes`, starting with the first.
-async fn session(cluster: &RabbitMq, nodes: &[usize], mode: AcknowledgeMode) -> Session {
+/// Returns a URL that fails over between `nodes`, starting with the first.
+fn failover_url(cluster: &RabbitMq, nodes: &[usize]) -> String {
     let urls: Vec<_> = nodes.iter().map(|node| cluster.url(*node)).collect();
-    let factory =
-        ConnectionFactory::from_url(&format!("failover:({})?randomize=false", urls.join(",")));
+    format!("failover:({})?randomize=false", urls.join(","))
+}
+
+async fn session(cluster: &RabbitMq, nodes: &[usize], mode: AcknowledgeMode) -> Session {
+    let factory = ConnectionFactory::from_url(&failover_url(cluster, nodes));
     let connection = or_timeout(factory.unwrap().create_connection())
         .await
         .unwrap();
@@ -50,9 +60,104 @@ async fn receive_all(consumer: &Consumer, queue: &Destination, mut missing: BTre
     }
 }
 
+/// A listener on node 0 with a backlog of numbered jobs.
+struct Service {
+    name: &'static str,
+    app: Application,
+    jobs: u32,
+    started: watch::Receiver<BTreeSet<u32>>,
+    /// Whether the jobs no longer take time.
+    is_fast: watch::Sender<bool>,
+}
+
+impl Service {
+    async fn start(
+        cluster: &RabbitMq,
+        peer: &Peer,
+        name: &'static str,
+        concurrency: &str,
+        jobs: u32,
+        millis_of: impl Fn(u32) -> u64 + Send + Sync + 'static,
+    ) -> Self {
+        let queue = peer.queue(name);
+        fill(peer, &queue, jobs).await;
+        let (record, started) = watch::channel(BTreeSet::new());
+        let millis_of = Arc::new(millis_of);
+        let (is_fast, speed) = watch::channel(false);
+        let listener = ListenerDef::new("jobs", async move |number: u32| {
+            record.send_if_modified(|started| started.insert(number));
+            let duration = Duration::from_millis(millis_of(number));
+            if !duration.is_zero() {
+                let mut speed = speed.clone();
+                let _ = tokio::time::timeout(duration, speed.wait_for(|is_fast| *is_fast)).await;
+            }
+        });
+        let listener = listener.queue(queue.name()).set("concurrency", concurrency);
+        let app = application(&failover_url(cluster, &[0, 1, 2]), listener);
+        Self {
+            name,
+            app: or_timeout(app.start()).await.unwrap(),
+            jobs,
+            started,
+            is_fast,
+        }
+    }
+
+    fn listener(&self) -> ListenerContainer {
+        self.app.listener_registry().all()[0].clone()
+    }
+
+    async fn wait_for_starts(&self, jobs: usize) {
+        let has_started = || self.started.borrow().len() >= jobs;
+        wait_until(&format!("`{}` starts {jobs} jobs", self.name), has_started).await;
+    }
+
+    async fn finish(self) {
+        self.is_fast.send_replace(true);
+        self.listener().resume().unwrap();
+        self.wait_for_starts(self.jobs as usize).await;
+        or_timeout(self.app.stop()).await;
+    }
+}
+
+/// Starts listeners whose prefetch no longer suits them, or keeps changing.
+async fn start_services(cluster: &RabbitMq, peer: &Peer) -> Vec<Service> {
+    const ENDLESS: u64 = 3_600_000;
+    let mut services = Vec::new();
+    for (name, concurrency) in [("slowed-worker", "1"), ("slowed-workers", "2-2")] {
+        let slow_jobs = AtomicU32::new(0);
+        let millis_of = move |number| match number {
+            ..400 => 0,
+            _ if slow_jobs.fetch_add(1, Ordering::Relaxed) < 8 => 300,
+            _ => ENDLESS,
+        };
+        services.push(Service::start(cluster, peer, name, concurrency, 1_000, millis_of).await);
+    }
+
+    let millis_of = |number| if number == 290 { ENDLESS } else { 0 };
+    let paused = Service::start(cluster, peer, "paused", "1", 300, millis_of).await;
+    paused.wait_for_starts(291).await;
+    paused.listener().pause().unwrap();
+    paused.is_fast.send_replace(true);
+    let has_paused = || paused.listener().status().subscribed == 0;
+    wait_until("the listener has paused", has_paused).await;
+    for service in &services {
+        service.wait_for_starts(409).await;
+    }
+    services.push(paused);
+
+    for (name, concurrency) in [("busy-worker", "1"), ("busy-workers", "1-4")] {
+        let millis_of = |number| if number % 100 < 80 { 0 } else { 40 };
+        let busy = Service::start(cluster, peer, name, concurrency, 2_000, millis_of).await;
+        busy.wait_for_starts(190).await;
+        services.push(busy);
+    }
+    services
+}
+
 /// A quorum queue does not requeue the messages of a cancelled consumer when that consumer's node
 /// fails.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn held_messages_are_redelivered_when_their_node_is_killed() {
     let _lock = CLUSTER.lock().await;
@@ -123,6 +228,9 @@ async fn held_messages_are_redelivered_when_their_node_is_killed() {
     }
     consumers.push((q, consumer));
 
+    let services = start_services(&cluster, &peer).await;
+
+    // This case is last, because a closed consumer is cancelled after five seconds.
     let q = peer.queue("closed");
     peer.send_numbered(&q, MESSAGES).await;
     let consumer = or_timeout(
@@ -141,6 +249,9 @@ async fn held_messages_are_redelivered_when_their_node_is_killed() {
     for (q, _) in &consumers {
         let consumer = or_timeout(survivor.create_consumer(q)).await.unwrap();
         receive_all(&consumer, q, numbered(1..=MESSAGES)).await;
+    }
+    for service in services {
+        service.finish().await;
     }
 }
 

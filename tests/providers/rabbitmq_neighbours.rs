@@ -29,7 +29,7 @@ use crate::rabbitmq::{amqp_url, declare_quorum_queue, double, raw_channel};
 use crate::rabbitmq_returns::wait_for_ready;
 
 /// Starts an application. `config` continues the table of its connection factory, `mq`.
-async fn start(
+pub(crate) async fn start(
     url: &str,
     config: &str,
     listeners: impl IntoIterator<Item = ListenerDef>,
@@ -46,7 +46,13 @@ async fn start(
     app
 }
 
-async fn publish(peer: &Peer, exchange: &str, key: &str, body: &[u8], properties: BasicProperties) {
+pub(crate) async fn publish(
+    peer: &Peer,
+    exchange: &str,
+    key: &str,
+    body: &[u8],
+    properties: BasicProperties,
+) {
     let channel = raw_channel(peer).await;
     channel
         .basic_publish(
@@ -69,7 +75,7 @@ async fn take(peer: &Peer, queue: &str) -> lapin::message::Delivery {
     taken.unwrap().unwrap().delivery
 }
 
-async fn exists(peer: &Peer, queue: &str) -> bool {
+pub(crate) async fn exists(peer: &Peer, queue: &str) -> bool {
     let passive = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::default()
@@ -93,7 +99,7 @@ async fn run(mut command: Command) {
     );
 }
 
-fn refusing() -> ListenerDef {
+pub(crate) fn refusing() -> ListenerDef {
     ListenerDef::new("orders", async || {
         Err::<(), _>(ListenerError::dead_letter("refused"))
     })
@@ -146,13 +152,7 @@ async fn service_with_the_least_permissions_works_with_spring_amqp_and_pika() {
     .await;
     run(pika("trade")).await;
 
-    // The test binary is in `<target>/<profile>/deps`.
-    let jars = std::env::current_exe()
-        .unwrap()
-        .ancestors()
-        .nth(3)
-        .unwrap()
-        .join("spring-amqp/*");
+    let jars = corriere_tests::target_dir::root().join("spring-amqp/*");
     let mut java = Command::new("java");
     java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jars);
     java.args([
@@ -673,7 +673,11 @@ async fn request_with_an_unusable_reply_address_runs_once() {
 }
 
 /// Waits until the readiness check gives `component` this `status`, and returns the detail.
-async fn wait_for_health(app: &Application, component: &str, status: HealthStatus) -> String {
+pub(crate) async fn wait_for_health(
+    app: &Application,
+    component: &str,
+    status: HealthStatus,
+) -> String {
     or_timeout(async {
         loop {
             let health = app
@@ -692,7 +696,7 @@ async fn wait_for_health(app: &Application, component: &str, status: HealthStatu
     .await
 }
 
-async fn delete_queue(peer: &Peer, queue: &str) {
+pub(crate) async fn delete_queue(peer: &Peer, queue: &str) {
     raw_channel(peer)
         .await
         .queue_delete(queue.into(), QueueDeleteOptions::default())
@@ -741,6 +745,7 @@ async fn check_backoff_of_partial_sends(
     /// More than the first delay, so only a delay that has grown is this long.
     const GROWN_DELAY: Duration = Duration::from_millis(1_500);
 
+    let log = LogCapture::global(tracing::Level::WARN);
     let name = format!("flood.{sender:?}.{key}.{value}");
     let topic = format!("topic://{name}/key");
     let calls = Arc::new(Mutex::new(Vec::new()));
@@ -812,7 +817,8 @@ async fn check_backoff_of_partial_sends(
     })
     .await;
     let detail = wait_for_health(&app, "listeners.jobs", HealthStatus::Degraded).await;
-    assert!(detail.contains(&topic), "{detail}");
+    assert!(detail.contains("another copy"), "{detail}");
+    assert_ne!(log.lines_with(&topic), 0, "{name}");
 
     delete_queue(peer, &format!("{name}.full")).await;
     let status = || app.listener_registry().all()[0].status();
@@ -1117,6 +1123,7 @@ async fn listener_warns_once_unless_it_knows_that_its_queue_has_a_dead_letter_ex
     // RabbitMQ truncates the errors from which Corriere would learn this queue's arguments.
     let long_name = "unseen".repeat(19);
     declare_quorum_queue(&peer, &queue(&long_name), FieldTable::default()).await;
+    declare_quorum_queue(&peer, &queue("without_argument"), FieldTable::default()).await;
     let config = "queues.with_argument.arguments.x-dead-letter-exchange = 'amq.fanout'\n\
         queues.without_argument = {}";
 

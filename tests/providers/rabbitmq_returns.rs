@@ -16,6 +16,7 @@ use corriere_core::{AcknowledgeMode, Destination};
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::log_capture::LogCapture;
 use corriere_tests::process::KillOnDrop;
+use futures_util::future::join_all;
 use lapin::options::{BasicGetOptions, BasicRejectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
@@ -47,7 +48,7 @@ async fn limited_queue(peer: &Peer, name: &str, limit: i32, count: u32) -> Desti
 }
 
 /// Sends `0..count`.
-async fn fill(peer: &Peer, queue: &Destination, count: u32) {
+pub(crate) async fn fill(peer: &Peer, queue: &Destination, count: u32) {
     let session = peer.session(AcknowledgeMode::Transacted).await;
     for number in 0..count {
         send_text(&session, queue, &number.to_string()).await;
@@ -576,13 +577,18 @@ async fn slow_listener_holds_one_message_for_each_worker() {
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn listener_that_has_become_slow_shares_what_it_has_prefetched() {
     let peer = Peer::rabbitmq();
-    for concurrency in ["1", "2-2"] {
-        let queue = limited_queue(&peer, concurrency, 1, 600).await;
+    let cases = [("1", false), ("2-2", false), ("2-2", true)].map(async |(concurrency, fails)| {
+        let queue = limited_queue(&peer, &format!("{concurrency}.{fails}"), 1, 600).await;
         // The slow jobs together take longer than the test may.
-        let listener = ListenerDef::new("jobs", async |number: u32| {
-            if number >= 400 {
-                tokio::time::sleep(Duration::from_secs(2)).await;
+        let listener = ListenerDef::new("jobs", async move |number: u32, delivery: Delivery| {
+            if number < 400 {
+                return Ok(());
             }
+            if fails && number.is_multiple_of(2) && delivery.delivery_count() == 1 {
+                return Err(ListenerError::redeliver("busy"));
+            }
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            Ok(())
         });
         let slow = start(&peer, &queue, listener.set("concurrency", concurrency)).await;
         let handled = |app: &Application| app.listener_registry().all()[0].status().handled;
@@ -593,6 +599,89 @@ async fn listener_that_has_become_slow_shares_what_it_has_prefetched() {
         })
         .await;
         or_timeout(async { tokio::join!(slow.stop(), fast.stop()) }).await;
+    });
+    join_all(cases).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn straggler_holds_up_nothing_that_a_slow_listener_was_about_to_return() {
+    let peer = Peer::rabbitmq();
+    // With 1,200 jobs, the other worker finds some beyond the window. With 450, it is idle.
+    let cases = [(1_200, true), (450, false)].map(async |(jobs, fails)| {
+        let queue = limited_queue(&peer, &jobs.to_string(), 1, jobs).await;
+        // The listener returns jobs only if another consumer might want them.
+        let session = peer.session(AcknowledgeMode::Client).await;
+        let other = session.create_consumer_with_prefetch(&queue, 1);
+        let _other = or_timeout(other).await.unwrap();
+        let slow_jobs = Arc::new(Mutex::new(Vec::new()));
+        let has_skipped = tokio::sync::watch::Sender::new(false);
+        let listener = ListenerDef::new("jobs", async move |number: u32, shutdown: Shutdown| {
+            if number < 400 || *has_skipped.borrow() {
+                return Ok(());
+            }
+            let earlier = slow_jobs.lock().unwrap().clone();
+            slow_jobs.lock().unwrap().push(number);
+            // Both workers have noticed their slowness by now.
+            if earlier.len() == 16 && fails {
+                let _ = has_skipped.subscribe().wait_for(|skipped| *skipped).await;
+                return Err(ListenerError::redeliver("down"));
+            } else if earlier.len() == 16 {
+                shutdown.requested().await;
+            } else if earlier.len() > 20 && number > earlier[earlier.len() - 1] + 8 {
+                has_skipped.send_replace(true);
+            }
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            Ok(())
+        });
+        let listener = listener
+            .set("concurrency", "2-2")
+            .set("redelivery.initial_delay", "3m");
+        let app = start(&peer, &queue, listener).await;
+        // The other consumer holds a job, and the straggler's worker may have prefetched one.
+        wait_until(&format!("the other jobs of {jobs} are done"), || {
+            app.listener_registry().all()[0].status().handled >= u64::from(jobs) - 3
+        })
+        .await;
+        or_timeout(app.stop()).await;
+    });
+    join_all(cases).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn instances_that_become_slow_together_return_no_message_twice() {
+    let peer = Peer::rabbitmq();
+    let queue = limited_queue(&peer, "q", 1, 2_000).await;
+    let is_slow = Arc::new(AtomicBool::new(true));
+    let returned_jobs = Arc::new(AtomicU32::new(0));
+    let mut apps = Vec::new();
+    for millis in [700, 1_100] {
+        let (is_slow, returned) = (Arc::clone(&is_slow), Arc::clone(&returned_jobs));
+        let started = Arc::new(AtomicU32::new(0));
+        let listener = ListenerDef::new("jobs", async move |delivery: Delivery| {
+            returned.fetch_add(
+                delivery.message().headers().redelivered().into(),
+                Ordering::Relaxed,
+            );
+            if started.fetch_add(1, Ordering::Relaxed) >= 400 && is_slow.load(Ordering::Relaxed) {
+                tokio::time::sleep(Duration::from_millis(millis)).await;
+            }
+        });
+        apps.push(start(&peer, &queue, listener).await);
+    }
+    wait_until("returned jobs are running", || {
+        returned_jobs.load(Ordering::Relaxed) >= 10
+    })
+    .await;
+    is_slow.store(false, Ordering::Relaxed);
+    let handled = |app: &Application| app.listener_registry().all()[0].status().handled;
+    wait_until("all jobs are done", || {
+        apps.iter().map(handled).sum::<u64>() == 2_000
+    })
+    .await;
+    for app in apps {
+        or_timeout(app.stop()).await;
     }
 }
 

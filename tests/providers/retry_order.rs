@@ -231,13 +231,13 @@ async fn only_the_size_of_the_waiting_retries_holds_up_other_messages(peer: &Pee
                 .is_some_and(|it| it.contains("filled the provider's window"))
         };
         wait_until("the status reports the window", is_reported).await;
-        let names_group = || {
+        let names_message = || {
             container
                 .status()
                 .problem()
-                .is_some_and(|it| it.contains("group `do`"))
+                .is_some_and(|it| it.contains("has failed most often") && !it.contains("`do`"))
         };
-        wait_until("the status names the cause", names_group).await;
+        wait_until("the status names the cause", names_message).await;
     }
     or_timeout(container.stop()).await;
 }

@@ -5,12 +5,13 @@ use std::time::{Duration, SystemTime};
 use corriere_core::Schedule;
 use corriere_templates::JmsTemplate;
 
-use crate::peer::{Kind, Peer, or_timeout};
+use crate::peer::{Kind, Peer, or_timeout, text};
 
 over_each_peer! {
     template_schedules_lists_and_cancels_messages
         except RabbitMq "Scheduling"
         except Postgres "cannot repeat it",
+    id_of_a_send_cancels_only_its_own_message except RabbitMq "Scheduling",
 }
 
 async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
@@ -86,4 +87,34 @@ async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
             .unwrap(),
         "now"
     );
+}
+
+async fn id_of_a_send_cancels_only_its_own_message(peer: &Peer) {
+    // ActiveMQ numbers the jobs of all producers together. Only on a new broker do those numbers
+    // meet the numbers of one producer's sends.
+    let dedicated = (peer.kind == Kind::ActiveMq).then(Peer::dedicated_activemq);
+    let factory = match &dedicated {
+        Some((peer, _)) => peer.factory("jms.schedulerSupport=true"),
+        None => peer.factory(""),
+    };
+    let template = JmsTemplate::builder(factory).build().unwrap();
+    let queue = peer.queue("reminders");
+    let other = peer.queue("other");
+    template.convert_and_send_to(&other, &0).await.unwrap();
+    let mut ids = Vec::new();
+    for number in 0..5 {
+        let send = template.to(&queue).delay(Duration::from_secs(3_600));
+        ids.push(send.convert_and_send(&number).await.unwrap());
+    }
+
+    for is_scheduled in [true, false] {
+        let is_found = or_timeout(template.cancel_scheduled(&queue, &ids[2])).await;
+        let mut left = Vec::new();
+        for job in or_timeout(template.scheduled(&queue)).await.unwrap() {
+            left.push(text(&job.message).to_owned());
+        }
+        left.sort();
+        assert_eq!(left, ["0", "1", "3", "4"]);
+        assert_eq!(is_found.unwrap(), is_scheduled);
+    }
 }

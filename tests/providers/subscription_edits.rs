@@ -1,12 +1,15 @@
-//! Editing a listener never deletes the backlog of its subscription. One table of edits runs on
-//! every broker.
+//! Editing a listener never deletes the backlog of its subscription, or hides its dead letters. One
+//! table of edits runs on every broker.
 
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use corriere::listener::ListenerDef;
 use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
+use corriere::service::Causes;
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::provider::SubscriptionKind;
@@ -28,6 +31,11 @@ const EU_RESPACED: &str = "region='eu'";
 const EU_OR_US: &str = "region IN ('eu', 'us')";
 
 const TOPICS: [&str; 3] = ["orders.created", "orders.shipped", "refunds.created"];
+
+/// The text of an event that the handler gives up on, and the cause that it gives.
+const POISON: &str = "poison";
+/// The number of dead letters that each release leaves behind.
+const LEFT_LETTERS: usize = 2;
 
 /// Each edit lists the releases that are deployed one after the other.
 const EDITS: &[(&str, &[Release])] = &[
@@ -135,15 +143,35 @@ struct Service {
     /// The name of the subscription, and the first segment of the topics.
     name: String,
     handled: Arc<Mutex<Vec<String>>>,
+    rejects_poison: Arc<AtomicBool>,
+    /// Whether a release has set `dead_letter_queue`. The later releases keep that setting.
+    has_named_queue: AtomicBool,
 }
 
 impl Service {
+    fn new(broker: Broker, name: String, config: String) -> Self {
+        Self {
+            broker,
+            config,
+            name,
+            handled: Arc::default(),
+            rejects_poison: Arc::default(),
+            has_named_queue: AtomicBool::new(false),
+        }
+    }
+
     async fn start(&self, release: Option<Release>) -> Application {
         let listener = release.map(|(id, topic, selector)| {
             let handled = Arc::clone(&self.handled);
+            let rejects_poison = Arc::clone(&self.rejects_poison);
             let handler = move |text: String| {
-                handled.lock().unwrap().push(text);
-                async {}
+                let result = if text == POISON && rejects_poison.load(Ordering::SeqCst) {
+                    Err(ListenerError::dead_letter(POISON))
+                } else {
+                    handled.lock().unwrap().push(text);
+                    Ok(())
+                };
+                async move { result }
             };
             let mut listener = ListenerDef::new(id, handler)
                 .topic(format!("{}.{topic}", self.name))
@@ -154,6 +182,9 @@ impl Service {
             // These brokers cannot list the default dead-letter queues of a wildcard.
             if topic.contains(['*', '>']) && matches!(self.broker, Broker::Corriere | Broker::Nats)
             {
+                self.has_named_queue.store(true, Ordering::SeqCst);
+            }
+            if self.has_named_queue.load(Ordering::SeqCst) {
                 listener =
                     listener.set("dead_letter_queue", format!("{}-dead", self.name).as_str());
             }
@@ -208,31 +239,94 @@ impl Service {
         self.handled.lock().unwrap().clear();
     }
 
-    /// Checks that `events` are the listener's dead letters, and that a retry runs them.
-    async fn expect_dead(&self, app: &Application, id: &str, events: &[Event]) {
+    /// Waits until the listener has `own` dead letters. A broker that cannot list them also counts
+    /// the `foreign` letters in the same queues.
+    async fn wait_for_dead(
+        &self,
+        app: &Application,
+        id: &str,
+        own: usize,
+        foreign: usize,
+    ) -> Causes {
         let letters = app.service();
-        let description = format!("{} has {} dead letters", self.name, events.len());
-        let summary = with_timeout(&description, async {
+        let description = format!("{} has {own} dead letters", self.name);
+        with_timeout(&description, async {
             loop {
                 let summary = letters.dead(id).causes().await.unwrap();
-                if summary.messages == events.len() as u64 {
+                let expected = if summary.can_list { own } else { own + foreign };
+                if summary.messages == expected as u64 {
                     return summary;
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         })
-        .await;
+        .await
+    }
+
+    /// Makes the listener give up on some events. Returns these events.
+    async fn leave_letters(&self, app: &Application, release: Release) -> Vec<Event> {
+        let mut events = TOPICS.into_iter().map(|topic| Event {
+            topic,
+            region: "eu",
+            text: POISON.to_owned(),
+        });
+        let event = events.find(|it| it.has_topic_of(release)).unwrap();
+        self.rejects_poison.store(true, Ordering::SeqCst);
+        let template = app.template().unwrap();
+        let to = format!("topic://{}.{}", self.name, event.topic);
+        for _ in 0..LEFT_LETTERS {
+            let send = template.to(to.as_str()).property("region", event.region);
+            or_timeout(send.convert_and_send(&event.text))
+                .await
+                .unwrap();
+        }
+        self.wait_for_dead(app, release.0, LEFT_LETTERS, 0).await;
+        self.rejects_poison.store(false, Ordering::SeqCst);
+        vec![event; LEFT_LETTERS]
+    }
+
+    /// Checks that `events` are the listener's dead letters, and that a retry runs them. If the
+    /// oldest is a letter of the previous release, it is deleted instead.
+    async fn expect_dead(&self, app: &Application, id: &str, mut events: &[Event], foreign: usize) {
+        let letters = app.service();
+        let summary = self.wait_for_dead(app, id, events.len(), foreign).await;
         for group in &summary.groups {
-            assert!(group.cause.contains("has since changed to"), "{group:?}");
+            let is_of_change = group.cause.contains("has since changed to");
+            assert!(is_of_change || group.cause == POISON, "{group:?}");
         }
-        if !events.is_empty() {
-            letters.dead(id).retry().await.unwrap();
-            self.expect_handled(events).await;
+
+        if events.first().is_some_and(|event| event.text == POISON) {
+            if summary.can_list {
+                let listed = letters.dead(id).cause(POISON).list().await.unwrap();
+                assert_eq!(listed.messages.len(), LEFT_LETTERS, "{}", self.name);
+                let letter = letters.dead(id).get(&listed.messages[0].id).await.unwrap();
+                let topic = Destination::topic(&format!("{}.{}", self.name, events[0].topic));
+                assert_eq!(letter.message.headers().destination, topic.ok());
+            }
+            let deleted = letters.dead(id).limit(1).delete().await.unwrap();
+            assert_eq!(deleted.succeeded, 1, "{}", self.name);
+            events = &events[1..];
         }
+
+        let retried = letters.dead(id).retry().await.unwrap();
+        assert_eq!(retried.succeeded, events.len() as u64, "{}", self.name);
+        self.expect_handled(events).await;
+        self.wait_for_dead(app, id, 0, foreign).await;
     }
 
     async fn deploy(&self, releases: &[Release]) {
-        drop(self.start(Some(releases[0])).await.stop().await);
+        // ActiveMQ needs a named queue for a wildcard too. It keeps no history of topics, so the
+        // earlier releases must use the same queue.
+        if self.broker == Broker::ActiveMq && releases.iter().any(|it| it.1.contains(['*', '>'])) {
+            self.has_named_queue.store(true, Ordering::SeqCst);
+        }
+        let app = self.start(Some(releases[0])).await;
+        // The dead letters of the previous release.
+        let mut left = Vec::new();
+        if self.broker != Broker::Kafka {
+            left = self.leave_letters(&app, releases[0]).await;
+        }
+        drop(app.stop().await);
         // The events that the broker has for the subscription.
         let mut stored = Vec::new();
         for (step, &new) in releases.iter().enumerate().skip(1) {
@@ -260,8 +354,17 @@ impl Service {
             }
             self.expect_handled(&delivered).await;
             if self.broker != Broker::Kafka {
-                self.expect_dead(&app, new.0, &std::mem::take(&mut stored))
-                    .await;
+                let mut dead = std::mem::take(&mut left);
+                let foreign = if new.0 == old.0 {
+                    0
+                } else {
+                    dead.drain(..).count()
+                };
+                dead.append(&mut stored);
+                self.expect_dead(&app, new.0, &dead, foreign).await;
+                if step + 1 < releases.len() {
+                    left = self.leave_letters(&app, new).await;
+                }
             }
             assert!(app.stop().await.is_clean());
             self.expect_handled(&[]).await;
@@ -276,12 +379,7 @@ async fn run_edits(broker: Broker, config: impl Fn(&str) -> String) {
         .filter(|(_, releases)| releases.iter().all(|it| broker.supports(*it)));
     join_all(edits.map(|(edit, releases)| {
         let name = format!("{edit}-{broker:?}");
-        let service = Service {
-            broker,
-            config: config(&name),
-            name,
-            handled: Arc::default(),
-        };
+        let service = Service::new(broker, name.clone(), config(&name));
         Box::pin(async move { service.deploy(releases).await })
     }))
     .await;
@@ -362,6 +460,25 @@ async fn edits_on_the_journal() {
     .await;
 }
 
+/// Returns the configuration of a service that collects its dead letters in `directory`.
+fn collecting(url: &str, directory: &Path, name: &str) -> String {
+    format!(
+        "connection_factories.default.url = '{url}'\n[data_sources.db]\n\
+         url = 'sqlite:{}/{name}.db'\ncollect_dead_letters = true",
+        directory.display()
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edits_with_collected_letters() {
+    let peer = Peer::corriere().await;
+    let directory = tempfile::tempdir().unwrap();
+    run_edits(Broker::Corriere, |name| {
+        collecting(peer.url(), directory.path(), name)
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn edits_on_a_corriere_server() {
     let peer = Peer::corriere().await;
@@ -386,6 +503,25 @@ async fn edits_on_rabbitmq() {
     change_waits_for_the_old_instance(peer.url()).await;
 }
 
+/// RabbitMQ reports a queue's topic only in an error text, which has no room for these names.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn edits_with_long_names_on_rabbitmq() {
+    let peer = Peer::rabbitmq();
+    let config = format!("connection_factories.default.url = '{}'", peer.url());
+    let (_, releases) = EDITS.iter().find(|(edit, _)| *edit == "rollback").unwrap();
+    // The longest name leaves no room for a suffix in the name of the subscription's queue.
+    let names = ["n".repeat(50), "é".repeat(30), "n".repeat(225)];
+    join_all(names.map(|name| {
+        let service = Service::new(Broker::RabbitMq, name, config.clone());
+        // The name of the default dead-letter queue would be too long for a consumer.
+        let is_longest = service.name.len() > 200;
+        service.has_named_queue.store(is_longest, Ordering::SeqCst);
+        Box::pin(async move { service.deploy(releases).await })
+    }))
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
 async fn edits_on_nats() {
@@ -404,5 +540,13 @@ async fn edits_on_kafka() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn edits_on_activemq() {
-    run_edits_at(Broker::ActiveMq, Peer::activemq().url()).await;
+    let peer = Peer::activemq();
+    run_edits_at(Broker::ActiveMq, peer.url()).await;
+
+    // ActiveMQ does not know a subscription's former topics.
+    let directory = tempfile::tempdir().unwrap();
+    let config = collecting(peer.url(), directory.path(), "collected");
+    let service = Service::new(Broker::ActiveMq, "collected-edit".to_owned(), config);
+    let releases = [("a", "orders.created", ""), ("a", "orders.shipped", "")];
+    Box::pin(service.deploy(&releases)).await;
 }

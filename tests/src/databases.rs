@@ -8,7 +8,7 @@
 
 use std::fs::{self, File};
 use std::net::TcpListener;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -24,6 +24,8 @@ pub const PASSWORD: &str = "s3cr3t-pw";
 /// The user id and group id of `nobody`, which are needed because the servers refuse to run as
 /// root.
 const NOBODY: u32 = 65_534;
+/// The file with the certificate and the key of a server that offers TLS.
+const TLS_FILE: &str = "tls.pem";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 const INSTALL_HINT: &str = "apt-get install --no-install-recommends postgresql mariadb-server";
 /// The connection limit of a shared server. Each core runs a test, and each test has its own pools.
@@ -324,6 +326,24 @@ impl Database {
         self.start();
     }
 
+    /// Restarts the server, which then offers TLS with the certificate and the key in the file
+    /// `pem`.
+    pub fn restart_with_tls(&mut self, pem: &str) {
+        let copy = self.directory.path().join(TLS_FILE);
+        fs::copy(pem, &copy).unwrap();
+        fs::set_permissions(&copy, fs::Permissions::from_mode(0o600)).unwrap();
+        if self.is_root {
+            chown(&copy, Some(NOBODY), Some(NOBODY)).unwrap();
+        }
+        self.restart();
+    }
+
+    /// Returns the directory that has the server's Unix socket.
+    #[must_use]
+    pub fn socket_directory(&self) -> &Path {
+        self.directory.path()
+    }
+
     /// Crashes the server, which must then recover from its write-ahead log at the next start.
     pub fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
@@ -382,6 +402,17 @@ impl Database {
             command.arg(format!("--socket={}/socket", directory.display()));
         }
         command.arg(format!("--port={}", self.port));
+
+        let pem = directory.join(TLS_FILE);
+        if pem.exists() {
+            let options = if self.is_postgres {
+                command.arg("--ssl=on");
+                ["--ssl-cert-file", "--ssl-key-file"]
+            } else {
+                ["--ssl-cert", "--ssl-key"]
+            };
+            command.args(options.map(|option| format!("{option}={}", pem.display())));
+        }
         command
     }
 

@@ -19,6 +19,8 @@ pub struct Request {
     pub method: String,
     /// The path, without the query.
     pub path: String,
+    /// The query, without the question mark.
+    pub query: String,
     /// The value of the header `Authorization`, or an empty string.
     pub authorization: String,
     /// The body.
@@ -55,10 +57,10 @@ pub fn answer(
         };
         if request.method.is_empty() {
             first.clone_into(&mut request.method);
-            rest.split(['?', ' '])
-                .next()
-                .unwrap()
-                .clone_into(&mut request.path);
+            let target = rest.split(' ').next().unwrap();
+            let (path, query) = target.split_once('?').unwrap_or((target, ""));
+            path.clone_into(&mut request.path);
+            query.clone_into(&mut request.query);
         } else if first.eq_ignore_ascii_case("authorization:") {
             rest.clone_into(&mut request.authorization);
         } else if first.eq_ignore_ascii_case("content-length:") {

@@ -225,9 +225,7 @@ impl Stack {
                 jars.join(":")
             }
             Self::ActiveMq6 => {
-                // The test binary is in `<target>/<profile>/deps`.
-                let binary = std::env::current_exe().unwrap();
-                let directory = binary.ancestors().nth(3).unwrap().join(self.name());
+                let directory = crate::target_dir::root().join(self.name());
                 assert!(
                     directory.exists(),
                     "{} is missing; {INSTALL_HINT}",
@@ -297,12 +295,7 @@ fn classes_dir() -> PathBuf {
     let binary = std::env::current_exe().unwrap();
     let name = binary.file_stem().unwrap().to_string_lossy();
     let name = name.split('-').next().unwrap_or_default();
-    binary
-        .parent()
-        .and_then(Path::parent)
-        .unwrap()
-        .join("java-classes")
-        .join(name)
+    crate::target_dir::profile().join("java-classes").join(name)
 }
 
 fn source_dir(name: &str) -> PathBuf {

@@ -56,6 +56,8 @@ const SUPERVISOR: &str = r#"
 #[derive(Debug)]
 pub struct Kafka {
     nodes: Vec<Node>,
+    /// The addresses that have replaced `{spare}` in the configuration.
+    pub spare_addresses: Vec<String>,
 }
 
 impl Kafka {
@@ -68,7 +70,7 @@ impl Kafka {
 
     /// Starts `count` nodes that store their data below `parent` and replicate every topic.
     /// `config` is appended to each `server.properties`, with the node's addresses in place of
-    /// `{address}` and `{controller}`.
+    /// `{address}` and `{controller}`. `{spare}` stands for one more free address of each node.
     ///
     /// # Panics
     /// Panics if Kafka is not installed or fails to start.
@@ -90,6 +92,7 @@ impl Kafka {
             .enumerate()
             .map(|(id, address)| format!("{id}@{address}"));
         let (voters, majority) = (Vec::from_iter(voters).join(","), count / 2 + 1);
+        let spare_addresses: Vec<_> = (0..count).map(|_| free_address()).collect();
         let mut nodes = Vec::new();
         for (id, controller) in controllers.iter().enumerate() {
             let config = format!(
@@ -100,6 +103,7 @@ impl Kafka {
             let address = free_address();
             let config = config
                 .replace("{address}", &address)
+                .replace("{spare}", &spare_addresses[id])
                 .replace("{controller}", controller);
             nodes.push(Node::spawn(parent, address, &config, users));
         }
@@ -107,7 +111,10 @@ impl Kafka {
         for node in &nodes {
             node.wait_until_started();
         }
-        Self { nodes }
+        Self {
+            nodes,
+            spare_addresses,
+        }
     }
 
     /// Returns the value of `bootstrap.servers`.

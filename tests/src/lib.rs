@@ -22,11 +22,14 @@ pub mod log_capture;
 pub mod model;
 pub mod nats;
 pub mod network_namespace;
+pub mod payload_check;
+pub mod payloads;
 #[cfg(unix)]
 pub mod pgbouncer;
 pub mod process;
 pub mod rabbitmq;
 pub mod random;
+pub mod target_dir;
 pub mod udp_proxy;
 
 // Defined in `rabbitmq` because the benchmarks include that file on its own.

@@ -178,13 +178,7 @@ fn spawn(directory: &TempDir) -> Child {
 fn program() -> PathBuf {
     let path = match env::var_os("CORRIERE_NATS") {
         Some(path) => PathBuf::from(path),
-        // The test binary is in `<target>/<profile>/deps`.
-        None => env::current_exe()
-            .unwrap()
-            .ancestors()
-            .nth(3)
-            .unwrap()
-            .join("nats/nats-server"),
+        None => crate::target_dir::root().join("nats/nats-server"),
     };
     assert!(
         path.exists(),

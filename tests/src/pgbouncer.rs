@@ -78,13 +78,7 @@ impl PgBouncer {
 fn program() -> PathBuf {
     let path = match env::var_os("CORRIERE_PGBOUNCER") {
         Some(path) => PathBuf::from(path),
-        // The test binary is in `<target>/<profile>/deps`.
-        None => env::current_exe()
-            .unwrap()
-            .ancestors()
-            .nth(3)
-            .unwrap()
-            .join("pgbouncer/pgbouncer"),
+        None => crate::target_dir::root().join("pgbouncer/pgbouncer"),
     };
     assert!(
         path.exists(),

@@ -160,11 +160,11 @@ const COPY_JARS_GOAL: &str =
 /// The file that pins Confluent's Python client.
 const CONFLUENT_REQUIREMENTS: &str = "tests/framework/schema_registry/requirements.txt";
 /// A release that Maven Central has as a program.
-const APICURIO_VERSION: &str = "2.3.1.Final";
+const APICURIO_VERSION: &str = "3.3.3";
 const COPY_ARTIFACT_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy";
 
 /// A release that Maven Central has as a distribution.
-const ARTEMIS_VERSION: &str = "2.40.0";
+const ARTEMIS_VERSION: &str = "2.56.0";
 pub(crate) const ARTEMIS_VARIABLE: &str = "CORRIERE_ARTEMIS";
 /// A part of the name of each test that needs Artemis.
 const ARTEMIS_TESTS: &str = "artemis";
@@ -285,7 +285,7 @@ pub(crate) fn install_artemis(workspace: &Workspace) -> Result<PathBuf> {
         "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}"
     )
     .arg(format!(
-        "-Dartifact=org.apache.activemq:apache-artemis:{ARTEMIS_VERSION}:tar.gz:bin"
+        "-Dartifact=org.apache.artemis:apache-artemis:{ARTEMIS_VERSION}:tar.gz:bin"
     ))
     .run()
     .context("cannot download Artemis")?;
@@ -620,10 +620,12 @@ pub(crate) fn install_apicurio(workspace: &Workspace) -> Result<()> {
         workspace.metadata.target_directory.join("apicurio"),
     );
     let name = format!("apicurio-registry-app-{APICURIO_VERSION}");
-    if directory.join(format!("{name}-runner.jar")).exists() {
+    if directory.join(format!("app/{name}.jar")).exists() {
         return Ok(());
     }
 
+    // The files of an earlier version would stay beside the new ones.
+    shell.remove_path(&directory)?;
     cmd!(
         shell,
         "mvn --batch-mode --quiet {COPY_ARTIFACT_GOAL} -DoutputDirectory={directory}"

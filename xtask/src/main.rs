@@ -108,14 +108,11 @@ fn run(task: Task) -> Result<()> {
 }
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
-    // Counting instructions needs no peer.
-    if args
-        .first()
-        .is_some_and(|workload| workload == "instructions")
-    {
-        interop::install_valgrind(&workspace.shell)?;
-    } else {
-        interop::install_for_benchmarks(workspace)?;
+    // The first two workloads need no peer.
+    match args.first().map(String::as_str) {
+        Some("converters") => {}
+        Some("instructions") => interop::install_valgrind(&workspace.shell)?,
+        _ => interop::install_for_benchmarks(workspace)?,
     }
     workspace
         .cargo("build --release -p corriere-benches -p corriere-server")

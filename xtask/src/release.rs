@@ -33,7 +33,8 @@ enum Part {
     /// Publish the last commit to a stand-in registry, and install the server and build a new
     /// project from there.
     Package,
-    /// Run Clippy on `corriere` without features, and with each feature alone.
+    /// Run Clippy on `corriere` without features, and with each feature alone. Test the framework
+    /// with `serde_json`'s `arbitrary_precision`.
     Features,
     /// Run Clippy for Windows, macOS and ARM Linux.
     Platforms,
@@ -120,9 +121,16 @@ fn check_each_feature(workspace: &Workspace) -> Result<()> {
             format!("clippy -p corriere --no-default-features --features={feature} -- -D warnings");
         workspace.cargo(&clippy).run()?;
     }
-    Ok(workspace
+    workspace
         .cargo("clippy -p corriere-server --no-default-features -- -D warnings")
-        .run()?)
+        .run()?;
+
+    // An application that enables this feature changes how all of Corriere reads JSON numbers.
+    run_tests(
+        workspace.cargo(
+            "test -p corriere-tests --test framework --features serde_json/arbitrary_precision",
+        ),
+    )
 }
 
 fn run_service_suite(workspace: &Workspace, options: &Options) -> Result<()> {

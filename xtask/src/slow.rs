@@ -34,6 +34,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "timeouts_of_our_own_statements_add_no_sessions_during_a_long_lock",
     // Waits for RabbitMQ's heartbeat timeout.
     "handler_that_blocks_the_runtime_beyond_the_heartbeat_runs_once",
+    // Waits for the renewal of a silent consumer on RabbitMQ.
+    "listener_receives_from_a_queue_that_is_recreated_at_once",
     // Stored retries at scale, and on further peers.
     "fifty_thousand_failures_stop_no_healthy_message",
     "retries_of_kafka_wait_in_postgres",
@@ -116,14 +118,14 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "spring_boot_application_with_a_camel_route_processes_each_order_once_through_takeovers",
     // Larger forms of tests that `interop` runs.
     "timelines::of_a_thousand_orders::",
-    "backlog_of_a_thousand_rows_reaches_each_distant_broker_once",
-    "backlog_of_large_messages_passes_a_slow_link_once",
+    "backlogs_reach_each_distant_broker_once",
+    "two_relays_lose_and_reorder_nothing_on_each_broker",
+    "unanswered_sends_are_repeated_on_each_broker",
     "job_that_crashes_becomes_a_dead_letter_on_nats_alone",
     "job_that_crashes_becomes_a_dead_letter_on_the_other_brokers",
     "each_northwind_order_is_shipped_or_compensated_once_despite_kills_and_disorder",
     "every_northwind_order_gets_its_email_when_the_master_is_killed",
-    // Tests of the relay that depend on timing, or write a million rows.
-    "batch_grows_although_the_confirmations_are_late",
+    // A test of the relay that writes a million rows.
     "relay_continues_if_its_search_for_other_destinations_times_out",
     // Scenarios that `interop` runs on another server.
     "abandoned_statements_stay_within_the_limits_on_mariadb",

@@ -210,8 +210,7 @@ async fn start(
     let query = load
         .url_options
         .as_ref()
-        .map(|options| format!("?{options}"))
-        .unwrap_or_default();
+        .map_or_default(|options| format!("?{options}"));
     for number in 0..load.connections {
         writeln!(
             config,

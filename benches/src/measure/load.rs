@@ -62,8 +62,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     // A peer's driver rejects the options that it does not support.
     let query = load
         .url_options
-        .map(|options| format!("?{options}"))
-        .unwrap_or_default();
+        .map_or_default(|options| format!("?{options}"));
     let pipeline = load
         .pipeline
         .and_then(|pipeline| pipeline.to_possible_value());

@@ -4,6 +4,9 @@ mod backlog;
 mod broker;
 mod cluster;
 mod console;
+mod converters;
+#[cfg(feature = "providers")]
+mod distant_relay;
 mod faults;
 mod framework;
 mod idle_statements;
@@ -19,6 +22,7 @@ mod programs;
 #[cfg(feature = "providers")]
 mod providers;
 mod rabbitmq;
+mod relay;
 mod saga;
 mod scaling;
 mod scheduled;
@@ -51,6 +55,8 @@ pub(crate) enum Workload {
     Load(Load),
     /// Count the instructions and the allocations per message of each layer, with callgrind.
     Instructions(instructions::Options),
+    /// Measure how many times as long each converter takes as its bare library.
+    Converters,
     /// Fill a queue, then drain it with one listener.
     Drain {
         messages: u32,
@@ -83,6 +89,11 @@ pub(crate) enum Workload {
     Fsync(Shape),
     /// Fill an outbox on PostgreSQL, then drain it with the relay.
     Outbox(Shape),
+    /// Measure the relay's fairness between groups, its fsyncs and its latency while idle.
+    Relay,
+    /// Compare the relay on NATS and on RabbitMQ, at a round trip of 20 ms.
+    #[cfg(feature = "providers")]
+    DistantRelay,
     /// Run three instances under a shared rate limit, and under a shared limit on their handlers.
     SharedLimits,
     /// Count the statements that an idle instance runs on PostgreSQL.
@@ -172,6 +183,7 @@ impl Workload {
         match self {
             Self::Load(load) => load::measure(load, directory).await,
             Self::Instructions(options) => instructions::measure(&options, directory),
+            Self::Converters => converters::measure(),
             Self::Drain { messages, load } => framework::drain(&load, directory, messages).await,
             Self::GroupCommit { writer, shape } => {
                 let duration = Duration::from_secs_f64(shape.seconds);
@@ -199,6 +211,9 @@ impl Workload {
             Self::IdleStatements { url } => Box::pin(idle_statements::measure(url)).await,
             Self::SharedLimits => shared_limits::measure().await,
             Self::Outbox(shape) => outbox::measure(&shape, directory).await,
+            Self::Relay => Box::pin(relay::measure(directory)).await,
+            #[cfg(feature = "providers")]
+            Self::DistantRelay => Box::pin(distant_relay::measure(directory)).await,
             Self::JobQueue(options) => job_queue::measure(&options).await,
             Self::Messages { backlog } => messages::measure(backlog).await,
             Self::Saga(steps) => saga::measure(&steps, directory).await,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::{Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
+use corriere_web::{MAX_VALUES, count_values};
 use serde::de::DeserializeOwned;
 
 use crate::context::Caller;
@@ -15,9 +16,6 @@ use crate::turns::Turn;
 
 /// The size above which a request must wait for its [`Turn`].
 const SMALL_BODY_BYTES: usize = 16 * 1024;
-/// The maximum number of values in a body. The two bytes `{}` become a message of several hundred
-/// bytes, so the size of a body does not limit the size of its parsed form.
-const MAX_VALUES: usize = 100_000;
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A JSON body that has not been read yet. A handler first checks the caller's permissions.
@@ -66,29 +64,5 @@ impl<T: DeserializeOwned> JsonBody<T> {
             Ok(json) => Ok((json.0, turn)),
             Err(error) => Err(ApiError::new(error.status(), error.body_text())),
         }
-    }
-}
-
-/// Returns an upper bound for the number of values that are nested in `json`.
-fn count_values(json: &[u8]) -> usize {
-    let (mut bytes, mut is_in_string, mut count) = (json.iter(), false, 0);
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => is_in_string = !is_in_string,
-            b'\\' if is_in_string => _ = bytes.next(),
-            b'{' | b'[' | b',' if !is_in_string => count += 1,
-            _ => {}
-        }
-    }
-    count
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn punctuation_in_strings_is_not_counted() {
-        assert_eq!(count_values(br#"{"a,\"{": [1, "\\", {}]}"#), 5);
     }
 }

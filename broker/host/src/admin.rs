@@ -139,8 +139,7 @@ impl ManagedApplication for ApplicationView {
         let bridges = self
             .started
             .get()
-            .map(|started| started.broker.all_bridges())
-            .unwrap_or_default();
+            .map_or_default(|started| started.broker.all_bridges());
         bridges
             .into_iter()
             .map(|(component, bridge)| corriere_broker_admin::BridgeMetrics {
@@ -158,8 +157,7 @@ impl ManagedApplication for ApplicationView {
     fn members(&self) -> Vec<MemberInfo> {
         self.cluster
             .as_ref()
-            .map(|cluster| cluster.members())
-            .unwrap_or_default()
+            .map_or_default(|cluster| cluster.members())
     }
 
     fn is_live(&self) -> bool {

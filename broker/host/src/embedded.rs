@@ -208,10 +208,7 @@ impl EmbeddedBroker {
     }
 
     pub(crate) fn listen_urls(&self) -> Vec<String> {
-        self.acceptors
-            .as_ref()
-            .map(Acceptors::urls)
-            .unwrap_or_default()
+        self.acceptors.as_ref().map_or_default(Acceptors::urls)
     }
 }
 

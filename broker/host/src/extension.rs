@@ -56,9 +56,7 @@ impl BrokerAccess for Application {
     }
 
     fn listen_urls(&self) -> Vec<String> {
-        self.extension()
-            .map(EmbeddedBroker::listen_urls)
-            .unwrap_or_default()
+        self.extension().map_or_default(EmbeddedBroker::listen_urls)
     }
 
     #[cfg(feature = "admin")]

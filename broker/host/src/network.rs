@@ -28,8 +28,7 @@ pub(crate) fn build(broker: &EmbeddedBrokerConfig) -> Result<Network, ConfigErro
         quotas: config
             .quotas
             .as_ref()
-            .map(|quotas| quotas.value.quotas())
-            .unwrap_or_default(),
+            .map_or_default(|quotas| quotas.value.quotas()),
         #[cfg(feature = "security")]
         security: security(broker)?,
         #[cfg(feature = "tls")]
@@ -87,8 +86,7 @@ fn security(broker: &EmbeddedBrokerConfig) -> Result<Option<Security>, ConfigErr
         xa_groups: config
             .xa_groups
             .clone()
-            .map(|groups| groups.value)
-            .unwrap_or_default(),
+            .map_or_default(|groups| groups.value),
         external,
     };
     Security::new(options)
@@ -125,8 +123,7 @@ fn external_login(config: &NetworkConfig) -> Result<ExternalLogin, ConfigError> 
         [&login.admin_groups, &login.monitor_groups].map(|groups| {
             groups
                 .as_ref()
-                .map(|groups| groups.value.clone())
-                .unwrap_or_default()
+                .map_or_default(|groups| groups.value.clone())
         });
     let external = ExternalLogin {
         certificates: config.certificate_login_location().is_some(),

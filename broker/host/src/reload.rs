@@ -145,9 +145,7 @@ impl Reloader {
             .read(&self.listener_ids)
             .map_err(|error| error.to_string())?;
         let broker = configuration.table::<EmbeddedBrokerConfig>();
-        let rules = broker
-            .map(|it| crate::network::rules(&it.network))
-            .unwrap_or_default();
+        let rules = broker.map_or_default(|it| crate::network::rules(&it.network));
 
         // Editors truncate a file before they write it. That must not open every destination to
         // every user.

@@ -1,5 +1,5 @@
 # Build from the repository root: docker build -f broker/server/deploy/Dockerfile -t corriere .
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo install --locked --profile dist --path broker/server --root /out

@@ -88,8 +88,9 @@ sed -i 's|/usr/local/bin/|/usr/bin/|' "$prefix/lib/systemd/system/corriere.servi
 mv "$prefix/share/zsh/site-functions" "$prefix/share/zsh/vendor-completions"
 rm "$prefix/share/doc/corriere/LICENSE"
 put share/doc/corriere/copyright <debian/copyright
-install -D -m 0644 broker.toml "$root/etc/corriere/broker.toml"
-echo /etc/corriere/broker.toml >"$root/DEBIAN/conffiles"
+# postinst writes the configuration. As a conffile, an upgrade would replace it if it is unedited,
+# and so could change who may log in.
+install -d "$root/etc/corriere"
 install debian/{postinst,prerm,postrm} "$root/DEBIAN"
 
 # `~` makes a pre-release sort before its release.

@@ -163,7 +163,7 @@ impl Endpoint {
 /// Returns the certificates in a PEM file, of which there must be at least one, and its private
 /// key.
 fn read_pem(path: &Path) -> Result<(Vec<Certificate<'static>>, Option<PrivateKey<'static>>)> {
-    let pem = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let pem = corriere_tls::pem::read(path)?;
     let (mut certificates, mut key) = (Vec::new(), None);
     for item in parse_pem(&pem) {
         match item {

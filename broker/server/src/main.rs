@@ -2,6 +2,7 @@
 
 mod api;
 mod commands;
+mod input;
 #[cfg(feature = "replication")]
 mod member;
 mod memory;

@@ -84,7 +84,7 @@ impl Member {
 #[async_trait]
 impl Cluster for Member {
     fn state(&self) -> MemberState {
-        let status = self.node.get().map(Node::status).unwrap_or_default();
+        let status = self.node.get().map_or_default(Node::status);
         // The replication port would mislead an operator who looks for the admin API.
         let host = |address: &str| {
             address
@@ -133,11 +133,7 @@ impl Cluster for Member {
     }
 
     fn members(&self) -> Vec<MemberInfo> {
-        let members = self
-            .node
-            .get()
-            .map(|node| node.status().members)
-            .unwrap_or_default();
+        let members = self.node.get().map_or_default(|node| node.status().members);
         let describe = |it: corriere_broker_replication::MemberStatus| {
             let mut info = MemberInfo::default();
             info.name = it.name;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use corriere_broker_store::StoredId;
-use corriere_core::Message;
 use corriere_core::provider::{
     EmbeddedCounts, EmbeddedMessage, EmbeddedQueue, ProviderError, QueueChange, QueuePart,
 };
+use corriere_core::{Destination, Message};
 
 use super::browse::{PAGE_SIZE, PendingMessage, QueueCursor};
 use super::queue_admin::QueueAdmin;
@@ -82,6 +82,13 @@ impl EmbeddedQueue for EmbeddedQueueAdmin {
         } = &self.0;
         let now = runtime.now().steady;
         runtime.query(|machine| machine.counts_by_part(source, now))
+    }
+
+    fn topics(&self) -> Vec<Destination> {
+        let QueueAdmin {
+            runtime, source, ..
+        } = &self.0;
+        runtime.query(|machine| machine.topics_of(source))
     }
 
     fn retry_ids(&self, after: u64, limit: usize) -> Vec<(u64, String)> {

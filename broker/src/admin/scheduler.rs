@@ -54,8 +54,7 @@ pub(crate) fn submit_scheduler_request(
         .headers()
         .message_id
         .as_ref()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+        .map_or_default(ToString::to_string);
     let (broker, (confirmer, receipt)) = (Arc::clone(runtime), Receipt::pending());
     runtime.spawn(async move {
         let result = match &request.action {

@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_broker_store::{Fact, StoreOperation, SubscriptionName};
+use corriere_broker_store::{Fact, SUBSCRIPTION_PREFIX, StoreOperation, SubscriptionName};
 use corriere_core::Destination;
 
 /// The key of a fact. Stores persist its text, so that must not change.
@@ -74,7 +74,8 @@ impl fmt::Display for FactKey {
             Self::Queue(queue, setting) => write!(f, "queue {} {}", setting.name(), queue.name()),
             Self::Rename(number) => write!(f, "rename {number}"),
             Self::Subscription(SubscriptionName { client_id, name }) => {
-                write!(f, "subscription {} {client_id}{name}", client_id.len())
+                let length = client_id.len();
+                write!(f, "{SUBSCRIPTION_PREFIX}{length} {client_id}{name}")
             }
             Self::DuplicateId {
                 destination,

@@ -15,8 +15,7 @@ impl Machine {
     #[must_use]
     pub fn counts_by_part(&self, source: &Recipient, now: Timestamp) -> EmbeddedCounts {
         self.queue_of(source)
-            .map(|queue| queue.backlog().counts_by_part(now))
-            .unwrap_or_default()
+            .map_or_default(|queue| queue.backlog().counts_by_part(now))
     }
 
     /// Returns up to `limit` retries at or after the position `from`, in delivery order.

@@ -285,8 +285,7 @@ impl Machine {
     /// startup, and the lifetime totals, which survive restarts.
     pub(crate) fn queue_stats(&self, recipient: &Recipient) -> (DestinationStats, LifetimeStats) {
         self.queue_of(recipient)
-            .map(|queue| (queue.stats(), queue.lifetime_stats()))
-            .unwrap_or_default()
+            .map_or_default(|queue| (queue.stats(), queue.lifetime_stats()))
     }
 
     /// Returns the number of messages that browsing skips because their index page could not be

@@ -148,7 +148,7 @@ impl PendingCommands {
         let PendingCommand {
             confirmer, send, ..
         } = self.remove(request)?;
-        let message_id = send.map(|(_, id)| id.to_string()).unwrap_or_default();
+        let message_id = send.map_or_default(|(_, id)| id.to_string());
         Some((confirmer, ProviderError::InDoubt { message_id }))
     }
 }

@@ -53,6 +53,7 @@ pub use ack_mode::{AckMode, AckModeError};
 pub use concurrency::{Concurrency, ConcurrencyError};
 pub use config_value::{ConfigValue, setting_text};
 pub use destinations::{Destinations, UnknownDestination};
+pub use diagnostics::origin::is_substituted;
 pub use diagnostics::secret::{MASK, external_redaction, mask_passwords};
 pub use diagnostics::{
     ConfigError, ConfigErrors, Location, Origin, Setting, known_names, unknown_name,

@@ -82,11 +82,7 @@ impl<'a> ConfigReader<'a> {
             Some(Base::Code) => Location::new(key, Origin::Code),
             Some(Base::Definition(location)) => Location::in_attribute(key, location),
             Some(Base::Variable(name)) => {
-                let raw = self
-                    .environment
-                    .get(name)
-                    .map(String::as_str)
-                    .unwrap_or_default();
+                let raw = self.environment.get(name).map_or_default(String::as_str);
                 // A table records the variable that created it as its origin. That variable may set
                 // a password inside the table, so check the variable's name as well as the value.
                 let is_secret = secret::is_secret_name(name)

@@ -175,8 +175,7 @@ impl Policy {
             hosts: config
                 .console_hosts
                 .as_ref()
-                .map(|hosts| hosts.value.clone())
-                .unwrap_or_default(),
+                .map_or_default(|hosts| hosts.value.clone()),
             log: Arc::default(),
         }
     }

@@ -123,8 +123,7 @@ impl Meters {
 
     pub(crate) fn current(&self, container: &ListenerContainer) -> Point {
         self.listener(container)
-            .map(|meter| meter.current)
-            .unwrap_or_default()
+            .map_or_default(|meter| meter.current)
     }
 
     pub(crate) fn route_rate(&self, index: usize) -> f64 {

@@ -4,6 +4,8 @@
 
 #[cfg(feature = "endpoint")]
 mod endpoint;
+#[cfg(feature = "prometheus")]
+mod escaping;
 #[cfg(feature = "endpoint")]
 mod management;
 #[cfg(feature = "opentelemetry")]

@@ -10,6 +10,8 @@ use corriere_container::internal::HealthInternals;
 use corriere_container::observability::Health;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
+use crate::escaping::EscapingRecorder;
+
 /// The upper bounds of the buckets of every histogram whose name ends in `_seconds`.
 const BUCKET_SECONDS: &[f64] = &[
     0.0001, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
@@ -28,9 +30,12 @@ static RECORDER: LazyLock<Result<PrometheusHandle, String>> = LazyLock::new(|| {
 });
 
 fn install_recorder() -> Result<PrometheusHandle, Box<dyn std::error::Error>> {
-    let handle = PrometheusBuilder::new()
+    let recorder = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), BUCKET_SECONDS)?
-        .install_recorder()?;
+        .build_recorder();
+    let handle = recorder.handle();
+    metrics::set_global_recorder(EscapingRecorder(recorder))
+        .map_err(|_| "the application has already installed a recorder")?;
 
     // A global recorder outlives every application and runtime, so its upkeep needs a thread of its
     // own.
@@ -60,9 +65,9 @@ pub(crate) async fn scrape(State(health): State<Health>) -> Response {
 
     // A recorder never forgets a series, and queues come and go, so each scrape writes their gauges
     // into a new recorder.
-    let queues = PrometheusBuilder::new().build_recorder();
+    let queues = EscapingRecorder(PrometheusBuilder::new().build_recorder());
     health.record_gauges(&queues).await;
-    let queues = queues.handle();
+    let queues = queues.0.handle();
 
     // Rendering thousands of series would delay the listeners that share this thread.
     let rendered = tokio::task::spawn_blocking(move || {

@@ -1,8 +1,9 @@
-//! The schemas of received messages, by id.
+//! The schemas of received messages, by id and destination.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corriere_core::{Destination, Message};
 use hashlink::LruCache;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -20,7 +21,26 @@ const FAILURE_LIFETIME: Duration = Duration::from_millis(500);
 /// this time, unless another process takes the message.
 const OUTAGE_LIFETIME: Duration = Duration::from_secs(30);
 
-/// One lookup, which is shared by all messages with the same schema id.
+/// What identifies a schema. An id alone does not, because each context of a registry has its own
+/// ids.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Key {
+    id: i32,
+    /// The destination to which the message was first sent, which gives the schema's subject.
+    destination: Option<Destination>,
+}
+
+impl Key {
+    pub(crate) fn new(id: i32, message: &Message) -> Self {
+        let destination = message
+            .original_destination()
+            .or_else(|| message.headers().destination.clone())
+            .filter(|destination| !destination.is_temporary());
+        Self { id, destination }
+    }
+}
+
+/// One lookup, which is shared by all messages with the same key.
 type Entry = Arc<OnceCell<Lookup>>;
 
 struct Lookup {
@@ -29,14 +49,14 @@ struct Lookup {
 }
 
 struct Outage {
-    schema_id: i32,
+    key: Key,
     reason: String,
     seen_at: Instant,
 }
 
 pub(crate) struct Cache {
     client: Arc<Client>,
-    entries: Mutex<LruCache<i32, Entry>>,
+    entries: Mutex<LruCache<Key, Entry>>,
     outage: Mutex<Option<Outage>>,
 }
 
@@ -50,9 +70,9 @@ impl Cache {
     }
 
     /// Returns a schema, and asks the registry if necessary. Cancel safe.
-    pub(crate) async fn fetch(&self, id: i32) -> Result<Format, Failure> {
-        let entry = self.entry(id);
-        entry.get_or_init(|| self.look_up(id)).await.result.clone()
+    pub(crate) async fn fetch(&self, key: &Key) -> Result<Format, Failure> {
+        let entry = self.entry(key);
+        entry.get_or_init(|| self.look_up(key)).await.result.clone()
     }
 
     /// Returns the result of the last lookup, without waiting.
@@ -60,22 +80,23 @@ impl Cache {
     /// If the registry has not answered, this method starts another lookup in the background. That
     /// helps a caller that never calls `fetch`, such as a user's converter that wraps the
     /// registry's converter.
-    pub(crate) fn get(self: &Arc<Self>, id: i32) -> Result<Format, Failure> {
+    pub(crate) fn get(self: &Arc<Self>, key: Key) -> Result<Format, Failure> {
         let known = self
             .entries
             .lock()
-            .get(&id)
+            .get(&key)
             .and_then(|entry| Some(entry.get()?.result.clone()));
         let result = known.unwrap_or_else(|| {
             Err(Failure::Unreachable(format!(
-                "schema {id} is being looked up"
+                "schema {} is being looked up",
+                key.id
             )))
         });
         if matches!(result, Err(Failure::Unreachable(_) | Failure::Denied(_)))
             && let Ok(runtime) = Handle::try_current()
         {
             let cache = Arc::clone(self);
-            runtime.spawn(async move { drop(cache.fetch(id).await) });
+            runtime.spawn(async move { drop(cache.fetch(&key).await) });
         }
         result
     }
@@ -88,38 +109,44 @@ impl Cache {
             .filter(|outage| outage.seen_at.elapsed() < OUTAGE_LIFETIME)?;
         Some(format!(
             "messages with schema {} are waiting: {}",
-            recent.schema_id, recent.reason
+            recent.key.id, recent.reason
         ))
     }
 
-    fn entry(&self, id: i32) -> Entry {
+    fn entry(&self, key: &Key) -> Entry {
         let is_outdated = |lookup: &Lookup| {
             lookup.result.is_err() && lookup.ended_at.elapsed() >= FAILURE_LIFETIME
         };
         let mut entries = self.entries.lock();
-        if let Some(entry) = entries.get(&id)
+        if let Some(entry) = entries.get(key)
             && !entry.get().is_some_and(is_outdated)
         {
             return Arc::clone(entry);
         }
 
         let entry = Entry::default();
-        entries.insert(id, Arc::clone(&entry));
+        entries.insert(key.clone(), Arc::clone(&entry));
         entry
     }
 
-    async fn look_up(&self, id: i32) -> Lookup {
-        let result = self.client.run(move |client| client.schema(id)).await;
+    async fn look_up(&self, key: &Key) -> Lookup {
+        let id = key.id;
+        let subject = key
+            .destination
+            .as_ref()
+            .map(|it| format!("{}-value", it.name()));
+        let request = move |client: &Client| client.schema(id, subject.as_deref());
+        let result = self.client.run(request).await;
         let mut outage = self.outage.lock();
         let ended_at = Instant::now();
         if let Err(Failure::Unreachable(reason) | Failure::Denied(reason)) = &result {
             *outage = Some(Outage {
-                schema_id: id,
+                key: key.clone(),
                 reason: reason.clone(),
                 seen_at: ended_at,
             });
         } else {
-            outage.take_if(|outage| outage.schema_id == id);
+            outage.take_if(|outage| outage.key == *key);
         }
         Lookup { result, ended_at }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use corriere_templates::converter::avro::AvroSchema;
 use corriere_tls::TlsError;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -14,7 +15,6 @@ use serde_json::{Value, json};
 use ureq::Agent;
 use ureq::http::Request;
 
-use crate::avro::AvroSchema;
 use crate::settings::Settings;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,6 +53,8 @@ impl Failure {
 #[derive(Deserialize)]
 struct SchemaResponse {
     id: Option<i32>,
+    /// The subject, which starts with `:.CONTEXT:` outside the default context.
+    subject: Option<String>,
     schema: String,
     /// The type of the schema. Default: `AVRO`.
     #[serde(rename = "schemaType")]
@@ -60,10 +62,21 @@ struct SchemaResponse {
     references: Option<Vec<Reference>>,
 }
 
-#[derive(Clone, Deserialize, PartialEq)]
+#[derive(Deserialize)]
 struct Reference {
+    /// The name of the type that the referenced schema defines.
+    name: Option<String>,
     subject: String,
     version: i32,
+}
+
+impl Reference {
+    /// Returns `true` if both references stand for one type. A type can have only one definition,
+    /// so Confluent's Java client uses the first reference of each name, whatever its version is.
+    fn repeats(&self, earlier: &Self) -> bool {
+        (self.name.is_some() && self.name == earlier.name)
+            || (self.subject == earlier.subject && self.version == earlier.version)
+    }
 }
 
 #[derive(Deserialize)]
@@ -124,13 +137,31 @@ impl Client {
         })
     }
 
-    pub(crate) fn schema(&self, id: i32) -> Result<Format, Failure> {
+    /// Returns the schema with the `id`. Each context of a registry has its own ids, and the
+    /// registry selects the context that has the `subject`.
+    pub(crate) fn schema(&self, id: i32, subject: Option<&str>) -> Result<Format, Failure> {
         if id < 0 {
             // Reject a negative id without asking the registry, whose answer would look as if its
             // URL were wrong.
             return Err(Failure::Refused(format!("{id} is not the id of a schema")));
         }
-        self.parse(self.call(&format!("/schemas/ids/{id}"), None)?)
+        let path = format!("/schemas/ids/{id}");
+        let Some(subject) = subject else {
+            return self.parse(self.call(&path, None)?);
+        };
+
+        let subject = utf8_percent_encode(subject, ESCAPED_IN_PATHS);
+        // The subject is only a convention, so it may not exist, or the user may have no permission
+        // for it. The id alone then finds the schema in the default context.
+        let response = match self.call(&format!("{path}?subject={subject}"), None) {
+            Err(Failure::Refused(_)) => self.call(&path, None)?,
+            Err(denied @ Failure::Denied(_)) => match self.call(&path, None) {
+                Err(Failure::Refused(_)) => return Err(denied),
+                found => found?,
+            },
+            found => found?,
+        };
+        self.parse(response)
     }
 
     /// Returns the id and the schema of the latest version of `subject`.
@@ -183,21 +214,31 @@ impl Client {
         }
 
         let mut referenced = Vec::new();
-        self.collect(response.references, &mut Vec::new(), &mut referenced)?;
+        let context = response.subject.as_deref().and_then(context_of);
+        self.collect(
+            response.references,
+            context,
+            &mut Vec::new(),
+            &mut referenced,
+        )?;
         let schema = AvroSchema::parse(&response.schema, &referenced).map_err(Failure::Refused)?;
         Ok(Format::Avro(Arc::new(schema)))
     }
 
     /// Fetches the schemas in `references`, and adds their texts to `texts`. Each schema comes
-    /// after the schemas that it depends on.
+    /// after the schemas that it depends on. `context` is that of the referring schema.
     fn collect(
         &self,
         references: Option<Vec<Reference>>,
+        context: Option<&str>,
         seen: &mut Vec<Reference>,
         texts: &mut Vec<String>,
     ) -> Result<(), Failure> {
-        for reference in references.unwrap_or_default() {
-            if seen.contains(&reference) {
+        for mut reference in references.unwrap_or_default() {
+            if let (Some(context), None) = (context, context_of(&reference.subject)) {
+                reference.subject.insert_str(0, context);
+            }
+            if seen.iter().any(|earlier| reference.repeats(earlier)) {
                 continue;
             }
             if seen.len() == MAX_REFERENCES {
@@ -211,9 +252,10 @@ impl Client {
                 path_of(&reference.subject),
                 reference.version
             );
+            let context = context_of(&reference.subject).map(str::to_owned);
             seen.push(reference);
             let response: SchemaResponse = self.call(&path, None)?;
-            self.collect(response.references, seen, texts)?;
+            self.collect(response.references, context.as_deref(), seen, texts)?;
             texts.push(response.schema);
         }
         Ok(())
@@ -317,7 +359,7 @@ impl Client {
         match &self.login {
             Login::Anonymous => Ok(None),
             Login::Fixed(value) => Ok(Some(value.clone())),
-            Login::TokenFile(path) => match std::fs::read_to_string(path) {
+            Login::TokenFile(path) => match corriere_core::encoding::read_file(path) {
                 Ok(token) => Ok(Some(format!("Bearer {}", token.trim()))),
                 Err(error) => Err(Failure::Denied(format!(
                     "cannot read `{}` (`token_file`): {error}",
@@ -326,6 +368,12 @@ impl Client {
             },
         }
     }
+}
+
+/// Returns the prefix that names the context of `subject`, such as `:.staging:`.
+fn context_of(subject: &str) -> Option<&str> {
+    let (_name, rest) = subject.strip_prefix(":.")?.split_once(':')?;
+    subject.strip_suffix(rest)
 }
 
 fn path_of(subject: &str) -> String {

@@ -1,14 +1,16 @@
-//! Converts between values and messages in the Schema Registry's wire format.
+//! Gives the converter the schema and the framing of each message, in the
+//! Schema Registry's wire format.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::{Body, Message};
-use corriere_templates::converter::{SchemaFetch, SchemaSource, Visit, serialized_name};
-use corriere_templates::{ConversionError, JsonConverter, MessageConverter, erased_serde};
+use corriere_templates::ConversionError;
+use corriere_templates::converter::avro::{Incoming, Outgoing, Registry, unreadable};
+use corriere_templates::converter::{SchemaFetch, SchemaSource};
 
-use crate::cache::Cache;
+use crate::cache::{Cache, Key};
 use crate::client::{Failure, Format};
 use crate::frame::{self, Frame};
 use crate::writers::Writers;
@@ -30,9 +32,9 @@ impl RegistryConverter {
     fn unframe<'a>(&self, message: &'a Message) -> Result<(Frame<'a>, Format), ConversionError> {
         let frame = Frame::of(message)
             .ok_or_else(|| ConversionError::unexpected_body(message, FRAMED_BODY))?;
-        match self.cache.get(frame.schema_id) {
+        match self.cache.get(Key::new(frame.schema_id, message)) {
             Ok(format) => Ok((frame, format)),
-            Err(Failure::Refused(reason)) => Err(unreadable(message, &frame, reason)),
+            Err(Failure::Refused(reason)) => Err(unreadable(message, frame.schema_id, &reason)),
             Err(Failure::Unreachable(reason) | Failure::Denied(reason)) => {
                 Err(ConversionError::unavailable(reason))
             }
@@ -40,23 +42,13 @@ impl RegistryConverter {
     }
 }
 
-impl MessageConverter for RegistryConverter {
-    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-        let json = serde_json::to_value(value).map_err(ConversionError::write)?;
-        let name = serialized_name(value);
-        if json.is_null() && name.is_none() {
-            // A tombstone has no schema.
-            return Ok(Message::new(Body::Empty));
-        }
-
-        let writer = self.writers.of_type(name)?;
+impl Registry for RegistryConverter {
+    fn outgoing(&self, type_name: Option<&str>) -> Result<Outgoing<'_>, ConversionError> {
+        let writer = self.writers.of_type(type_name)?;
         if self.is_test {
-            if let Some(file) = &writer.file {
-                file.schema
-                    .write(&json, &mut Vec::new())
-                    .map_err(ConversionError::write)?;
-            }
-            return JsonConverter::new().to_message(value);
+            return Ok(Outgoing::Json(
+                writer.file.as_ref().map(|file| &*file.schema),
+            ));
         }
 
         let Some((id, schema)) = writer.version.get() else {
@@ -64,44 +56,36 @@ impl MessageConverter for RegistryConverter {
                 self.writers.outage().unwrap_or_default(),
             ));
         };
-        let mut body = frame::header(*id);
-        schema
-            .write(&json, &mut body)
-            .map_err(ConversionError::write)?;
-        Ok(Message::from_bytes(body))
+        Ok(Outgoing::Avro(frame::header(*id), schema))
     }
 
-    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
+    fn incoming<'a>(&self, message: &'a Message) -> Result<Incoming<'a>, ConversionError> {
         if matches!(message.body(), Body::Empty) || (self.is_test && Frame::of(message).is_none()) {
-            return JsonConverter::new().read(message, visit);
+            return Ok(Incoming::Json(None));
         }
 
         match self.unframe(message)? {
-            (frame, Format::Avro(schema)) => schema
-                .read(frame.payload, visit)
-                .map_err(|(path, reason)| unreadable(message, &frame, reason).at(path)),
+            (frame, Format::Avro(schema)) => {
+                Ok(Incoming::Avro(frame.schema_id, schema, frame.payload))
+            }
             (frame, Format::Json) => {
                 // Clone the message to keep its headers, so that a conversion error can identify
                 // the message.
                 let mut plain = message.clone();
                 plain.clear_body();
                 *plain.body_mut()? = Body::bytes(frame.payload.to_vec());
-                JsonConverter::new().read(&plain, visit)
+                Ok(Incoming::Json(Some(Box::new(plain))))
             }
             (frame, Format::Protobuf) => Err(unreadable(
                 message,
-                &frame,
-                "it is Protobuf, which needs a `Proto<T>`",
+                frame.schema_id,
+                &"it is Protobuf, which needs a `Proto<T>`",
             )),
         }
     }
 
-    fn matches_content_type(&self, message: &Message) -> bool {
+    fn is_framed(&self, message: &Message) -> bool {
         Frame::of(message).is_some()
-    }
-
-    fn schemas(&self) -> Option<&dyn SchemaSource> {
-        Some(self)
     }
 }
 
@@ -111,7 +95,7 @@ impl SchemaSource for RegistryConverter {
             let Some(frame) = Frame::of(message) else {
                 return Ok(());
             };
-            match self.cache.fetch(frame.schema_id).await {
+            match self.cache.fetch(&Key::new(frame.schema_id, message)).await {
                 Ok(_) | Err(Failure::Refused(_)) => Ok(()),
                 Err(Failure::Unreachable(reason) | Failure::Denied(reason)) => {
                     Err(ConversionError::unavailable(reason))
@@ -140,12 +124,12 @@ impl SchemaSource for RegistryConverter {
                 Some(body) => Ok(Bytes::copy_from_slice(body)),
                 None => Err(unreadable(
                     message,
-                    &frame,
-                    "the indexes of the message type are invalid",
+                    frame.schema_id,
+                    &"the indexes of the message type are invalid",
                 )),
             },
             (frame, Format::Avro(_) | Format::Json) => {
-                Err(unreadable(message, &frame, "it is not Protobuf"))
+                Err(unreadable(message, frame.schema_id, &"it is not Protobuf"))
             }
         }
     }
@@ -155,8 +139,4 @@ impl fmt::Debug for RegistryConverter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RegistryConverter").finish_non_exhaustive()
     }
-}
-
-fn unreadable(message: &Message, frame: &Frame<'_>, reason: impl fmt::Display) -> ConversionError {
-    ConversionError::read(message, format!("schema {}: {reason}", frame.schema_id))
 }

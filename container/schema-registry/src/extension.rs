@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use async_trait::async_trait;
 use corriere_container::application::{Application, Error};
 use corriere_container::beans::{
-    Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanSettings, Upcast,
+    Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanSettings,
 };
 use corriere_container::extension::{
     Extension, ExternalConverter, RunningExtension, Startup, StartupPhase,
@@ -18,6 +18,7 @@ use corriere_container::observability::{
     ComponentHealth, HealthIndicator, HealthProbe, HealthStatus,
 };
 use corriere_templates::MessageConverter;
+use corriere_templates::converter::avro::AvroConverter;
 
 use crate::cache::Cache;
 use crate::client::Client;
@@ -64,7 +65,9 @@ async fn construct(
         writers,
         is_test,
     });
-    let upcast = <RegistryConverter as Upcast<dyn MessageConverter>>::upcast;
+    let upcast = |registry: Arc<RegistryConverter>| -> Arc<dyn MessageConverter> {
+        Arc::new(AvroConverter(registry))
+    };
     Ok(BeanInstance::new(bean.clone())
         .and_interface::<_, dyn MessageConverter>(&bean, Some(upcast)))
 }

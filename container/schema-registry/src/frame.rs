@@ -1,6 +1,7 @@
 //! The framing: a zero byte, the schema's id in four bytes, and the payload.
 
 use corriere_core::{Body, Message};
+use corriere_templates::converter::avro::take_long;
 
 const MAGIC: u8 = 0;
 pub(crate) const HEADER_BYTES: usize = 5;
@@ -33,19 +34,6 @@ impl<'a> Frame<'a> {
 /// Returns the header with which a framed body starts.
 pub(crate) fn header(schema_id: i32) -> Vec<u8> {
     [&[MAGIC][..], &schema_id.to_be_bytes()].concat()
-}
-
-/// Removes a zigzag varint from the front of `bytes`. Returns `None` if there is no valid one.
-pub(crate) fn take_long(bytes: &mut &[u8]) -> Option<i64> {
-    let mut zigzag = 0_u64;
-    for shift in (0..64).step_by(7) {
-        let byte = *bytes.split_off_first()?;
-        zigzag |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64));
-        }
-    }
-    None
 }
 
 /// Skips the list of indexes at the start of a Protobuf payload, and returns the rest. The indexes

@@ -9,7 +9,6 @@
 //! therefore fetch their schema ids at startup. For receiving, a listener or a template loads a
 //! message's schema into the `cache` before it converts the message.
 
-mod avro;
 mod cache;
 mod client;
 mod converter;

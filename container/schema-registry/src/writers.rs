@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use corriere_container::beans::BeanBuildError;
 use corriere_templates::ConversionError;
+use corriere_templates::converter::avro::AvroSchema;
 use parking_lot::Mutex;
 
-use crate::avro::AvroSchema;
 use crate::client::{Client, Failure};
 use crate::settings::{Settings, WriteSettings, invalid};
 
@@ -58,8 +58,8 @@ impl Writers {
                         &format!("`{}`: {problem}", path.display()),
                     )
                 };
-                let text =
-                    std::fs::read_to_string(path).map_err(|error| unusable(error.to_string()))?;
+                let text = corriere_core::encoding::read_file(path)
+                    .map_err(|error| unusable(error.to_string()))?;
                 let schema = Arc::new(AvroSchema::parse(&text, &[]).map_err(unusable)?);
                 writer.file = Some(SchemaFile { text, schema });
             }

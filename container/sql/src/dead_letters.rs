@@ -110,7 +110,7 @@ impl LetterTable for DeadLetterTable {
     async fn count_letters(&self, owner: &str, service: Option<&str>) -> Result<LetterCounts> {
         let rows = format!(
             "FROM corriere_dead_letters WHERE listener = ? {} LIMIT {MAX_COUNTED_LETTERS}",
-            service.map(names_no_other_service).unwrap_or_default()
+            service.map_or_default(names_no_other_service)
         );
         let select = format!(
             "SELECT l.cause, g.letters, g.latest FROM (\
@@ -205,8 +205,8 @@ impl LetterTable for DeadLetterTable {
             } else {
                 ""
             },
-            ids.map(has_id_among).unwrap_or_default(),
-            service.map(names_no_other_service).unwrap_or_default()
+            ids.map_or_default(has_id_among),
+            service.map_or_default(names_no_other_service)
         );
         let mut select = self
             .database

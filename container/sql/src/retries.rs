@@ -393,7 +393,7 @@ impl RetryStore for Retries {
         ids: Option<&[u64]>,
         limit: usize,
     ) -> Result<Vec<StoredRetry>> {
-        let among = ids.map(has_id_among).unwrap_or_default();
+        let among = ids.map_or_default(has_id_among);
         let select = self.database.statement(&format!(
             "{SELECT} WHERE source = ? AND id > ? {among} ORDER BY id LIMIT {limit}"
         ));

@@ -152,9 +152,7 @@ impl BeanError {
 }
 
 fn file_note(missing_file: Option<&Path>) -> String {
-    missing_file
-        .map(|path| format!("; {}", ConfigError::missing_file(path)))
-        .unwrap_or_default()
+    missing_file.map_or_default(|path| format!("; {}", ConfigError::missing_file(path)))
 }
 
 fn beans(known: &[String]) -> String {

@@ -4,7 +4,7 @@ use corriere_core::nearest::nearest;
 use serde::de::DeserializeOwned;
 
 use super::BeanBuildError;
-use super::settings_reader::SettingsReader;
+use super::settings_reader::read_settings;
 use crate::config::{Location, UserKeys};
 
 /// A bean's settings: every key in `[beans.NAME]` except `type`. The `Debug` output omits the
@@ -38,14 +38,15 @@ impl BeanSettings {
     /// A key that matches no field of the target struct is rejected, unless the struct has a
     /// `#[serde(flatten)]` field. Strings, such as the values of environment variables, are
     /// converted to numbers and booleans as needed. A `Duration` is written with a unit, such as
-    /// `"20s"`.
+    /// `"20s"`. Neither conversion applies to a flattened field or inside a tagged enum. A number
+    /// is never converted to a string.
     ///
     /// # Errors
     /// Fails if a setting is invalid, missing or unknown. The error names the key but omits the
     /// value, which may be a secret. For values from the environment, the error also omits any
     /// message from a custom deserializer, because that message could quote the value.
     pub fn read<C: DeserializeOwned>(self) -> Result<C, BeanBuildError> {
-        let error = match C::deserialize(SettingsReader::new(self.0.to_value())) {
+        let error = match read_settings(&self.0.to_value()) {
             Ok(parsed) => return Ok(parsed),
             Err(error) => BeanBuildError::from(error),
         };
@@ -57,9 +58,8 @@ impl BeanSettings {
                 reason,
             } => {
                 let nearest = nearest(field, self.0.keys_in(&path));
-                let suggestion = nearest
-                    .map(|nearest| format!(" (found similar key `{nearest}`)"))
-                    .unwrap_or_default();
+                let suggestion =
+                    nearest.map_or_default(|nearest| format!(" (found similar key `{nearest}`)"));
                 BeanBuildError::MissingSetting {
                     path,
                     field,

@@ -2,11 +2,15 @@
 
 use std::fmt;
 
+use config::{Value, ValueKind};
 use corriere_core::nearest::{did_you_mean, did_you_mean_inline, nearest};
 use serde::de::{Error, Expected, Unexpected};
 
 use super::BeanBuildError;
 use crate::config::misplaced_table;
+
+/// What a string field expects in place of a number.
+pub(super) const QUOTED: &str = "a string; put the value in quotes";
 
 /// A deserialization error with the path of the offending key.
 #[derive(Debug)]
@@ -14,6 +18,20 @@ pub(super) struct SettingsError {
     /// The path of the offending key, starting with the innermost segment.
     path: Vec<String>,
     cause: Reason,
+    /// The value that had the wrong type. It serves to find the key, and is never shown.
+    mistyped: Option<Box<Mistyped>>,
+}
+
+struct Mistyped {
+    value: ValueKind,
+    /// The name of the value's type, such as "a string".
+    description: &'static str,
+}
+
+impl fmt::Debug for Mistyped {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.description)
+    }
 }
 
 #[derive(Debug)]
@@ -58,12 +76,79 @@ impl SettingsError {
         self
     }
 
+    /// Names the key of a type error in a flattened field or a tagged enum, and says what to write.
+    ///
+    /// Serde buffers those values before it knows their types. The reader therefore cannot convert
+    /// them, and the error names only the table around them. The key is found by its value.
+    pub(super) fn locate_buffered(mut self, settings: &Value) -> Self {
+        let (Some(mistyped), Reason::Value { expected, .. }) = (&self.mistyped, &self.cause) else {
+            return self;
+        };
+        let table: Vec<_> = self.path.iter().rev().cloned().collect();
+        let mut paths = paths_of(&mistyped.value, settings);
+        paths.retain(|path| path.len() > table.len() && path.starts_with(&table));
+        paths.dedup();
+
+        let found = mistyped.description.to_owned();
+        let expected = describe_buffered(&mistyped.value, expected);
+        match paths.as_slice() {
+            [] => {}
+            [path] => {
+                self.path = path.iter().rev().cloned().collect();
+                self.cause = Reason::Value { found, expected };
+            }
+            _ => {
+                let keys: Vec<_> = paths.iter().map(|it| it[table.len()..].join(".")).collect();
+                let keys = keys.join("` or `");
+                self.cause = Reason::Custom(format!("`{keys}` is {found}; expected {expected}"));
+            }
+        }
+        self
+    }
+
     fn new(cause: Reason) -> Self {
         Self {
             path: Vec::new(),
             cause,
+            mistyped: None,
         }
     }
+}
+
+/// Returns the path of each key in `value` that has `wanted` as its value or in its list.
+fn paths_of(wanted: &ValueKind, value: &Value) -> Vec<Vec<String>> {
+    match &value.kind {
+        ValueKind::Table(table) => {
+            let mut paths = Vec::new();
+            for (key, value) in table {
+                for mut path in paths_of(wanted, value) {
+                    path.insert(0, key.clone());
+                    paths.push(path);
+                }
+            }
+            paths
+        }
+        ValueKind::Array(items) => items.iter().flat_map(|it| paths_of(wanted, it)).collect(),
+        kind if kind == wanted => vec![Vec::new()],
+        _ => Vec::new(),
+    }
+}
+
+/// Says what to write in place of a buffered value.
+fn describe_buffered(found: &ValueKind, expected: &str) -> String {
+    let expected = match expected {
+        "a string" => return QUOTED.to_owned(),
+        "struct Duration" => "a table such as `{ secs = 20, nanos = 0 }`",
+        expected => expected,
+    };
+    if !matches!(found, ValueKind::String(_)) {
+        return expected.to_owned();
+    }
+    format!(
+        "{expected}. A string is not converted in a `#[serde(flatten)]` field or a tagged enum. \
+         Write the value in the file, without quotes or placeholders, or move the field to a \
+         plain struct"
+    )
 }
 
 impl fmt::Display for SettingsError {
@@ -129,10 +214,21 @@ impl Error for SettingsError {
     }
 
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        Self::new(Reason::Value {
-            found: describe_found(found).to_owned(),
-            expected: describe_expected(expected),
-        })
+        let description = describe_found(found);
+        let value = match found {
+            Unexpected::Bool(value) => Some(ValueKind::Boolean(value)),
+            Unexpected::Signed(number) => Some(ValueKind::I64(number)),
+            Unexpected::Float(number) => Some(ValueKind::Float(number)),
+            Unexpected::Str(text) => Some(ValueKind::String(text.to_owned())),
+            _ => None,
+        };
+        Self {
+            mistyped: value.map(|value| Box::new(Mistyped { value, description })),
+            ..Self::new(Reason::Value {
+                found: description.to_owned(),
+                expected: describe_expected(expected),
+            })
+        }
     }
 
     fn invalid_value(found: Unexpected<'_>, expected: &dyn Expected) -> Self {

@@ -3,24 +3,26 @@
 //! Serde's default errors quote the offending value, which could leak a secret.
 
 use config::{Map, Value, ValueKind};
+use corriere_config::is_substituted;
 use serde::de::value::{MapAccessDeserializer, SeqDeserializer, StringDeserializer};
 use serde::de::{
-    DeserializeSeed, Deserializer, Error as _, Expected, IntoDeserializer, MapAccess, Unexpected,
-    Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, Error as _, Expected, IntoDeserializer,
+    MapAccess, Unexpected, Visitor,
 };
 use serde::forward_to_deserialize_any;
 
-use super::settings_error::SettingsError;
+use super::settings_error::{QUOTED, SettingsError};
 use crate::config::{boolean, external_redaction, parse_duration, parse_list};
 
+/// Deserializes a bean's table.
+pub(super) fn read_settings<C: DeserializeOwned>(table: &Value) -> Result<C, SettingsError> {
+    C::deserialize(SettingsReader(table.clone())).map_err(|error| error.locate_buffered(table))
+}
+
 /// A serde deserializer for a single value in a bean's settings.
-pub(super) struct SettingsReader(Value);
+struct SettingsReader(Value);
 
 impl SettingsReader {
-    pub(super) fn new(value: Value) -> Self {
-        Self(value)
-    }
-
     /// Passes the value to `read`. If `read` fails and the value came from an environment variable,
     /// redacts the value in the error.
     fn read<T>(
@@ -114,10 +116,14 @@ macro_rules! strings {
     ($($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, SettingsError> {
             self.read(|value| match &value.kind {
+                ValueKind::String(_) | ValueKind::Boolean(_) => {
+                    visitor.visit_string(value.to_string())
+                }
                 ValueKind::Table(_) | ValueKind::Array(_) | ValueKind::Nil => {
                     Err(SettingsError::invalid_type(unexpected(&value), &visitor))
                 }
-                _ => visitor.visit_string(value.to_string()),
+                // The spelling of a number is lost: `1.10` would become "1.1", and `+47` "47".
+                _ => Err(SettingsError::invalid_type(unexpected(&value), &QUOTED)),
             })
         }
     )*};
@@ -190,14 +196,12 @@ impl<'de> Deserializer<'de> for SettingsReader {
         // Environment variables and placeholders yield strings. Parse them with the same list
         // syntax as built-in keys.
         self.read(|value| match &value.kind {
-            ValueKind::String(text) if external_redaction(&value).is_some() => {
-                match parse_list(text) {
-                    Some(items) => visitor.visit_seq(SeqDeserializer::new(
-                        items.into_iter().map(|item| Self(Value::new(None, item))),
-                    )),
-                    None => Err(SettingsError::invalid_type(unexpected(&value), &visitor)),
-                }
-            }
+            ValueKind::String(text) if is_substituted(&value) => match parse_list(text) {
+                Some(items) => visitor.visit_seq(SeqDeserializer::new(
+                    items.into_iter().map(|item| Self(Value::new(None, item))),
+                )),
+                None => Err(SettingsError::invalid_type(unexpected(&value), &visitor)),
+            },
             _ => Self(value).deserialize_any(visitor),
         })
     }
@@ -346,7 +350,7 @@ mod tests {
             .unwrap()
             .settings
             .to_value();
-        T::deserialize(SettingsReader(settings)).map_err(|error| error.to_string())
+        read_settings(&settings).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -392,5 +396,77 @@ mod tests {
             error.contains("expected a duration with a unit") && !error.contains("15"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn number_is_refused_for_a_string_because_its_spelling_is_lost() {
+        let read = read::<HashMap<String, String>>;
+        for (number, found) in [("1.10", "a number"), ("+4712345678", "an integer")] {
+            assert_eq!(
+                read(&format!("name = {number}")).unwrap_err(),
+                format!("`name` is {found}; expected a string; put the value in quotes")
+            );
+        }
+        assert_eq!(read("name = '1.10'").unwrap()["name"], "1.10");
+    }
+
+    #[test]
+    fn list_is_read_from_the_default_of_a_placeholder() {
+        let read = |text: &str| read::<HashMap<String, Vec<String>>>(&format!("copies = '{text}'"));
+        assert_eq!(read("${env:NO_COPIES:-a,b}").unwrap()["copies"], ["a", "b"]);
+        assert!(read("${env:NO_COPIES:-}").unwrap()["copies"].is_empty());
+        assert_eq!(
+            read("Smith, Jo").unwrap_err(),
+            "`copies` is a string; expected a list"
+        );
+    }
+
+    #[test]
+    fn error_in_a_flattened_field_or_tagged_enum_names_the_key_and_says_what_to_write() {
+        #[derive(Debug, Default, PartialEq, Deserialize)]
+        #[serde(default)]
+        struct Server {
+            host: String,
+            port: u16,
+            timeout: Duration,
+        }
+        #[derive(Debug, PartialEq, Deserialize)]
+        #[serde(tag = "kind")]
+        enum Transport {
+            Smtp(Server),
+        }
+        #[derive(Debug, PartialEq, Deserialize)]
+        struct Mailer {
+            #[serde(flatten)]
+            server: Server,
+            spare: Option<Transport>,
+        }
+
+        for (toml, expected) in [
+            (
+                "port = '${env:NO_PORT:-2525}'",
+                "`port` is a string; expected a non-negative integer (u16). A string is not \
+                 converted in a `#[serde(flatten)]` field or a tagged enum. Write the value",
+            ),
+            (
+                "spare = { kind = 'Smtp', timeout = '2525s' }",
+                "`spare.timeout` is a string; expected a table such as `{ secs = 20, nanos = 0 }`",
+            ),
+            (
+                "host = 2525",
+                "`host` is an integer; expected a string; put the value in quotes",
+            ),
+            (
+                "host = '2525'\nport = '2525'",
+                "`host` or `port` is a string",
+            ),
+        ] {
+            let error = read::<Mailer>(toml).unwrap_err();
+            assert!(error.starts_with(expected), "{error}");
+            assert!(!error.contains("2525"), "{error}");
+        }
+
+        let mailer = read::<Mailer>("port = 25\ntimeout = { secs = 20, nanos = 0 }").unwrap();
+        assert_eq!(mailer.server.timeout, Duration::from_secs(20));
     }
 }

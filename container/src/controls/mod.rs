@@ -29,8 +29,9 @@ use crate::listener::ListenerDef;
 /// this instance.
 pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 
-/// Returns the name of the crate that declares `listener`, or the file of a closure. The keys of
-/// stored pauses contain this text, so it cannot become `ListenerDef::crate_name`.
+/// Returns the name of the crate that declares `listener`, or the file of a closure. The history,
+/// the owners of stored retries and the pauses of earlier releases contain this text, so it cannot
+/// become `ListenerDef::crate_name`.
 ///
 /// The crate's name identifies the service. A program's name would not, because a service can have
 /// a separate program for each of its roles.
@@ -45,9 +46,10 @@ pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
 #[derive(Debug)]
 pub(crate) struct ControlKeys {
     pub(crate) current: String,
-    /// The key that the listener had before its source gained a second listener, or lost one. A
-    /// pause that the listener's service has stored under this key still applies.
-    pub(crate) former: Option<String>,
+    /// The keys that the listener had in an earlier release, or before its source gained a second
+    /// listener or lost one. A pause that the listener's service has stored under one of these keys
+    /// still applies.
+    pub(crate) former: Vec<String>,
 }
 
 /// The limits that apply to one listener across all instances of the service, and the key under
@@ -58,7 +60,7 @@ pub struct Controls {
     /// consumes.
     pub(crate) key: String,
     /// See [`ControlKeys::former`].
-    pub(crate) former_key: Option<String>,
+    pub(crate) former_keys: Vec<String>,
     permits: Option<Permits>,
     rate: Option<SharedRate>,
     latest_admission: Mutex<LatestAdmission>,
@@ -122,7 +124,7 @@ impl Controls {
 
         Self {
             key,
-            former_key: keys.former,
+            former_keys: keys.former,
             permits,
             rate,
             latest_admission: Mutex::new(LatestAdmission {

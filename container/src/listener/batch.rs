@@ -3,6 +3,7 @@
 use std::ops::Deref;
 
 use corriere_core::Delivery;
+use corriere_core::internal::DeliveryInternals;
 use serde::de::DeserializeOwned;
 
 use super::from_delivery::decode;
@@ -104,7 +105,7 @@ impl<T: DeserializeOwned + Send> FromDelivery for Batch<T> {
     const IS_BATCH: bool = true;
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        let deliveries = invocation.deliveries().to_vec();
+        let deliveries = Vec::from_iter(invocation.deliveries().iter().map(Delivery::with_origin));
         let payloads = deliveries
             .iter()
             .map(|delivery| decode(invocation, delivery));

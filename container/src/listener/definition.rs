@@ -220,8 +220,8 @@ impl ListenerDef {
         }
     }
 
-    /// Returns the name of the crate that defines the handler. The name is stored with inbox keys
-    /// and dead letters, and consists of ASCII letters, digits and `_`.
+    /// Returns the name of the crate that defines the handler. The name is stored with inbox keys,
+    /// pauses and dead letters, and consists of ASCII letters, digits and `_`.
     pub(crate) fn crate_name(&self) -> &'static str {
         // The file of a closure cannot identify it, because every service has a `src/main.rs`.
         let is_file = std::path::Path::new(self.module).extension().is_some();

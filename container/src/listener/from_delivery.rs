@@ -2,7 +2,10 @@
 
 use std::any::Any;
 
-use corriere_core::{Body, Delivery, Headers, Message, NativeRecord, Properties, Session};
+use corriere_core::internal::DeliveryInternals;
+use corriere_core::{
+    Body, Delivery, Headers, Message, NativeRecord, Properties, Session, identity,
+};
 use corriere_templates::internal::JmsTemplateInternals;
 use corriere_templates::{ConversionError, JmsTemplate, MessageConverter};
 use serde::de::value::{Error as UnitError, UnitDeserializer};
@@ -139,7 +142,7 @@ impl<T: DeserializeOwned + Send> FromDelivery for Payload<T> {
 
 impl FromDelivery for Delivery {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        Ok(invocation.delivery().clone())
+        Ok(invocation.delivery().with_origin())
     }
 }
 
@@ -147,7 +150,8 @@ impl FromDelivery for Message {
     const CAN_ACKNOWLEDGE: bool = false;
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        Ok(invocation.message().clone())
+        let message = invocation.message();
+        Ok(identity::with_origin(message).unwrap_or_else(|| message.clone()))
     }
 }
 
@@ -163,7 +167,9 @@ impl FromDelivery for Properties {
     const CAN_ACKNOWLEDGE: bool = false;
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        Ok(invocation.message().properties().clone())
+        let message = invocation.message();
+        let marked = identity::with_origin(message);
+        Ok(marked.as_ref().unwrap_or(message).properties().clone())
     }
 }
 

@@ -53,9 +53,10 @@ impl PayloadRoute {
 pub fn reject_type_id(invocation: &mut Invocation) -> BoxFuture<'_, Outcome> {
     let converter = invocation.converter();
     let reason = match converter.message_type_id(invocation.message()) {
-        Some(id) => {
-            format!("no `#[jms_handler]` method accepts the type id {id:?}; add a method for it")
-        }
+        Some(_) => format!(
+            "no `#[jms_handler]` method accepts the type id in property `{}`; add a method for it",
+            converter.type_id_property()
+        ),
         None => format!(
             "the message has no type id in property `{}`; set `type_id_property` in the sender's converter",
             converter.type_id_property()

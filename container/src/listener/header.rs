@@ -58,7 +58,10 @@ fn read<T: FromValue>(message: &Message, name: &'static str) -> Result<T, Header
 
 fn read_unsigned<T: TryFrom<i64>>(message: &Message, name: &'static str) -> Result<T, HeaderError> {
     let value = read(message, name)?;
-    T::try_from(value).map_err(|_| HeaderError::Range { name, value })
+    T::try_from(value).map_err(|_| HeaderError::Range {
+        name,
+        expected: std::any::type_name::<T>(),
+    })
 }
 
 fn value_of(message: &Message, name: &str) -> Option<Value> {
@@ -102,6 +105,9 @@ enum HeaderError {
         name: &'static str,
         source: MessageError,
     },
-    #[error("property `{name}` is out of range: {value}")]
-    Range { name: &'static str, value: i64 },
+    #[error("property `{name}` is out of range for `{expected}`")]
+    Range {
+        name: &'static str,
+        expected: &'static str,
+    },
 }

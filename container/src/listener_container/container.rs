@@ -375,6 +375,7 @@ impl ListenerContainer {
         let mut gone = HashSet::new();
         for headers in removed {
             shared.statistics.recorder.forget_retry(headers);
+            shared.non_blocking_retries.forget(headers);
             gone.extend(headers.jms_message_id());
         }
         shared

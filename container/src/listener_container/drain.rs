@@ -44,7 +44,7 @@ fn begin_within(shared: &Arc<Shared>, limit: Duration) {
 /// Returns the cutoff for a stop that begins now, or `None` if the broker keeps the backlog.
 fn cutoff(shared: &Shared, timeout: Duration) -> Option<Cutoff> {
     let settings = &shared.settings;
-    if !settings.destination.is_topic() || settings.subscription.is_durable() {
+    if !settings.loses_backlog_at_stop() {
         return None;
     }
 
@@ -130,8 +130,9 @@ async fn drain(shared: Arc<Shared>, timeout: Duration) {
     for abandoned in &abandoned {
         tracing::warn!("{abandoned}");
     }
-    if !abandoned.is_empty() && shared.lifecycle.cutoff().is_some() {
-        warn_about_unhandled(&shared, abandoned.len());
+    let unhandled = abandoned.len() + shared.non_blocking_retries.clear();
+    if unhandled > 0 && shared.lifecycle.cutoff().is_some() {
+        warn_about_unhandled(&shared, unhandled);
     }
 
     let time_left = timeout.saturating_sub(began.elapsed()).max(STEP_TIMEOUT);

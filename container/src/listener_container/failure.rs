@@ -16,6 +16,7 @@ use super::ContainerSettings;
 use crate::listener::{FailedDelivery, Invocation, ListenerDef, ListenerError};
 use crate::middleware::{ErrorHandler, HandlerPanic};
 use crate::settlement::{Custody, Disposition, Failure};
+use crate::shorten::shorten;
 
 /// How long a full reply queue can delay a worker that reports a failure.
 const FAILURE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -137,7 +138,7 @@ fn describe(error: ListenerError, is_interrupted: bool) -> (Failure, Refusal) {
     let failure = Failure {
         disposition,
         kind,
-        text,
+        text: shorten(&text).into_owned(),
         panicked,
         is_interrupted,
         is_partial_send,

@@ -24,6 +24,7 @@
 
 mod connection;
 pub(crate) mod container;
+mod dead_letter_queues;
 mod drain;
 mod error;
 mod failure;

@@ -23,8 +23,7 @@ impl WeakContainerSet {
     pub(crate) fn all(&self) -> Vec<ListenerContainer> {
         self.0
             .upgrade()
-            .map(|members| ContainerSet(members).all())
-            .unwrap_or_default()
+            .map_or_default(|members| ContainerSet(members).all())
     }
 
     /// Returns the container of a listener.

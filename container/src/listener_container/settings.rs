@@ -46,6 +46,8 @@ pub struct ContainerSettings {
     /// The queue for the messages that the listener gives up on. Default: the broker's dead-letter
     /// queue.
     pub dead_letter_queue: Option<Destination>,
+    /// The name of that queue before `{destination}` was filled in, if it has that placeholder.
+    pub dead_letter_queue_template: Option<String>,
     /// The acknowledge mode. Default: [`AckMode::Auto`].
     pub acknowledge: AckMode,
     /// Minimum and maximum number of workers. Must be 1 for an unshared topic subscription.
@@ -128,6 +130,7 @@ impl ContainerSettings {
             subscription: SubscriptionKind::Unnamed,
             cursor: Cursor::default(),
             dead_letter_queue: None,
+            dead_letter_queue_template: None,
             acknowledge: defaults.acknowledge,
             concurrency: defaults.concurrency,
             prefetch,
@@ -240,6 +243,12 @@ impl ContainerSettings {
     pub fn subscribing_service(&self, listener: &ListenerDef) -> Option<&'static str> {
         let is_unnamed = self.destination.is_topic() && self.subscription.name().is_none();
         is_unnamed.then(|| listener.crate_name())
+    }
+
+    /// Returns whether the listener's backlog ends with it, because its subscription is not
+    /// durable.
+    pub(crate) fn loses_backlog_at_stop(&self) -> bool {
+        self.destination.is_topic() && !self.subscription.is_durable()
     }
 
     /// Returns whether the listener handles one message at a time.

@@ -112,7 +112,13 @@ impl IdempotentConsumer {
                         continue;
                     }
                     if let Err(error) = store.insert(listener, &key).await {
-                        tracing::warn!(listener, key, %error, "cannot store the idempotency key; a duplicate of this message may be processed again");
+                        tracing::warn!(
+                            listener,
+                            message_id = delivery.headers().jms_message_id(),
+                            error = error.chain(),
+                            "cannot store the idempotency key; a duplicate of this message may be \
+                             processed again"
+                        );
                         // Each further key of a batch could take a whole timeout.
                         if error.source().is::<KeyStoreTimeout>() {
                             break;

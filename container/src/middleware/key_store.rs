@@ -28,8 +28,11 @@ const FAILURE_LIFETIME: Duration = Duration::from_mins(1);
 
 /// Stores the keys of the messages that `idempotent` listeners have processed, for deduplication.
 ///
-/// Each listener id has its own set of keys. The time limit of a call is the listener's `timeout`,
-/// but at least 1 s and at most 30 s. Three failures in a row degrade the listener's health.
+/// Each listener id has its own set of keys. An id is unique only within one service, so each
+/// service needs its own table or prefix in a shared store.
+///
+/// The time limit of a call is the listener's `timeout`, but at least 1 s and at most 30 s. Three
+/// failures in a row degrade the listener's health.
 #[async_trait]
 pub trait KeyStore: Send + Sync + 'static {
     /// Returns whether `listener` has processed a message with this key.
@@ -75,7 +78,6 @@ pub(crate) struct WatchedKeyStore {
 /// The failures of one method since its last success.
 struct Failures {
     count: u32,
-    last_error: String,
     /// The steady time of the last failure.
     last_at: Timestamp,
 }
@@ -101,20 +103,19 @@ impl WatchedKeyStore {
     }
 
     /// Returns a description of the store's repeated failures, if it has any.
+    ///
+    /// The description is for the health checks. It omits the store's error, which may quote a key.
     pub(crate) fn problem(&self) -> Option<String> {
         [&self.lookups, &self.inserts]
             .into_iter()
             .find_map(|failures| {
                 let failures = failures.lock();
-                let Failures {
-                    count,
-                    last_error,
-                    last_at,
-                } = failures.as_ref()?;
+                let Failures { count, last_at } = failures.as_ref()?;
                 let is_recent = self.clock.steady().since(*last_at) < FAILURE_LIFETIME;
                 (*count >= FAILURES_TO_DEGRADE && is_recent).then(|| {
                     format!(
-                        "the key store `{}` has failed {count} times in a row: {last_error}",
+                        "the key store `{}` has failed {count} times in a row; see the log for \
+                         the error",
                         self.name
                     )
                 })
@@ -143,11 +144,9 @@ impl WatchedKeyStore {
         if let Disposition::DeadLetter | Disposition::Discard = error.disposition() {
             return;
         }
-        let last_error = error.chain();
         let mut failures = failures.lock();
         *failures = Some(Failures {
             count: failures.as_ref().map_or(1, |it| it.count.saturating_add(1)),
-            last_error,
             last_at: self.clock.steady(),
         });
     }

@@ -247,8 +247,7 @@ pub(super) fn record_duplicate(listener: &str, message: &Message) {
     let destination = headers
         .destination
         .as_ref()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+        .map_or_default(ToString::to_string);
     DiscardReason::Duplicate.record(destination, 1);
     tracing::debug!(
         listener,

@@ -35,8 +35,8 @@ pub(crate) struct RateLimited {
 struct LatestHold {
     /// The end of the hold, in steady time.
     until: Timestamp,
-    /// The error of the handler, and the id of the refused message.
-    reason: String,
+    /// The name of the refused message or batch, such as ``message `ID:1` ``.
+    refused: String,
     holds_without_success: u32,
 }
 
@@ -64,7 +64,7 @@ impl RateLimited {
 
     /// Holds the listener back for `delay` from now, unless it is already held for longer.
     /// Returns the time until the hold ends.
-    pub(crate) fn begin(&self, delay: Duration, reason: &str) -> Duration {
+    pub(crate) fn begin(&self, delay: Duration, refused: &str) -> Duration {
         let now = self.clock.steady();
         let mut latest = self.latest.lock();
         let hold = latest.get_or_insert_default();
@@ -76,7 +76,7 @@ impl RateLimited {
         }
 
         hold.until = hold.until.max(now.saturating_add(delay.min(MAX_HOLD)));
-        reason.clone_into(&mut hold.reason);
+        refused.clone_into(&mut hold.refused);
         self.is_set.store(true, Ordering::Relaxed);
         hold.until.since(now)
     }
@@ -128,19 +128,21 @@ impl RateLimited {
         let latest = self.latest.lock();
         let LatestHold {
             until,
-            reason,
+            refused,
             holds_without_success: holds,
         } = latest.as_ref()?;
 
         let hold = if *holds >= FAULT_THRESHOLD_HOLDS && moment.steady < until.saturating_add(grace)
         {
-            let description =
-                format!("the handler was rate limited {holds} times without a success: {reason}");
+            let description = format!(
+                "the handler was rate limited {holds} times without a success; see the log for \
+                 the error of {refused}"
+            );
             Hold::new(HoldReason::RateLimited, description).into_fault()
         } else if moment.steady < *until {
             Hold::new(
                 HoldReason::RateLimited,
-                format!("the handler is rate limited: {reason}"),
+                format!("the handler is rate limited; see the log for the error of {refused}"),
             )
         } else {
             return None;

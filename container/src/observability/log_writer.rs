@@ -10,8 +10,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use corriere_core::log::DROPPED_LINES;
+use corriere_core::text::Escaped;
 use easy_ext::ext;
 use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::shorten::shorten;
 
 const MAX_QUEUED_BYTES: usize = 4 << 20;
 /// The maximum time per second that the program spends waiting for log output.
@@ -49,12 +52,15 @@ pub struct LogWriter;
 #[ext(LogWriterInternals)]
 pub impl LogWriter {
     /// Replaces the panic hook with one that uses this writer. The default hook blocks on standard
-    /// error.
+    /// error, and would let the text of a panic forge lines of the log.
     fn capture_panics() {
         std::panic::set_hook(Box::new(|panic| {
+            let location = panic.location().map(ToString::to_string);
             let mut text = format!(
-                "thread '{}' {panic}\n",
-                thread::current().name().unwrap_or("<unnamed>")
+                "thread '{}' panicked at {}: {}\n",
+                Escaped(thread::current().name().unwrap_or("<unnamed>")),
+                location.as_deref().unwrap_or("<unknown>"),
+                Escaped(shorten(panic.payload_as_str().unwrap_or("Box<dyn Any>")))
             );
             let backtrace = Backtrace::capture();
             if backtrace.status() == BacktraceStatus::Captured {

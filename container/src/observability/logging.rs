@@ -4,17 +4,21 @@
 //! late, so that the first statements of `main` can install a custom subscriber. In the meantime, a
 //! temporary bootstrap subscriber logs the events of the main thread.
 
+use std::borrow::Cow;
 use std::cell::Cell;
+use std::error::Error;
+use std::fmt::Debug;
 use std::io::IsTerminal;
 
-use corriere_core::text::EscapingWriter;
+use corriere_core::text::{EscapingWriter, error_chain};
 use corriere_templates::telemetry::trace_id_of;
+use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::{DefaultGuard, NoSubscriber, set_default, set_global_default};
 use tracing::{Event, Subscriber};
-use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::field::{RecordFields, VisitOutput};
 use tracing_subscriber::filter::{FilterExt, Targets, filter_fn};
-use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
@@ -22,6 +26,7 @@ use tracing_subscriber::registry::{LookupSpan, Registry};
 
 use super::log_writer::LogWriter;
 use crate::listener::HANDLED_MESSAGE;
+use crate::shorten::shorten;
 
 /// Adds an exporter of spans to the default subscriber. Register it with `inventory::submit!`.
 #[derive(Debug)]
@@ -129,7 +134,8 @@ pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
 /// The default field format of `tracing_subscriber`, but with control characters escaped.
 ///
 /// The escaping prevents log injection: no message or field can forge a line of the log, whichever
-/// code has logged it.
+/// code has logged it. The fields `error`, `panic`, `reason`, `cause` and `message_id` lose their
+/// middle if they are longer than 8 KiB.
 ///
 /// ```no_run
 /// // Needs the crate `tracing-subscriber`.
@@ -148,7 +154,51 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
         writer: Writer<'writer>,
         fields: R,
     ) -> std::fmt::Result {
-        DefaultFields::new().format_fields(Writer::new(&mut EscapingWriter(writer)), fields)
+        let mut escaping = EscapingWriter(writer);
+        let mut visitor = ShorteningVisitor(DefaultVisitor::new(Writer::new(&mut escaping), true));
+        fields.record(&mut visitor);
+        visitor.0.finish()
+    }
+}
+
+/// A visitor that shortens the fields whose length a message's sender can choose. An application's
+/// other fields stay whole, because the application has asked for their values.
+struct ShorteningVisitor<'a>(DefaultVisitor<'a>);
+
+fn is_shortened(field: &Field) -> bool {
+    matches!(
+        field.name(),
+        "error" | "panic" | "reason" | "cause" | "message_id"
+    )
+}
+
+impl Visit for ShorteningVisitor<'_> {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if is_shortened(field) {
+            self.0.record_str(field, &shorten(value));
+        } else {
+            self.0.record_str(field, value);
+        }
+    }
+
+    fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {
+        if is_shortened(field)
+            && let Cow::Owned(short) = shorten(&error_chain(value))
+        {
+            self.0.record_str(field, &short);
+        } else {
+            self.0.record_error(field, value);
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        if is_shortened(field) {
+            let text = format!("{value:?}");
+            self.0
+                .record_debug(field, &format_args!("{}", shorten(&text)));
+        } else {
+            self.0.record_debug(field, value);
+        }
     }
 }
 
@@ -176,7 +226,7 @@ where
             && let Ok(Some(id)) =
                 HANDLED_MESSAGE.try_with(|delivery| delivery.headers().jms_message_id())
         {
-            write!(writer, " message_id={id:?}")?;
+            write!(writer, " message_id={:?}", shorten(&id))?;
         }
         if event.metadata().fields().field("trace_id").is_none()
             && let Ok(Some(id)) =

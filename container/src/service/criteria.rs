@@ -202,10 +202,7 @@ impl Criteria {
         let sources = queue.sources(self.state, operation);
         if sources.is_empty() {
             let Self { scope, state, .. } = self;
-            let advice = queue
-                .advice
-                .map(|advice| format!("; {advice}"))
-                .unwrap_or_default();
+            let advice = queue.advice.map_or_default(|advice| format!("; {advice}"));
             return Err(ServiceError::Refused(format!(
                 "`{operation}` is not possible for the {state} messages of {scope}{advice}"
             )));

@@ -15,7 +15,6 @@ use super::instances::{ActionSummary, Command, Instance, ListenerSummary, Member
 use super::messages::{CatalogProvider, QueueSummary};
 use super::model::State;
 use super::selection::Selection;
-use crate::controls::service_of;
 use crate::hold::Hold;
 use crate::internal::ListenerContainerInternals;
 use crate::internal::SuspendInternals;
@@ -162,8 +161,7 @@ pub impl Service {
         let mut actions = self
             .0
             .upgrade()
-            .map(|components| components.member.actions.summaries())
-            .unwrap_or_default();
+            .map_or_default(|components| components.member.actions.summaries());
         for other in instances.iter().filter(|instance| !instance.is_current) {
             actions.extend_from_slice(&other.actions);
         }
@@ -367,9 +365,8 @@ impl ListenerHandle {
             let pause = stored_pause(member, &container, &controls.key, author);
             pause.save(&**store).await.map_err(unavailable)?;
         } else {
-            let service = service_of(container.listener());
-            let ended = member.end_pauses(&**store, controls, service).await;
-            if !ended.map_err(unavailable)? {
+            let ended = member.end_pauses(&**store, controls, container.listener());
+            if !ended.await.map_err(unavailable)? {
                 self.check_is_started(member, &container).await?;
             }
         }
@@ -446,7 +443,7 @@ fn stored_pause(
     StoredPause {
         key: key.to_owned(),
         listener: container.listener().id.to_owned(),
-        service: service_of(container.listener()).to_owned(),
+        service: container.listener().crate_name().to_owned(),
         author: author.to_owned(),
         since: settings.clock.now(),
         database_queue: stops_database_queue.then(

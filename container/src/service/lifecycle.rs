@@ -22,7 +22,7 @@ use crate::controls::{ControlKeys, Controls, EntryKind, ServiceStore};
 #[cfg(feature = "metrics")]
 use crate::internal::HealthInternals;
 use crate::internal::{BeanInternals, BeansInternals, ListenerContainerInternals};
-use crate::listener::Concurrency;
+use crate::listener::{Concurrency, ListenerDef};
 use crate::listener_container::{ContainerSet, ContainerSettings, WeakContainerSet};
 use crate::observability::HealthIndicator;
 
@@ -72,11 +72,11 @@ impl Membership {
         self.member.report_unmatched_pauses();
     }
 
-    /// Gives a listener of `service` the pause and the shared limits that are stored under `keys`.
+    /// Gives `listener` the pause and the shared limits that are stored under `keys`.
     pub(crate) fn apply_controls(
         &self,
         keys: ControlKeys,
-        service: &str,
+        listener: &ListenerDef,
         settings: &mut ContainerSettings,
     ) {
         settings.controls = self
@@ -87,7 +87,7 @@ impl Membership {
         settings.pause = settings
             .controls
             .as_ref()
-            .and_then(|controls| self.member.pause_of(controls, service));
+            .and_then(|controls| self.member.pause_of(controls, listener));
         // Only a test can have a shared limit without a store. The test is the only instance, so
         // limiting its workers has the same effect as the shared limit.
         if let (None, Some(limit)) = (&settings.controls, settings.options.shared_concurrency) {

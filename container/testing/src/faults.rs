@@ -107,8 +107,7 @@ impl Provider for FaultProvider {
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
         self.endpoint
             .provider()
-            .map(|broker| broker.dead_letter_queues(source))
-            .unwrap_or_default()
+            .map_or_default(|broker| broker.dead_letter_queues(source))
     }
 
     fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {

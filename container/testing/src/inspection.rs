@@ -46,8 +46,7 @@ impl Positions {
         let queue = headers
             .destination
             .as_ref()
-            .map(Destination::shared_name)
-            .unwrap_or_default();
+            .map_or_default(Destination::shared_name);
         let record = NativeRecord::new(queue, None, messages.len() as u64, None, None);
         messages.push(headers.message_id.clone());
         Arc::make_mut(&mut dispatch.message).set_native_record(record);

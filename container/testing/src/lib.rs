@@ -345,7 +345,7 @@ impl TestApp {
             production,
             default_queues,
             run,
-            databases: databases.map(OnceLock::from).unwrap_or_default(),
+            databases: databases.map_or_default(OnceLock::from),
             #[cfg(feature = "sql")]
             _schemas: schemas.unwrap_or_else(|error| panic!("{error}")),
             clock: Clock::manual(START_TIME),

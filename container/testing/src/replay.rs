@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 
-use corriere_core::{Destination, Message};
+use corriere_core::{Destination, Message, encoding};
 use corriere_json::DeadLetterFile;
 
 use crate::running_app::RunningTestApp;
@@ -29,7 +29,7 @@ impl RunningTestApp {
 }
 
 fn read(path: &Path) -> Result<(Destination, Message), Box<dyn Error>> {
-    let file: DeadLetterFile = serde_json::from_slice(&std::fs::read(path)?)?;
+    let file: DeadLetterFile = serde_json::from_str(&encoding::read_file(path)?)?;
     let mut message = Message::try_from(file.message)?;
     let headers = message.headers_mut();
     // The requester's own queue does not exist on the test broker.

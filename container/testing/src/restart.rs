@@ -116,8 +116,7 @@ impl RunningTestApp {
         let surviving_files = files.crash(mode);
         let containers = application
             .as_ref()
-            .map(|app| app.listener_registry().all())
-            .unwrap_or_default();
+            .map_or_default(|app| app.listener_registry().all());
         let kills: Vec<_> = containers.iter().map(harness::kill).collect();
         stop(broker).await;
         for kill in kills {

@@ -201,6 +201,9 @@ impl Provider for RuledProvider {
     fn profile(&self) -> Profile {
         Profile {
             capabilities: Some(self.rules.capabilities),
+            // These describe the broker that really gets the sends.
+            has_flow_control: Profile::CORRIERE.has_flow_control,
+            send_id_property: Profile::CORRIERE.send_id_property,
             ..self.rules.profile
         }
     }

@@ -17,6 +17,7 @@ use sqlx::{AnyConnection, ConnectOptions, Connection, Database, Executor, Pool};
 use crate::dialect::Dialect;
 use crate::error::SqlError;
 use crate::internal::DialectInternals;
+use crate::named_ca;
 use crate::namespace::Namespace;
 use crate::rotation::Rotation;
 use crate::url_options::adapt;
@@ -107,6 +108,7 @@ impl DataSource {
                 .clear()
                 .extend_pairs(adapted.options);
             changes = adapted.changes.join("; ");
+            named_ca::enforce(dialect, &mut options);
         }
 
         sqlx::any::install_default_drivers();

@@ -13,6 +13,7 @@ mod error;
 #[doc(hidden)]
 pub mod internal;
 pub mod lease;
+mod named_ca;
 mod namespace;
 mod pool;
 mod rotation;

@@ -2,7 +2,8 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_core::Value as JmsValue;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 /// The value of a property, map entry or stream item.
@@ -15,9 +16,9 @@ use serde_json::{Value, json};
 ///
 /// In a request, a plain JSON number that does not fit an `int` is parsed as a `long` or a
 /// `double`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(try_from = "Value", into = "Value")]
+#[serde(into = "Value")]
 #[cfg_attr(feature = "openapi", schema(value_type = Value))]
 pub struct TypedValue(pub JmsValue);
 
@@ -55,14 +56,28 @@ impl TryFrom<Value> for TypedValue {
             }
             Value::Object(_) | Value::Array(_) => None,
         };
-        value.map(Self).ok_or_else(|| {
-            format!(
-                "invalid value `{:.80}`: expected a JSON scalar, or a value in the range of its type such as \
-                 {{\"long\": \"1\"}}",
-                json.to_string()
-            )
-        })
+        value.map(Self).ok_or_else(|| invalid(&json.to_string()))
     }
+}
+
+impl<'de> Deserialize<'de> for TypedValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let raw = Box::<RawValue>::deserialize(deserializer)?;
+        let text = raw.get();
+        // No valid value has several items, and their tree could take 100 times the text's memory.
+        if !text.starts_with('"') && text.contains(',') {
+            return Err(de::Error::custom(invalid(text)));
+        }
+        let json: Value = serde_json::from_str(text).map_err(de::Error::custom)?;
+        Self::try_from(json).map_err(de::Error::custom)
+    }
+}
+
+fn invalid(json: &str) -> String {
+    format!(
+        "invalid value `{json:.80}`: expected a JSON scalar, or a value in the range of its type \
+         such as {{\"long\": \"1\"}}"
+    )
 }
 
 fn parse(kind: &str, value: &Value) -> Option<JmsValue> {

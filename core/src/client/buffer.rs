@@ -269,8 +269,7 @@ impl DeliverySink for Sink {
         self.buffers
             .read()
             .get(&subscription)
-            .map(|buffer| buffer.withdraw(numbers))
-            .unwrap_or_default()
+            .map_or_default(|buffer| buffer.withdraw(numbers))
     }
 }
 
@@ -363,7 +362,7 @@ impl Buffer {
     fn adopt_prefetch(&self, prefetch: u32) {
         let adopted = self
             .prefetch
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |current| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |current| {
                 (current > 0 && current & PREFETCH_OVERRIDDEN == 0).then(|| prefetch.max(1).into())
             });
         if adopted.is_ok() {

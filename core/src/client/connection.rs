@@ -284,6 +284,29 @@ pub impl Connection {
         }
     }
 
+    /// Returns the topics that a durable subscription has had, or `None` if the broker keeps no
+    /// such history. See [`Command::ListTopics`].
+    ///
+    /// # Errors
+    /// Fails if the user lacks the permission, or if the provider does not know the command.
+    async fn list_topics(
+        &self,
+        name: Arc<str>,
+        client_id: Option<Arc<str>>,
+        topic: crate::Destination,
+    ) -> Result<Option<Vec<crate::Destination>>, JmsError> {
+        self.inner.check_open("list_topics")?;
+        let command = Command::ListTopics {
+            name,
+            client_id,
+            topic,
+        };
+        match self.inner.submit(command).await? {
+            Confirmation::Topics(topics) => Ok(Some(topics)),
+            _ => Ok(None),
+        }
+    }
+
     /// Lists or changes the failed messages that this connection keeps until their retry. See
     /// [`ProviderConnection::waiting_retries`].
     async fn waiting_retries(&self, request: RetryRequest) -> Vec<WaitingRetry> {

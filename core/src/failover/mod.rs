@@ -95,8 +95,7 @@ impl Provider for FailoverProvider {
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
         self.providers()
             .next()
-            .map(|provider| provider.dead_letter_queues(source))
-            .unwrap_or_default()
+            .map_or_default(|provider| provider.dead_letter_queues(source))
     }
 
     fn redelivery_policy(&self, destination: &Destination) -> Option<RedeliveryPolicy> {

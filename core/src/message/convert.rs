@@ -367,7 +367,7 @@ mod tests {
         );
         assert_eq!(
             read(Value::from("12x\n")),
-            "property `count` has the value `12x\\n`, which is not a valid int"
+            "property `count` is a string that is not a valid int"
         );
     }
 

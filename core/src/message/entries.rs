@@ -97,6 +97,28 @@ impl Entries {
     }
 }
 
+impl From<Vec<(Arc<str>, Value)>> for Entries {
+    /// Of several entries with one name, the last one stays.
+    fn from(list: Vec<(Arc<str>, Value)>) -> Self {
+        if list.len() <= MAX_FEW {
+            let mut entries = Self::default();
+            for (name, value) in list {
+                entries.insert(name, value);
+            }
+            return entries;
+        }
+
+        // A tree that is built at once needs no search for each name.
+        let many = BTreeMap::from_iter(list);
+        let sizes = many.iter().map(|(name, value)| entry_size(name, value));
+        Self(Some(Arc::new(Inner {
+            few: Vec::new(),
+            size: sizes.sum(),
+            many,
+        })))
+    }
+}
+
 impl PartialEq for Entries {
     fn eq(&self, other: &Self) -> bool {
         self.len() == other.len() && self.iter().eq(other.iter())
@@ -140,6 +162,23 @@ mod tests {
         entries.remove("a");
         assert_eq!((entries.size(), entries.len()), (0, 0));
         assert_eq!(entries, Entries::default());
+    }
+
+    #[test]
+    fn list_gives_the_same_map_as_single_insertions() {
+        for length in [0, MAX_FEW, MAX_FEW + 1, MAX_FEW * 8] {
+            let mut inserted = Entries::default();
+            let mut list = Vec::new();
+            for step in 0..length {
+                let name: Arc<str> = (step * 7 % (MAX_FEW - 1)).to_string().into();
+                let value = Value::from("x".repeat(step));
+                inserted.insert(Arc::clone(&name), value.clone());
+                list.push((name, value));
+            }
+            let listed = Entries::from(list);
+            assert_eq!(listed, inserted);
+            assert_eq!(listed.size(), inserted.size());
+        }
     }
 
     #[test]

@@ -30,12 +30,13 @@ pub enum MessageError {
         expected: &'static str,
     },
     /// A string cannot be parsed as the requested numeric type (`NumberFormatException`).
-    #[error("{location} has the value `{text}`, which is not a valid {expected}")]
+    #[error("{location} is a string that is not a valid {expected}")]
     #[non_exhaustive]
     Number {
         /// Describes which property, map entry or stream item could not be read.
         location: String,
-        /// The string that could not be parsed, possibly truncated.
+        /// The string that could not be parsed, possibly truncated. It may be a secret, so the
+        /// error's text omits it.
         text: String,
         /// The requested type.
         expected: &'static str,

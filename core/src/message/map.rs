@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use easy_ext::ext;
+
 use super::convert::{FromValue, read_named};
 use super::entries::Entries;
 use super::{MessageError, Value, modified_utf8, property_name};
@@ -36,12 +38,7 @@ impl MapBody {
     /// Returns [`MessageError::Name`] if `name` is empty, or longer than the 65,535 bytes that
     /// OpenWire allows.
     pub fn set(&mut self, name: &str, value: impl Into<Value>) -> Result<&mut Self, MessageError> {
-        if name.is_empty() {
-            return Err(MessageError::name(name, "it is empty"));
-        }
-        if modified_utf8::encoded_len(name) > property_name::MAXIMUM_BYTES {
-            return Err(MessageError::name(name, "it is longer than 65,535 bytes"));
-        }
+        Self::check_name(name)?;
         self.set_unchecked(name, value.into());
         Ok(self)
     }
@@ -103,6 +100,26 @@ impl MapBody {
 
     pub(super) fn size(&self) -> usize {
         self.0.size()
+    }
+}
+
+/// The methods of [`MapBody`] that only Corriere's own crates call.
+#[ext(MapBodyInternals)]
+pub impl MapBody {
+    /// Creates a map from entries whose names have been [checked](Self::check_name).
+    fn from_checked(entries: Vec<(Arc<str>, Value)>) -> MapBody {
+        MapBody(entries.into())
+    }
+
+    /// Checks the name of an entry, as [`MapBody::set`] does.
+    fn check_name(name: &str) -> Result<(), MessageError> {
+        if name.is_empty() {
+            return Err(MessageError::name(name, "it is empty"));
+        }
+        if modified_utf8::encoded_len(name) > property_name::MAXIMUM_BYTES {
+            return Err(MessageError::name(name, "it is longer than 65,535 bytes"));
+        }
+        Ok(())
     }
 }
 

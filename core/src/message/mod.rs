@@ -8,7 +8,7 @@ mod entries;
 pub(crate) mod error;
 pub(crate) mod headers;
 mod key;
-mod map;
+pub(crate) mod map;
 pub mod modified_utf8;
 mod native;
 pub(crate) mod properties;

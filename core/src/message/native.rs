@@ -194,8 +194,7 @@ impl From<&Message> for NativeRecord {
         let topic = headers
             .destination
             .as_ref()
-            .map(crate::Destination::shared_name)
-            .unwrap_or_default();
+            .map_or_default(crate::Destination::shared_name);
         let mut record = Self::new(
             topic,
             None,

@@ -178,7 +178,7 @@ mod tests {
         let error = reader.read::<i32>().unwrap_err().to_string();
         assert_eq!(
             error,
-            "item 1 of the stream has the value `12x`, which is not a valid int"
+            "item 1 of the stream is a string that is not a valid int"
         );
         assert!(reader.read_bytes(&mut [0; 4]).is_err());
         assert_eq!(reader.read::<String>(), Ok("12x".to_owned()));

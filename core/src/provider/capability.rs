@@ -73,6 +73,8 @@ pub enum Capability {
     /// Such a broker executes the commands of each connection one at a time. The workers of a
     /// transacted listener therefore use several connections.
     CommitsAcrossConnections,
+    /// The broker's scheduler gives each job an id of its own, instead of its message's id.
+    GeneratedJobIds,
 }
 
 impl Capability {
@@ -115,6 +117,7 @@ impl fmt::Display for Capability {
             Self::RemoveBrowsed => "removing a browsed message",
             Self::DuplicateIds => "dropping a repeated send (`duplicate_id`)",
             Self::CommitsAcrossConnections => "group commits across connections",
+            Self::GeneratedJobIds => "generated job ids",
             Self::Events => "events",
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",

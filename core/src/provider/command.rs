@@ -217,6 +217,19 @@ pub enum Command {
         /// This field applies to a broker that keeps consumed messages.
         group: Option<Arc<str>>,
     },
+    /// Lists the topics that a durable subscription has had, because the dead-letter queues of
+    /// these topics can still have its dead letters. Creates nothing.
+    ///
+    /// Completes with [`Confirmation::Topics`](super::Confirmation::Topics), or with
+    /// [`Confirmation::Done`](super::Confirmation::Done) if the broker keeps no such history.
+    ListTopics {
+        /// The name of the subscription.
+        name: Arc<str>,
+        /// The client id of an unshared subscription, or `None` for a shared subscription.
+        client_id: Option<Arc<str>>,
+        /// The subscriber's topic. While the subscription has another topic, the list can be empty.
+        topic: Destination,
+    },
     /// Dead-letters a stored retry, which is a failed message that has waited in a database instead
     /// of the broker.
     ///

@@ -20,6 +20,12 @@ pub trait EmbeddedQueue: Debug + Send + Sync {
     /// Counts the messages without reading any.
     fn counts(&self) -> EmbeddedCounts;
 
+    /// Returns the topics that a subscription has had, including its current topic. A queue has
+    /// none.
+    fn topics(&self) -> Vec<Destination> {
+        Vec::new()
+    }
+
     /// Returns the positions and ids of up to `limit` retries after the position `after`, without
     /// reading them.
     fn retry_ids(&self, after: u64, limit: usize) -> Vec<(u64, String)>;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::ProviderError;
+use crate::encoding;
 
 /// The timeout for fetching a password. Without a timeout, a hanging token endpoint would block
 /// reconnection forever.
@@ -35,7 +36,7 @@ impl PasswordSource {
     pub(crate) fn file(path: PathBuf) -> Self {
         Self::new(move || {
             let path = path.clone();
-            let read = move || match std::fs::read_to_string(&path) {
+            let read = move || match encoding::read_file(&path) {
                 Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
                 Err(error) => Err(format!(
                     "cannot read `{}` (`jms.passwordFile`): {error}",
@@ -86,5 +87,19 @@ pub struct Password(pub Arc<str>);
 impl Debug for Password {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("***")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn byte_order_mark_is_not_part_of_the_password() {
+        let path = std::env::temp_dir().join(format!("corriere-password-{}", std::process::id()));
+        std::fs::write(&path, "\u{feff}secret\r\n").unwrap();
+        let password = PasswordSource::file(path.clone()).0().await;
+        std::fs::remove_file(path).unwrap();
+        assert_eq!(password.unwrap(), "secret");
     }
 }

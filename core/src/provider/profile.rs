@@ -32,6 +32,14 @@ pub struct Profile {
     /// This must be `false` if the provider repeats unconfirmed sends and the broker could store
     /// the later output first.
     pub can_pipeline_outputs: bool,
+    /// Whether the broker can hold a send back until its destination has room.
+    ///
+    /// A transacted send with a timeout of zero is refused instead. For any other broker, the
+    /// timeout limits the wait for the confirmation.
+    pub has_flow_control: bool,
+    /// The property that identifies a send, if the broker drops a send whose id it has recently
+    /// seen. Consumers do not see the property.
+    pub send_id_property: Option<&'static str>,
     /// Where a failed message waits on a connection without [`Capability::BrokerRedelivery`].
     pub retry_delays: RetryDelays,
     /// The prefetch size that replaces adaptive prefetch, if the broker cannot change the prefetch
@@ -47,6 +55,9 @@ pub struct Profile {
     /// Whether the last acknowledgements of a closing connection can take seconds. A stopping
     /// listener waits for these acknowledgements.
     pub closes_slowly: bool,
+    /// Whether a queue can drop messages until its first consumer has subscribed, as a topic does.
+    /// Startup then waits for the queue's listener.
+    pub queues_may_need_consumers: bool,
     /// Whether a queue can have a dead-letter exchange, to which a consumer can reject a message.
     pub has_dead_letter_exchanges: bool,
     /// Whether the broker's configuration chooses the dead-letter queue if a consumer does not name
@@ -91,10 +102,13 @@ impl Profile {
         restricts_property_names: true,
         has_atomic_transactions: true,
         can_pipeline_outputs: true,
+        has_flow_control: true,
+        send_id_property: None,
         retry_delays: RetryDelays::HeldByConsumer,
         fixed_prefetch: None,
         limits_returns: false,
         closes_slowly: false,
+        queues_may_need_consumers: false,
         has_dead_letter_exchanges: false,
         chooses_dead_letter_queues: true,
         lease: None,

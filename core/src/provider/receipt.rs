@@ -31,6 +31,9 @@ pub enum Confirmation {
     Subscriptions(Vec<ListedSubscription>),
     /// The result of `Command::Count`.
     Count(u64),
+    /// The result of `Command::ListTopics`: the former topics, oldest first, and then the current
+    /// topic.
+    Topics(Vec<Destination>),
     /// The contents of the existing mailbox that `MailboxCommand::Open` has opened.
     Resumed(Box<MailboxContents>),
 }

@@ -36,8 +36,8 @@ pub const JOB_ID: &str = "scheduledJobId";
 /// Name of the property that preserves the job id when a relay, such as the outbox, sends a message
 /// under a new message id.
 ///
-/// The value is the message id that the application knows. Delivered messages do not have this
-/// property.
+/// The value is the message id that the application knows. Only ActiveMQ leaves this property in
+/// a delivered message.
 pub const ORIGINAL_JOB_ID: &str = "corriereOriginalJobId";
 /// Name of the property that holds the next delivery time of a browsed job, in milliseconds
 /// since 1970.
@@ -281,14 +281,14 @@ fn read_millis(message: &Message, name: &str) -> Result<Option<u64>, MessageErro
     };
     u64::try_from(number)
         .map(Some)
-        .map_err(|_| MessageError::property_value(name, format!("{number} is negative")))
+        .map_err(|_| MessageError::property_value(name, "the value is negative"))
 }
 
 fn read_repeats(message: &Message) -> Result<u32, MessageError> {
     match message.property::<i64>(REPEAT)?.unwrap_or(0) {
         -1 => Ok(Schedule::FOREVER),
         count => u32::try_from(count)
-            .map_err(|_| MessageError::property_value(REPEAT, format!("{count} is out of range"))),
+            .map_err(|_| MessageError::property_value(REPEAT, "the value is out of range")),
     }
 }
 

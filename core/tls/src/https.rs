@@ -44,7 +44,7 @@ fn convert(certificates: &[CertificateDer<'_>]) -> Vec<Certificate<'static>> {
 }
 
 fn private_key(path: &Path) -> Result<PrivateKey<'static>, TlsError> {
-    let text = std::fs::read(path).map_err(|error| pem::file_error(path, error))?;
+    let text = pem::read(path)?;
     // Parse errors can quote the file.
     PrivateKey::from_pem(&text)
         .map_err(|_| pem::file_error(path, "expected a private key in PEM format"))

@@ -3,8 +3,9 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
+use corriere_core::encoding;
 use rustls::RootCertStore;
-use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use thiserror::Error;
 
@@ -38,20 +39,26 @@ pub fn file_error(path: &Path, reason: impl Display) -> TlsError {
     }
 }
 
+/// Returns the text of a PEM file. The parser would skip a section that follows a byte order mark.
+pub fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+    let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
+    // The sections are ASCII, but the comments around them can have any encoding. Latin-1 accepts
+    // every byte.
+    let text = encoding::decode(&bytes, Some("latin1")).map_err(|error| file_error(path, error))?;
+    Ok(text.into_owned().into_bytes())
+}
+
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+    match CertificateDer::pem_slice_iter(&read(path)?).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Err(pem::Error::Io(error)) => Err(file_error(path, error)),
         _ => Err(file_error(path, "expected certificates in PEM format")),
     }
 }
 
 pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
-        pem::Error::Io(error) => file_error(path, error),
-        // Parse errors can quote the file.
-        _ => file_error(path, "expected an unencrypted private key in PEM format"),
-    })
+    // Parse errors can quote the file.
+    PrivateKeyDer::from_pem_slice(&read(path)?)
+        .map_err(|_| file_error(path, "expected an unencrypted private key in PEM format"))
 }
 
 pub fn roots(path: &Path) -> Result<RootCertStore, TlsError> {

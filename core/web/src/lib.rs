@@ -2,7 +2,9 @@
 //! checks of a request.
 
 mod assets;
+mod json;
 mod protection;
 
 pub use assets::{Asset, asset_router};
+pub use json::{MAX_VALUES, count_values};
 pub use protection::{add_security_headers, header, is_cross_origin, is_trusted_host};

@@ -9,6 +9,8 @@ use super::render;
 use crate::order::Order;
 
 const SENDER: &str = "Corriere Fine Foods <orders@corriere.example>";
+/// Enough for an order's ID and the number of its round.
+const MAX_ID_LENGTH: usize = 64;
 
 /// The payload of a message on the `emails` queue.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -27,6 +29,11 @@ pub(crate) struct Email {
 pub(crate) enum EmailError {
     #[error("invalid e-mail address: {0}")]
     Address(#[from] AddressError),
+    #[error(
+        "invalid order ID: found {0:?}; expected 1 to {MAX_ID_LENGTH} letters, digits, `.`, `-` \
+         or `_`"
+    )]
+    OrderId(String),
     #[error("cannot build e-mail: {0}")]
     Message(#[from] lettre::error::Error),
 }
@@ -43,19 +50,32 @@ impl Email {
         }
     }
 
+    /// Returns the order ID after checking that it is safe in a file name and in a header. The
+    /// order was validated, but anyone can send to the `emails` queue or edit a dead letter.
+    fn safe_id(&self) -> Result<&str, EmailError> {
+        let id = &self.order_id;
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+        if !(1..=MAX_ID_LENGTH).contains(&id.len()) || !id.chars().all(is_allowed) {
+            return Err(EmailError::OrderId(
+                id.chars().take(MAX_ID_LENGTH).collect(),
+            ));
+        }
+        Ok(id)
+    }
+
     /// Returns a file name derived from the order ID, so that a redelivery overwrites the same
     /// file.
     ///
     /// Upper-case letters are escaped to keep names unique on case-insensitive file systems.
-    pub(crate) fn file_name(&self) -> String {
+    pub(crate) fn file_name(&self) -> Result<String, EmailError> {
         let mut name = String::from("order-");
-        for c in self.order_id.chars() {
+        for c in self.safe_id()?.chars() {
             if c.is_ascii_uppercase() || c == '_' {
                 name.push('_');
             }
             name.push(c.to_ascii_lowercase());
         }
-        name + ".eml"
+        Ok(name + ".eml")
     }
 
     /// Builds the SMTP envelope (sender and recipient).
@@ -73,7 +93,10 @@ impl Email {
             .from(SENDER.parse()?)
             .to(to)
             .subject(one_line(&self.subject))
-            .message_id(Some(format!("<order-{}@corriere.example>", self.order_id)))
+            .message_id(Some(format!(
+                "<order-{}@corriere.example>",
+                self.safe_id()?
+            )))
             .multipart(MultiPart::alternative_plain_html(
                 self.text.clone(),
                 self.html.clone(),
@@ -148,8 +171,8 @@ mod tests {
             order_id: "5001".to_owned(),
             ..email()
         };
-        assert_eq!(email().file_name(), "order-5001.2.eml");
-        assert_ne!(first.file_name(), email().file_name());
+        assert_eq!(email().file_name().unwrap(), "order-5001.2.eml");
+        assert_ne!(first.file_name().unwrap(), email().file_name().unwrap());
         assert!(headers(&email()).contains("Message-ID: <order-5001.2@corriere.example>"));
     }
 
@@ -161,6 +184,7 @@ mod tests {
                 ..email()
             }
             .file_name()
+            .unwrap()
         };
         assert_eq!(
             ["5001", "a1", "A1", "_a1", "_A1"].map(file_name),
@@ -201,5 +225,23 @@ mod tests {
             ..email()
         };
         assert!(matches!(email.to_mime(), Err(EmailError::Address(_))));
+    }
+
+    #[test]
+    fn unsafe_order_id_reaches_neither_a_file_name_nor_a_header() {
+        for id in [
+            "1\r\nBcc: all@corriere.example",
+            "a/b",
+            "",
+            &"1".repeat(300),
+        ] {
+            let email = Email {
+                order_id: id.to_owned(),
+                ..email()
+            };
+            assert!(email.to_mime().is_err(), "{id:?}");
+            let error = email.file_name().unwrap_err().to_string();
+            assert!(error.starts_with("invalid order ID") && !error.contains('\n'));
+        }
     }
 }

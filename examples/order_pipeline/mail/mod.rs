@@ -113,7 +113,7 @@ impl Mailer {
     pub(crate) async fn send(&self, email: &Email) -> Result<(), SendError> {
         match self {
             Self::Outbox(outbox) => {
-                let (outbox, name, mime) = (outbox.clone(), email.file_name(), email.to_mime()?);
+                let (outbox, name, mime) = (outbox.clone(), email.file_name()?, email.to_mime()?);
                 spawn_blocking(move || outbox.put(&name, &mime)).await??;
             }
             Self::Smtp(client) => client.send(&email.envelope()?, &email.to_mime()?).await?,

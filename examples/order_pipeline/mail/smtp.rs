@@ -141,13 +141,8 @@ fn is_permanent_rejection(error: &smtp::Error) -> bool {
 
 /// Formats the status code and text of the server's response.
 fn response(error: &smtp::Error) -> String {
-    let code = error
-        .status()
-        .map(|code| code.to_string())
-        .unwrap_or_default();
-    let text = std::error::Error::source(error)
-        .map(one_line)
-        .unwrap_or_default();
+    let code = error.status().map_or_default(|code| code.to_string());
+    let text = std::error::Error::source(error).map_or_default(one_line);
     format!("{code} {text}").trim_end().to_owned()
 }
 

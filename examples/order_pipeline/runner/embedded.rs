@@ -25,10 +25,10 @@ pub(crate) async fn run(
 ) -> Result<(), RunError> {
     let mailer: Bean<Mailer> = app.bean("mailer")?;
     let broker = app.broker()?;
-    let expected = input.orders();
 
     let work = async {
         let reader = Reader::open(app, input).await?;
+        let expected = reader.orders();
         tokio::try_join!(
             reader.publish(),
             wait_until_drained(app, expected, stall_timeout)

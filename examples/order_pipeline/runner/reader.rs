@@ -9,7 +9,7 @@ use corriere::prelude::*;
 
 use super::embedded::QueueStats;
 use super::error::RunError;
-use crate::input::RawOrder;
+use crate::input::{Notation, RawOrder};
 
 /// Orders per transaction. Batching spreads the cost of an fsync over many orders.
 const BATCH_SIZE: u64 = 64;
@@ -19,6 +19,8 @@ const BATCH_SIZE: u64 = 64;
 pub(crate) struct Input {
     entries: Vec<RawOrder>,
     id: InputId,
+    /// The entries that were left out because they are empty, and the index that each had.
+    empty_rows: Vec<(usize, RawOrder)>,
 }
 
 /// A fingerprint of the input. Used to detect that a data directory was created for different
@@ -54,17 +56,24 @@ pub(crate) struct Reader {
 
 impl Input {
     pub(crate) fn new(orders: &Path, entries: Vec<RawOrder>, rounds: u32) -> Self {
-        let checksum = entries.iter().fold(0, |checksum, entry| {
-            // Serialization cannot fail: an entry contains only strings and integers.
-            crc32c::crc32c_append(checksum, &serde_json::to_vec(entry).unwrap_or_default())
-        });
-        let id = InputId {
-            orders: orders.display().to_string(),
-            checksum,
-            entries: entries.len() as u64,
-            rounds,
-        };
-        Self { entries, id }
+        let (empty_rows, filled): (Vec<_>, Vec<_>) = entries
+            .into_iter()
+            .enumerate()
+            .partition(|(_, entry)| entry.is_empty());
+        let entries: Vec<_> = filled.into_iter().map(|(_, entry)| entry).collect();
+        Self {
+            id: InputId::new(orders.display().to_string(), &entries, rounds),
+            entries,
+            empty_rows,
+        }
+    }
+
+    /// Puts the empty rows back among the orders.
+    fn restore_empty_rows(&mut self) {
+        for (index, entry) in self.empty_rows.drain(..) {
+            self.entries.insert(index, entry);
+        }
+        self.id = InputId::new(self.id.orders.clone(), &self.entries, self.id.rounds);
     }
 
     /// Returns the total number of orders to publish, including repetitions of the input.
@@ -83,6 +92,24 @@ impl Input {
 }
 
 impl InputId {
+    fn new(orders: String, entries: &[RawOrder], rounds: u32) -> Self {
+        let checksum = entries.iter().fold(0, |checksum, entry| {
+            // The notation follows from the rows, so it is not part of the fingerprint.
+            let entry = RawOrder {
+                notation: Notation::default(),
+                ..entry.clone()
+            };
+            // Serialization cannot fail: an entry contains only strings and integers.
+            crc32c::crc32c_append(checksum, &serde_json::to_vec(&entry).unwrap_or_default())
+        });
+        Self {
+            orders,
+            checksum,
+            entries: entries.len() as u64,
+            rounds,
+        }
+    }
+
     /// Returns whether both inputs have the same content, regardless of their file paths.
     fn matches(&self, other: &Self) -> bool {
         (self.checksum, self.entries, self.rounds) == (other.checksum, other.entries, other.rounds)
@@ -130,8 +157,12 @@ impl Reader {
 
         if !is_new {
             let Cursor { input, sent } = reader.receive_cursor().await?;
+            let expected = reader.input.id.to_string();
             if !input.matches(&reader.input.id) {
-                let expected = reader.input.id.to_string();
+                // Earlier versions published empty rows as orders, so their cursors count them.
+                reader.input.restore_empty_rows();
+            }
+            if !input.matches(&reader.input.id) {
                 return Err(RunError::InputMismatch {
                     found: input.to_string(),
                     expected,
@@ -141,6 +172,11 @@ impl Reader {
         }
 
         Ok(reader)
+    }
+
+    /// Returns the number of orders that all runs publish together.
+    pub(crate) fn orders(&self) -> u64 {
+        self.input.orders()
     }
 
     /// Publishes the remaining orders.
@@ -187,11 +223,16 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::input::OrderRecord;
 
     fn entry(id: &str) -> RawOrder {
         RawOrder {
             order_id: id.to_owned(),
             round: 1,
+            record: Some(OrderRecord {
+                order_id: id.to_owned(),
+                ..OrderRecord::default()
+            }),
             ..RawOrder::default()
         }
     }
@@ -239,5 +280,22 @@ mod tests {
     #[test]
     fn empty_input_has_no_orders() {
         assert_eq!(input(&[], 5).orders(), 0);
+    }
+
+    #[test]
+    fn stored_fingerprints_stay_valid() {
+        let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("order_pipeline/sample");
+        let orders = sample.join("orders.csv");
+        let mut entries = crate::input::read(&orders, &sample.join("order_lines.csv")).unwrap();
+        assert_eq!(
+            Input::new(&orders, entries.clone(), 1).id.checksum,
+            0x0845_ff99
+        );
+
+        entries.insert(1, RawOrder::default());
+        let mut input = Input::new(&orders, entries.clone(), 1);
+        assert_eq!(input.orders(), 320);
+        input.restore_empty_rows();
+        assert_eq!(input.id, InputId::new(input.id.orders.clone(), &entries, 1));
     }
 }

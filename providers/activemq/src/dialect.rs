@@ -30,15 +30,15 @@ impl Dialect {
 
     /// Completes the dialect of a broker with its `BrokerInfo`, because Artemis advertises the same
     /// wire format properties as ActiveMQ Classic. Only Artemis has a UUID as its id together with
-    /// a URL that holds a Java socket address, such as `tcp:///10.0.0.1:61616`.
+    /// a socket address as its URL: `tcp:///10.0.0.1:61616` in 2.40, and `10.0.0.1:61616` in 2.56.
     pub(crate) fn with_broker(self, info: &BrokerInfo) -> Self {
         let id = info.broker_id.as_ref().map_or("", |id| &id.value);
         let has_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
-        let address = info
-            .broker_url
-            .as_deref()
-            .and_then(|url| url.strip_prefix("tcp://"));
-        let has_socket_address = address.is_some_and(|address| address.contains('/'));
+        let url = info.broker_url.as_deref().unwrap_or_default();
+        let has_socket_address = match url.split_once("://") {
+            Some((scheme, address)) => scheme == "tcp" && address.contains('/'),
+            None => url.contains(':'),
+        };
         Self {
             is_artemis: has_uuid && has_socket_address && !self.is_corriere,
             ..self

@@ -103,8 +103,7 @@ impl RedeliveryRequest {
             .map_or("", |(_, class)| class);
         let delay = self
             .delay
-            .map(|delay| milliseconds(delay).to_string())
-            .unwrap_or_default();
+            .map_or_default(|delay| milliseconds(delay).to_string());
         let listener = self.cause.listener.as_deref().unwrap_or_default();
         let listener = truncate(listener).replace('\n', " ");
         let message = format!("{delay}\n{listener}\n{}", truncate(&self.cause.text));

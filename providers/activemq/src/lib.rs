@@ -53,6 +53,8 @@ mod fuzzing;
 pub mod link;
 #[doc(hidden)]
 pub mod number_map;
+#[doc(hidden)]
+pub mod topic_query;
 
 pub use client::backlog;
 pub use codec::{

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use corriere_core::Destination;
@@ -10,7 +11,9 @@ use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::{ProviderError, StartPosition};
 use corriere_provider_kit::{Context, Subscription};
 use parking_lot::Mutex;
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication, TopicResult};
+use rdkafka::admin::{
+    AdminClient, AdminOptions, NewTopic, ResourceSpecifier, TopicReplication, TopicResult,
+};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, Offset};
@@ -19,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::blocking::{self, Detached};
 use crate::error::{self, Operation};
 use crate::names;
-use crate::oauth::{self, AdminRequest, Tokens};
+use crate::oauth::{self, AdminRequest, Node, Tokens};
 use crate::observer::Observer;
 use crate::producer::{Errors, MetadataSource, Producer};
 use crate::settings::{DEFAULT_MAX_RECORD_BYTES, Settings};
@@ -47,6 +50,9 @@ const DECLARATION_LIFETIME: Duration = Duration::from_secs(5);
 const MAX_KNOWN_TOPICS: usize = 10_000;
 /// The number of partitions or replicas that selects the broker's default.
 const BROKER_DEFAULT: i32 = -1;
+const DEFAULT_REPLICAS_KEY: &str = "default.replication.factor";
+/// The number of replicas with which a topic survives the loss of a node, and still accepts sends.
+const SAFE_REPLICAS: i32 = 3;
 /// The size limit of a created dead-letter topic, which must also take the decompressed records of
 /// other clients.
 const DEAD_LETTER_BYTES: usize = 8 * 1024 * 1024;
@@ -87,6 +93,8 @@ pub(crate) struct Cluster {
     /// Each is created by its first record, because Kafka refuses an idempotent producer to a user
     /// who only reads.
     producers: Mutex<HashMap<Lane, Arc<Producer>>>,
+    /// Whether a node has confirmed a record since the previous probe.
+    pub(crate) has_confirmed: AtomicBool,
     /// The topics that have been declared or looked up, and when.
     known_topics: Mutex<HashMap<String, Instant>>,
     /// The topics whose absence a second request has confirmed.
@@ -118,6 +126,7 @@ impl Cluster {
             tokens,
             observer,
             producers,
+            has_confirmed: AtomicBool::new(false),
             known_topics,
             missing_topics,
             refused_topics,
@@ -159,7 +168,9 @@ impl Cluster {
     pub(crate) async fn wait_for_outage(self: &Arc<Self>) -> String {
         let mut failures = 0;
         while failures < MAX_FAILED_PROBES {
-            if self.probe().await.is_ok() {
+            // On a thin link, a probe can time out behind records that are being confirmed.
+            let is_answered = self.probe().await.is_ok();
+            if self.has_confirmed.swap(false, Ordering::Relaxed) || is_answered {
                 failures = 0;
             } else {
                 failures += 1;
@@ -545,10 +556,54 @@ impl Cluster {
         if limit > DEFAULT_MAX_RECORD_BYTES {
             topic = topic.set("max.message.bytes", &batch_limit);
         }
-        match self.administer(AdminRequest::CreateTopic(&topic)).await {
+        let create = async |topic: &NewTopic<'_>| match self
+            .administer(AdminRequest::CreateTopic(topic))
+            .await
+        {
             Err(KafkaError::AdminOp(Code::TopicAlreadyExists)) => Ok(()),
             result => result,
+        };
+
+        if !is_temporary && self.leaves_nodes_unused().await {
+            let replicated = NewTopic {
+                replication: TopicReplication::Fixed(SAFE_REPLICAS),
+                config: topic.config.clone(),
+                ..topic
+            };
+            match create(&replicated.set("min.insync.replicas", "2")).await {
+                Err(KafkaError::AdminOp(
+                    code @ (Code::InvalidReplicationFactor
+                    | Code::InvalidConfig
+                    | Code::PolicyViolation),
+                )) => {
+                    tracing::warn!(topic = name, %code, "Kafka refuses a topic with three replicas; asking for its default of one");
+                }
+                result => return result,
+            }
         }
+        create(&topic).await
+    }
+
+    /// Returns whether the cluster gives a topic one replica, although it has nodes for three.
+    /// Returns `false` if the user may not read that default.
+    async fn leaves_nodes_unused(&self) -> bool {
+        match self.nodes().await {
+            Ok(nodes) if nodes.len() >= SAFE_REPLICAS as usize => {
+                let replicas = self.read_setting(&nodes[0], DEFAULT_REPLICAS_KEY).await;
+                replicas.as_deref() == Some("1")
+            }
+            _ => false,
+        }
+    }
+
+    async fn read_setting(&self, node: &Node, key: &str) -> Option<String> {
+        if let Some(tokens) = &self.tokens {
+            return Box::pin(oauth::read_setting(tokens, &self.properties, node, key)).await;
+        }
+        let (admin, options) = self.admin().await.ok()?;
+        let broker = ResourceSpecifier::Broker(node.id);
+        let mut results = admin.describe_configs([&broker], &options).await.ok()?;
+        results.pop()?.ok()?.get(key)?.value.clone()
     }
 
     pub(crate) async fn delete_topic(self: &Arc<Self>, topic: &str) -> KafkaResult<()> {
@@ -580,8 +635,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the host and the port of each node.
-    async fn nodes(&self) -> KafkaResult<Vec<(String, u16)>> {
+    async fn nodes(&self) -> KafkaResult<Vec<Node>> {
         // A cluster logs each request for a topic that the user may not see.
         let requester = self.requester();
         let known = self.known_topics.lock().keys().next().cloned();
@@ -591,7 +645,11 @@ impl Cluster {
             Ok(metadata
                 .brokers()
                 .iter()
-                .map(|node| (node.host().to_owned(), node.port() as u16))
+                .map(|node| Node {
+                    id: node.id(),
+                    host: node.host().to_owned(),
+                    port: node.port() as u16,
+                })
                 .collect())
         })
         .await

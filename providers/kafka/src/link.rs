@@ -1,6 +1,7 @@
 //! The connection to a cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use corriere_core::internal::DestinationInternals;
@@ -181,6 +182,7 @@ impl Link for KafkaLink {
                 if let Err(error) = report.await.unwrap_or(Err(KafkaError::Canceled)) {
                     return Err(send_error(&cluster, &producer, &envelope, &error));
                 }
+                cluster.has_confirmed.store(true, Ordering::Relaxed);
             }
             Ok(())
         }))
@@ -293,10 +295,7 @@ fn send_error(
         return operation.denied(Code::TopicAuthorizationFailed);
     }
     error::permanent(error, operation).unwrap_or_else(|| ProviderError::ResourceExhausted {
-        message_id: message_id
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
+        message_id: message_id.as_ref().map_or_default(ToString::to_string),
         destination: destination.to_string(),
         reason: error.to_string(),
     })

@@ -200,7 +200,7 @@ impl Context {
             _ => SHARED_CLIENT_ID,
         };
         (
-            kind.name().map(ToString::to_string).unwrap_or_default(),
+            kind.name().map_or_default(ToString::to_string),
             client_id.to_owned(),
         )
     }

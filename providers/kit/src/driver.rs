@@ -52,6 +52,12 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// expires. Default: `false`.
     const CLOSES_SLOWLY: bool = false;
 
+    /// Whether a queue can drop messages until its first consumer has subscribed.
+    ///
+    /// If `true`, startup waits for the listeners of queues, as it does for those of topics.
+    /// Default: `false`.
+    const QUEUES_MAY_NEED_CONSUMERS: bool = false;
+
     /// Whether the receiver implements [`Receiver::reject`]. Default: `false`.
     const HAS_DEAD_LETTER_EXCHANGES: bool = false;
 
@@ -61,6 +67,11 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// Set this to `false` if a later batch can overtake a batch that the link has to send again.
     /// Default: `true`.
     const CAN_PIPELINE_OUTPUTS: bool = true;
+
+    /// The property by which the broker recognises a repeated send, and which consumers do not see.
+    ///
+    /// An outbox gives it the same value in each attempt to publish a row. Default: `None`.
+    const SEND_ID_PROPERTY: Option<&'static str> = None;
 
     /// Whether a receiver can consume all queues that match a wildcard. Default: `false`.
     const HAS_WILDCARD_QUEUES: bool = false;
@@ -304,6 +315,24 @@ pub trait Link: Send + Sync + 'static {
         _group: Option<&str>,
     ) -> Result<u64, ProviderError> {
         Err(ProviderError::Unsupported(Capability::Browse))
+    }
+
+    /// Returns the topics that the durable subscription `kind` has had, oldest first and ending
+    /// with its current topic. The subscriber has `topic`, and `client_id` if `kind` is unshared.
+    ///
+    /// Override this method if a listener can change the topic of a subscription. The listener then
+    /// finds its earlier dead letters. The default is `None`, for a broker without such a history.
+    ///
+    /// # Errors
+    /// Fails if the broker rejects the request. A missing subscription is not an error, and has no
+    /// topics.
+    async fn list_topics(
+        &self,
+        _kind: &SubscriptionKind,
+        _client_id: Option<&str>,
+        _topic: &Destination,
+    ) -> Result<Option<Vec<Destination>>, ProviderError> {
+        Ok(None)
     }
 
     /// Returns the consumer group to record in the dead letters of `subscription`.

@@ -18,7 +18,7 @@ use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
 use corriere_core::{
     Body, DeliveryMode, Destination, Headers, Message, Priority, Properties, Timestamp, Value,
-    identity,
+    encoding, identity,
 };
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 
@@ -220,7 +220,8 @@ pub fn amend<'a>(
 /// Decoding cannot fail, because a malformed part remains a string or bytes.
 ///
 /// A message from another client has no id, and its timestamp is 0, so the provider should set
-/// both. Its body is text if its content type is `text/*`, JSON or XML, and bytes otherwise.
+/// both. Its body is text if its content type is `text/*`, JSON or XML, and if it is plain
+/// UTF-8. Otherwise, the body is bytes.
 ///
 /// A message also has no id if another program has copied its headers from a different
 /// [`DESTINATION`].
@@ -285,10 +286,7 @@ fn decode_at(
         }
     }
 
-    let body_type = find(BODY_TYPE).unwrap_or_else(|| guess_body_type(&properties));
-    let mut message = Message::new(
-        decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec())),
-    );
+    let mut message = Message::new(body_of(find(BODY_TYPE), &properties, payload));
     *message.headers_mut() = jms_headers;
     *message.properties_mut_unchecked() = properties;
 
@@ -298,15 +296,24 @@ fn decode_at(
     message
 }
 
-fn guess_body_type(properties: &Properties) -> &'static str {
+/// Returns the body of a message. Only other clients leave out the `body_type`.
+fn body_of(body_type: Option<&str>, properties: &Properties, payload: &[u8]) -> Body {
+    let body = match body_type {
+        Some(body_type) => decode_body(body_type, payload),
+        None => implied_text(properties, payload).map(|text| Body::Text(Some(text.into()))),
+    };
+    body.unwrap_or_else(|| Body::bytes(payload.to_vec()))
+}
+
+fn implied_text<'a>(properties: &Properties, payload: &'a [u8]) -> Option<&'a str> {
     let media = properties
         .get(Properties::CONTENT_TYPE)
         .and_then(Value::as_str)
         .unwrap_or_default();
     if media.starts_with("text/") || media.contains("json") || media.contains("xml") {
-        "text"
+        encoding::text_body(payload, Some(media))
     } else {
-        "bytes"
+        None
     }
 }
 
@@ -604,5 +611,16 @@ mod tests {
                 assert_eq!(message.properties().get(name), Some(&Value::from("x")));
             }
         }
+    }
+
+    #[test]
+    fn text_of_another_client_stays_bytes_if_it_needs_decoding() {
+        let utf16 = [("content_type", &b"text/plain; charset=UTF-16LE"[..])];
+        let message = decode(queue(), utf16, b"a\0");
+        assert_eq!(message.body(), &Body::bytes(b"a\0".to_vec()));
+
+        let own = [utf16[0], (BODY_TYPE, b"text")];
+        let message = decode(queue(), own, b"a\0");
+        assert_eq!(message.body(), &Body::Text(Some("a\0".into())));
     }
 }

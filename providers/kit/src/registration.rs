@@ -106,6 +106,8 @@ impl<D: Driver> Provider for KitProvider<D> {
             restricts_property_names: false,
             has_atomic_transactions: D::Link::HAS_ATOMIC_COMMITS,
             can_pipeline_outputs: D::CAN_PIPELINE_OUTPUTS,
+            has_flow_control: false,
+            send_id_property: D::SEND_ID_PROPERTY,
             retry_delays: if stores_attempts {
                 RetryDelays::StoredByBroker
             } else {
@@ -114,6 +116,7 @@ impl<D: Driver> Provider for KitProvider<D> {
             fixed_prefetch: D::PREFETCH,
             limits_returns: D::LIMITS_RETURNS,
             closes_slowly: D::CLOSES_SLOWLY,
+            queues_may_need_consumers: D::QUEUES_MAY_NEED_CONSUMERS,
             has_dead_letter_exchanges: D::HAS_DEAD_LETTER_EXCHANGES,
             chooses_dead_letter_queues: false,
             lease: self.0.lease(),

@@ -3,14 +3,15 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_nats::jetstream::consumer::{AckPolicy, Config, Info};
+use async_nats::jetstream::stream::RetentionPolicy;
 use async_nats::jetstream::{AckKind, ErrorCode};
 use async_nats::{HeaderMap, Subject, Subscriber};
 use bytes::Bytes;
-use corriere_core::DiscardReason;
 use corriere_core::provider::{ProviderError, StartPosition, SubscriptionKind};
+use corriere_core::{Destination, DiscardReason};
 use corriere_provider_kit::{Subscription, invalid_destination};
 use futures_util::StreamExt;
 use serde::de::IgnoredAny;
@@ -65,7 +66,10 @@ impl Consumer {
             .check_named_stream(existing.as_deref(), subscription)
             .await?;
         let info = match existing {
-            None => consumer.create(subscription).await?,
+            None => {
+                consumer.check_not_deleted(subscription).await?;
+                consumer.create(subscription).await?
+            }
             Some(info) if subscription.cursor.group.is_some() => info,
             Some(info) => consumer.reopen(info, subscription).await?,
         };
@@ -75,7 +79,88 @@ impl Consumer {
         }
         consumer.check_permissions().await?;
         connection.context.note_existing(&subscription.destination);
+        if start_position(subscription) != StartPosition::Latest
+            && info.config.inactive_threshold.is_zero()
+        {
+            // This consumer would replay its stream if it were created again.
+            let creation = &connection.context.options().creation;
+            creation.note_event(&consumer.full_name(), info.created.into());
+        }
         Ok((consumer, info))
+    }
+
+    fn full_name(&self) -> String {
+        format!("{}.{}", self.stream, self.name)
+    }
+
+    /// Fails if somebody has deleted this missing consumer, and a new one would replay messages.
+    async fn check_not_deleted(&self, subscription: &Subscription) -> Result<(), Failure> {
+        let creation = &self.connection.context.options().creation;
+        let Some(created_at) = creation.last_event(&self.full_name()) else {
+            return Ok(());
+        };
+        let would_replay = match streams::info(&self.connection, &self.stream).await {
+            Ok(stream) => {
+                stream.config.retention == RetentionPolicy::Limits
+                    && SystemTime::from(stream.created) <= created_at
+            }
+            // The stream may have interest retention, and drop messages while there is no consumer.
+            Err(failure) if failure.is_denied() => false,
+            // The attempt to create the consumer explains this.
+            Err(failure) if failure.has_code(NOT_FOUND) => false,
+            Err(failure) => return Err(failure),
+        };
+        if !would_replay {
+            return Ok(());
+        }
+        let reason = format!(
+            "{self} has been deleted on NATS, and a new one would replay the stream; create it \
+             again, or restart the application"
+        );
+        Err(invalid_destination(&subscription.destination, &reason).into())
+    }
+
+    /// Makes sure that the stream of a dead-letter `queue` keeps its letters.
+    ///
+    /// A stream with interest retention confirms a message that matches no consumer, and then drops
+    /// it. It therefore gets the consumer through which the letters will be read.
+    pub(crate) async fn keep_dead_letters(
+        connection: &Arc<Connection>,
+        stream: String,
+        queue: &Destination,
+    ) -> Result<(), Failure> {
+        // An account that does not import this request never gets an answer.
+        let retention = match timeout(REPLY_TIMEOUT / 2, streams::info(connection, &stream)).await {
+            Ok(Ok(info)) => info.config.retention,
+            Ok(Err(failure)) if !failure.is_denied() => return Err(failure),
+            Ok(Err(_)) | Err(_) => return Ok(()),
+        };
+        if retention != RetentionPolicy::Interest {
+            return Ok(());
+        }
+
+        let consumer = Self {
+            connection: Arc::clone(connection),
+            stream,
+            name: names::queue(queue),
+        };
+        let config = consumer.durable_config(queue);
+        let request =
+            json!({ "stream_name": consumer.stream, "action": "create", "config": config });
+        let created = connection
+            .call::<IgnoredAny>(&consumer.operation("CREATE"), Some(request))
+            .await;
+        match created {
+            // Whoever may create consumers may have made one for the letters.
+            Err(failure) if failure.is_denied() => {
+                tracing::warn!(%consumer, %failure, "the stream has interest retention, and drops dead letters unless a consumer selects them");
+                Ok(())
+            }
+            Err(failure) if !failure.has_code(&[ErrorCode::CONSUMER_ALREADY_EXISTS]) => {
+                Err(failure)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Chooses the name, and finds or creates the stream.
@@ -337,6 +422,32 @@ impl Consumer {
         Err(context.unknown_subscription(kind).into())
     }
 
+    /// Returns the topics that the subscription `kind` has had in the stream of `topic`.
+    pub(crate) async fn list_topics(
+        connection: &Arc<Connection>,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        topic: &Destination,
+    ) -> Result<Vec<Destination>, Failure> {
+        let subjects = &connection.endpoint.subjects;
+        let stream = streams::find(connection, &subjects.of(topic)).await?.pop();
+        let (Some(stream), Some(name)) = (stream, names::subscription(kind, client_id)) else {
+            return Ok(Vec::new());
+        };
+        let consumer = Self {
+            connection: Arc::clone(connection),
+            stream,
+            name,
+        };
+        let Some(info) = consumer.info().await? else {
+            return Ok(Vec::new());
+        };
+        let history = TopicHistory::of(&info.config)
+            .unwrap_or_else(|| TopicHistory::new(info.config.filter_subjects.clone()));
+        let topics = history.all_filters().filter_map(|it| subjects.topic_of(it));
+        Ok(topics.collect())
+    }
+
     /// Returns the name of an API operation on this consumer.
     pub(crate) fn operation(&self, verb: &str) -> String {
         format!("CONSUMER.{verb}.{}.{}", self.stream, self.name)
@@ -367,11 +478,9 @@ impl Consumer {
         }
     }
 
-    async fn create(&self, subscription: &Subscription) -> Result<Box<Info>, Failure> {
+    fn durable_config(&self, destination: &Destination) -> Config {
         let endpoint = &self.connection.endpoint;
-        let destination = &subscription.destination;
-        let is_durable = !destination.is_topic() || subscription.kind.is_durable();
-        let mut config = Config {
+        Config {
             durable_name: Some(self.name.clone()),
             filter_subjects: endpoint.subjects.filters(destination),
             ack_policy: AckPolicy::Explicit,
@@ -379,13 +488,16 @@ impl Consumer {
             // The pulls limit what each process holds. Messages that await a retry would use up a
             // limit here.
             max_ack_pending: -1,
-            inactive_threshold: if is_durable {
-                Duration::ZERO
-            } else {
-                INACTIVE_THRESHOLD
-            },
             ..Config::default()
-        };
+        }
+    }
+
+    async fn create(&self, subscription: &Subscription) -> Result<Box<Info>, Failure> {
+        let destination = &subscription.destination;
+        let mut config = self.durable_config(destination);
+        if destination.is_topic() && !subscription.kind.is_durable() {
+            config.inactive_threshold = INACTIVE_THRESHOLD;
+        }
         if subscription.cursor.group.is_some() {
             config
                 .metadata
@@ -393,12 +505,7 @@ impl Consumer {
         }
 
         let mut config = json!(config);
-        let default_start = if destination.is_topic() {
-            StartPosition::Latest
-        } else {
-            StartPosition::Earliest
-        };
-        config["deliver_policy"] = match subscription.cursor.start.unwrap_or(default_start) {
+        config["deliver_policy"] = match start_position(subscription) {
             StartPosition::Latest => json!("new"),
             StartPosition::Time(time) => {
                 config["opt_start_time"] = json!(message::server_time(time)?.to_string());
@@ -441,6 +548,8 @@ impl Consumer {
     }
 
     pub(crate) async fn delete(&self) -> Result<(), Failure> {
+        let creation = &self.connection.context.options().creation;
+        creation.forget_event(&self.full_name());
         match self
             .connection
             .call::<IgnoredAny>(&self.operation("DELETE"), None)
@@ -618,6 +727,16 @@ impl Consumer {
             }
         }
     }
+}
+
+/// Returns where a new consumer for `subscription` starts.
+fn start_position(subscription: &Subscription) -> StartPosition {
+    let default = if subscription.destination.is_topic() {
+        StartPosition::Latest
+    } else {
+        StartPosition::Earliest
+    };
+    subscription.cursor.start.unwrap_or(default)
 }
 
 /// Returns whether a listener has taken over a consumer that somebody else has created. Native

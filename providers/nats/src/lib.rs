@@ -64,7 +64,12 @@ impl Driver for NatsDriver {
 
     const CAN_PIPELINE_OUTPUTS: bool = false;
 
+    const SEND_ID_PROPERTY: Option<&'static str> = Some("Nats-Msg-Id");
+
     const HAS_WILDCARD_QUEUES: bool = true;
+
+    // A queue can be a subject of a stream with interest retention.
+    const QUEUES_MAY_NEED_CONSUMERS: bool = true;
 
     fn check_cursor(&self, _: &Destination, cursor: &Cursor) -> Result<(), String> {
         match cursor.group.as_deref().map(names::split_consumer) {

@@ -102,6 +102,18 @@ impl Link for NatsLink {
             .map_err(|failure| self.connection.error(queue, failure))
     }
 
+    async fn list_topics(
+        &self,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        topic: &Destination,
+    ) -> Result<Option<Vec<Destination>>, ProviderError> {
+        Consumer::list_topics(&self.connection, kind, client_id, topic)
+            .await
+            .map(Some)
+            .map_err(|failure| self.connection.error(topic, failure))
+    }
+
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {
         let deleted = Consumer::unsubscribe(&self.connection, kind).await;
         deleted.map_err(|failure| {

@@ -113,6 +113,11 @@ impl Subjects {
         }
     }
 
+    /// Returns the topic that has `filter` as its subject.
+    pub(crate) fn topic_of(&self, filter: &str) -> Option<Destination> {
+        Destination::topic(filter.strip_prefix(&self.topic_prefix)?).ok()
+    }
+
     pub(crate) fn all_topics(&self) -> String {
         format!("{}>", self.topic_prefix)
     }

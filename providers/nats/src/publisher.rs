@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::connection::{Connection, RETRY_DELAY, Reply};
+use crate::consumers::Consumer;
 use crate::error::{Failure, rejected};
 use crate::message::Record;
 use crate::streams::{self, Purpose};
@@ -22,6 +23,8 @@ use crate::streams::{self, Purpose};
 const MAX_CHECKED: usize = 10_000;
 /// The time between checks that a stream still exists.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for the stream of dead letters. The server logs each check that the user may not make.
+const LETTER_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The time before another attempt to create a stream that was refused.
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -32,6 +35,8 @@ pub(crate) struct Publisher {
     /// The streams that were recently prepared for delays. An entry expires, because a stream that
     /// has been recreated could drop delayed messages silently.
     delaying: Mutex<HashMap<Destination, (String, Instant)>>,
+    /// The dead-letter queues whose streams were recently made to keep letters.
+    keeping: Mutex<HashMap<Destination, Instant>>,
     /// The destinations that recently could not get a stream, and why. Each attempt may disturb a
     /// core service.
     refused: Mutex<HashMap<Destination, (ProviderError, Instant)>>,
@@ -46,6 +51,7 @@ impl Publisher {
             connection,
             checked,
             delaying,
+            keeping: Mutex::default(),
             refused,
         })
     }
@@ -111,10 +117,37 @@ impl Publisher {
                 .into();
             return Ok(true);
         }
+        if record.is_dead_letter {
+            Box::pin(self.prepare_dead_letter(record)).await?;
+        }
         if destination.is_temporary() || self.checked.lock().contains_key(destination) {
             return Ok(true);
         }
         Box::pin(self.check_stream(record)).await
+    }
+
+    /// Makes sure that an existing stream keeps a dead letter.
+    async fn prepare_dead_letter(&self, record: &Record) -> Result<(), Failure> {
+        // The stream, or the consumer that keeps the letters, can be replaced at any time.
+        self.keeping
+            .lock()
+            .retain(|_, time| time.elapsed() < LETTER_RECHECK_INTERVAL);
+        if self.keeping.lock().contains_key(&record.destination) {
+            return Ok(());
+        }
+
+        let streams = match streams::find(&self.connection, record.subject.as_str()).await {
+            Err(failure) if failure.is_denied() => Vec::new(),
+            streams => streams?,
+        };
+        for stream in streams {
+            let queue = record.wildcard.as_ref().unwrap_or(&record.destination);
+            Consumer::keep_dead_letters(&self.connection, stream, queue).await?;
+        }
+        self.keeping
+            .lock()
+            .insert(record.destination.clone(), Instant::now());
+        Ok(())
     }
 
     /// Finds or creates the stream of a record. Returns `false` if it has discarded the record
@@ -208,7 +241,9 @@ impl Publisher {
     async fn confirm_stored(&self, record: &mut Record, mut reply: Reply) -> Result<(), Failure> {
         loop {
             let next_attempt = reply.sent_at + RETRY_DELAY;
-            match reply.parse::<PublishAck>().await {
+            // A repeat would only queue up behind a record that is still on its way.
+            let transfer = async { Box::pin(self.connection.wait_for_transfer()).await };
+            match reply.parse::<PublishAck>(transfer).await {
                 Ok(_) => return Ok(()),
                 Err(failure) if failure.is_transient() => sleep_until(next_attempt).await,
                 Err(failure) if failure.has_code(&[ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM]) => {
@@ -280,8 +315,7 @@ impl Publisher {
             message_id: record
                 .message_id
                 .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
+                .map_or_default(ToString::to_string),
             destination: record.destination.to_string(),
             reason: failure.to_string(),
         }

@@ -156,17 +156,17 @@ pub(crate) async fn can_store(
 
 /// Returns the position of the newest message that `stream` has ever stored.
 pub(crate) async fn last_position(connection: &Connection, stream: &str) -> Result<u64, Failure> {
-    let info = connection
-        .call::<Box<Info>>(&format!("STREAM.INFO.{stream}"), None)
-        .await?;
-    Ok(info.state.last_sequence)
+    Ok(info(connection, stream).await?.state.last_sequence)
 }
 
 async fn config(connection: &Connection, stream: &str) -> Result<Config, Failure> {
-    Ok(connection
-        .call::<Box<Info>>(&format!("STREAM.INFO.{stream}"), None)
-        .await?
-        .config)
+    Ok(info(connection, stream).await?.config)
+}
+
+pub(crate) async fn info(connection: &Connection, stream: &str) -> Result<Box<Info>, Failure> {
+    connection
+        .call(&format!("STREAM.INFO.{stream}"), None)
+        .await
 }
 
 /// Who receives what is published to a subject.

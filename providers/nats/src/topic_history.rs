@@ -17,6 +17,10 @@ pub(crate) struct TopicHistory {
     pub(crate) current: Vec<String>,
     /// The topics that may still have messages, oldest first.
     former: Vec<FormerTopic>,
+    /// The filters of the former topics whose messages are all settled, oldest first. Their
+    /// dead-letter queues can still have letters.
+    #[serde(default)]
+    settled: Vec<String>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -42,6 +46,7 @@ impl TopicHistory {
         Self {
             current,
             former: Vec::new(),
+            settled: Vec::new(),
         }
     }
 
@@ -58,13 +63,29 @@ impl TopicHistory {
         });
     }
 
-    /// Forgets the former topics whose messages are all settled. Returns whether there were any.
+    /// Stops selecting the former topics whose messages are all settled. Returns whether there were
+    /// any.
     pub(crate) fn forget_settled(&mut self, info: &Info) -> bool {
         let is_empty = info.num_pending == 0 && info.num_ack_pending == 0;
         let count = self.former.len();
-        self.former
-            .retain(|topic| !is_empty && topic.last_position > info.ack_floor.stream_sequence);
+        let is_settled = |topic: &mut FormerTopic| {
+            is_empty || topic.last_position <= info.ack_floor.stream_sequence
+        };
+        for filter in self
+            .former
+            .extract_if(.., is_settled)
+            .flat_map(|topic| topic.filters)
+        {
+            self.settled.retain(|other| *other != filter);
+            self.settled.push(filter);
+        }
         self.former.len() < count
+    }
+
+    /// Returns the filters of all topics that the subscription has had, oldest first.
+    pub(crate) fn all_filters(&self) -> impl Iterator<Item = &String> {
+        let former = self.former.iter().flat_map(|topic| &topic.filters);
+        self.settled.iter().chain(former).chain(&self.current)
     }
 
     /// Returns sorted filters that select all topics. NATS refuses filters that overlap.

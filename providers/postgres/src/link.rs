@@ -8,7 +8,7 @@ use corriere_core::identity::{self, MESSAGE_KEY};
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::schedule::SchedulerRequest;
-use corriere_core::{ConnectionId, Destination, DiscardReason, Message};
+use corriere_core::{ConnectionId, Destination, DestinationKind, DiscardReason, Message};
 use corriere_provider_kit::{Batch, Browser, Confirm, Context, Failed, Link, Subscription};
 use sqlx::postgres::PgRow;
 use sqlx::{Decode, Postgres, Row, Type};
@@ -64,18 +64,17 @@ impl PostgresLink {
     /// Returns the name of a subscription's row. Each kind of subscription has its own prefix, and
     /// an unnamed subscription gets a unique name.
     fn subscription_name(&self, kind: &SubscriptionKind) -> String {
+        Self::subscription_name_for(kind, self.client.context.options().client_id.as_deref())
+    }
+
+    /// Like [`Self::subscription_name`], but for any client id.
+    fn subscription_name_for(kind: &SubscriptionKind, client_id: Option<&str>) -> String {
         match kind {
             SubscriptionKind::Unnamed => format!("private/{}", ConnectionId::unique()),
             SubscriptionKind::Shared(name) => format!("shared/{name}"),
             SubscriptionKind::SharedDurable(name) => format!("shared-durable/{name}"),
             SubscriptionKind::Durable(name) => {
-                let client_id = self
-                    .client
-                    .context
-                    .options()
-                    .client_id
-                    .as_deref()
-                    .unwrap_or_default();
+                let client_id = client_id.unwrap_or_default();
                 format!(
                     "durable/{}/{name}",
                     client_id.replace('%', "%25").replace('/', "%2F")
@@ -191,6 +190,23 @@ impl Link for PostgresLink {
             subscription,
             changes,
         ))
+    }
+
+    async fn list_topics(
+        &self,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        _topic: &Destination,
+    ) -> Result<Option<Vec<Destination>>, ProviderError> {
+        let statement = self.statement(
+            "SELECT coalesce((SELECT former_topics || topic FROM corriere.queue_subscriptions \
+             WHERE name = $1), '{}')",
+        );
+        let name = Self::subscription_name_for(kind, client_id);
+        let row = self.fetch_one(statement.bind(name)).await?;
+        let topics: Vec<String> = self.column(&row, 0)?;
+        let parse = |topic: &String| Destination::parse(topic, DestinationKind::Topic).ok();
+        Ok(Some(topics.iter().filter_map(parse).collect()))
     }
 
     async fn browse(&self, queue: &Destination) -> Result<Box<dyn Browser>, ProviderError> {

@@ -57,13 +57,8 @@ impl Placement {
         Ok(Self {
             priority: message.headers().priority.level().into(),
             group_key: message.group_id().map_or(0, group_key),
-            replace_key: message
-                .replace_key()?
-                .map(|key| digest(to, key))
-                .unwrap_or_default(),
-            duplicate_id: duplicate_id(message)?
-                .map(|id| digest(to, &id))
-                .unwrap_or_default(),
+            replace_key: message.replace_key()?.map_or_default(|key| digest(to, key)),
+            duplicate_id: duplicate_id(message)?.map_or_default(|id| digest(to, &id)),
             delay_ms: millis(delay(message)?),
         })
     }

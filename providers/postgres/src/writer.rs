@@ -442,7 +442,7 @@ impl Task {
 }
 
 fn exhausted(destination: Option<&Destination>, reason: String) -> ProviderError {
-    let destination = destination.map(ToString::to_string).unwrap_or_default();
+    let destination = destination.map_or_default(ToString::to_string);
     ProviderError::ResourceExhausted {
         message_id: "a message".to_owned(),
         destination,

@@ -64,6 +64,10 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
+    pub(crate) fn virtual_host(&self) -> &str {
+        &self.uri.vhost
+    }
+
     /// Parses the part of a URL after `scheme`, such as `//mq.example:5672/shop`.
     pub(crate) fn parse(scheme: &str, address: &str) -> Result<Self, ProviderError> {
         let address = address.trim_start_matches("//");

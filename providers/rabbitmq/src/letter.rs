@@ -31,8 +31,7 @@ pub(crate) fn encode(
     let mut table = original
         .headers()
         .as_ref()
-        .map(|table| table.inner().clone())
-        .unwrap_or_default();
+        .map_or_default(|table| table.inner().clone());
     table.retain(|name, value| match name.as_str() {
         // RabbitMQ would send another copy to each queue in `CC`.
         DELIVERY_COUNT | ACQUIRED_COUNT | EXPIRATION | "CC" => false,

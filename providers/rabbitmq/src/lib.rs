@@ -21,6 +21,7 @@ mod publisher;
 mod queue_settings;
 mod receiver;
 mod subscriptions;
+mod topic_copy;
 mod topology;
 
 use std::sync::Arc;

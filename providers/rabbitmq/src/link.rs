@@ -80,7 +80,15 @@ impl RabbitLink {
     /// Returns the queue of a topic subscription. An unnamed subscription gets a new queue each
     /// time.
     fn subscription_queue(&self, kind: &SubscriptionKind) -> Result<ShortString, ProviderError> {
-        let client_id = self.connector.context.options().client_id.as_deref();
+        self.subscription_queue_for(kind, self.connector.context.options().client_id.as_deref())
+    }
+
+    /// Like [`Self::subscription_queue`], but for any client id.
+    fn subscription_queue_for(
+        &self,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+    ) -> Result<ShortString, ProviderError> {
         let prefix = &self.connector.endpoint.queue_prefix;
         match kind {
             SubscriptionKind::Unnamed => {
@@ -119,6 +127,10 @@ impl RabbitLink {
         } else {
             context.check_creation(destination)
         };
+        topology
+            .wait_for_deletion(&self.connector, &routing_key(destination))
+            .await
+            .map_err(report)?;
         topology
             .ensure_queue(&self.connector, destination, may_create)
             .await?;
@@ -332,6 +344,29 @@ impl Link for RabbitLink {
             .await;
         count
             .map(u64::from)
+            .map_err(|error| self.connector.report(&error))
+    }
+
+    async fn list_topics(
+        &self,
+        kind: &SubscriptionKind,
+        client_id: Option<&str>,
+        topic: &Destination,
+    ) -> Result<Option<Vec<Destination>>, ProviderError> {
+        // An operator who declares the queues also changes their bindings, which leaves no record.
+        if self.connector.context.options().creation.is_off {
+            return Ok(None);
+        }
+        let queue = self.subscription_queue_for(kind, client_id)?;
+        let mut topology = self.topology.lock().await;
+        let mut queue = SubscriptionQueue {
+            connector: &self.connector,
+            topology: &mut topology,
+            queue: &queue,
+        };
+        let topics = queue.list_topics(topic).await;
+        topics
+            .map(Some)
             .map_err(|error| self.connector.report(&error))
     }
 

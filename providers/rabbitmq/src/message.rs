@@ -7,7 +7,7 @@ use corriere_core::message::{
 use corriere_core::provider::ProviderError;
 use corriere_core::{
     Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, Properties,
-    Timestamp, Value, identity,
+    Timestamp, Value, encoding, identity,
 };
 use lapin::BasicProperties;
 use lapin::types::generation::{gen_field_array, gen_field_table};
@@ -40,6 +40,8 @@ pub(crate) const HIDDEN_HEADERS: [&str; 6] = [
     DELIVERY_COUNT,
     ACQUIRED_COUNT,
 ];
+/// The headers that must be arrays of routing keys. RabbitMQ closes the channel at any other value.
+const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
 /// The property that holds the highest `count` in `x-death`, an array that JMS cannot represent.
 const DEATH_COUNT: &str = "x-death-count";
 pub(crate) const CONTENT_ENCODING: &str = "content_encoding";
@@ -83,6 +85,14 @@ pub(crate) fn encode(
     {
         return Err(rejected(format!(
             "property `{name}` is not a finite number"
+        )));
+    }
+    if let Some(name) = ROUTING_HEADERS
+        .iter()
+        .find(|name| message.properties().get(name).is_some())
+    {
+        return Err(rejected(format!(
+            "RabbitMQ reserves the property `{name}` for routing; give it another name"
         )));
     }
     let (mut body_type, body) = encode_body(message.body())?;
@@ -180,9 +190,15 @@ pub(crate) fn decode(
 ) -> Message {
     let body_type = header(properties, BODY_TYPE).and_then(as_text);
     let content_type = text(properties.content_type()).filter(|_| body_type != Some(PLAIN_TEXT));
-    let body_type = body_type.unwrap_or_else(|| implied_body_type(content_type));
-    let mut message =
-        Message::new(decode_body(body_type, &body).unwrap_or_else(|| Body::bytes(body)));
+    // Corriere's own text is always plain UTF-8, whatever its content type says.
+    let is_foreign = body_type.is_none() && header(properties, DESTINATION).is_none();
+    let decoded = match body_type.unwrap_or_else(|| implied_body_type(content_type)) {
+        "text" if is_foreign => {
+            encoding::text_body(&body, content_type).map(|text| Body::Text(Some(text.into())))
+        }
+        body_type => decode_body(body_type, &body),
+    };
+    let mut message = Message::new(decoded.unwrap_or_else(|| Body::bytes(body)));
 
     for (name, value) in properties.headers().iter().flatten() {
         if !HIDDEN_HEADERS.contains(&name.as_str())
@@ -492,5 +508,21 @@ mod tests {
             let message = decode(Destination::queue("q").unwrap(), &properties, vec![255; 9]);
             assert_eq!(message.body(), &Body::bytes(vec![255; 9]), "{body_type}");
         }
+    }
+
+    #[test]
+    fn text_of_another_client_stays_bytes_if_it_needs_decoding() {
+        let body = |properties: &BasicProperties| {
+            let queue = Destination::queue("q").unwrap();
+            decode(queue, properties, b"a\0".to_vec()).body().clone()
+        };
+        let foreign =
+            BasicProperties::default().with_content_type("text/plain; charset=UTF-16LE".into());
+        assert_eq!(body(&foreign), Body::bytes(b"a\0".to_vec()));
+
+        let mut table = FieldTable::default();
+        table.insert(DESTINATION.into(), string("queue://q"));
+        let own = foreign.with_headers(table);
+        assert_eq!(body(&own), Body::Text(Some("a\0".into())));
     }
 }

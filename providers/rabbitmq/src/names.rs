@@ -5,6 +5,7 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DestinationKind};
 use corriere_provider_kit::invalid_destination;
 use lapin::types::{ShortString, is_sendable_short_string};
+use sha2::{Digest, Sha256};
 
 use crate::error::rejected;
 
@@ -97,13 +98,18 @@ pub(crate) fn internal_queue(
 ) -> Result<ShortString, ProviderError> {
     // Without escaping, client `a.b` with name `c` and client `a` with name `b.c` would share a
     // queue.
-    let scope = client_id
-        .map(|id| id.replace('%', "%25").replace('.', "%2E") + ".")
-        .unwrap_or_default();
+    let scope = client_id.map_or_default(|id| id.replace('%', "%25").replace('.', "%2E") + ".");
     short(
         "queue name for the subscription or client id",
         &format!("{prefix}.{kind}.{scope}{name}"),
     )
+}
+
+/// Returns a short name that stands for `queue` in the names of further queues.
+pub(crate) fn digest_name(prefix: &str, queue: &ShortString) -> String {
+    let mut bytes = [0; 8];
+    bytes.copy_from_slice(&Sha256::digest(queue.as_str())[..8]);
+    format!("{prefix}.{:016x}", u64::from_be_bytes(bytes))
 }
 
 /// Formats `destination` for the `reply_to` property, in Spring AMQP's notation `EXCHANGE/KEY`.

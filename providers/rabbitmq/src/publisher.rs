@@ -24,7 +24,9 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::connector::Connector;
 use crate::direct_reply;
-use crate::error::{REPLY_SUCCESS, is_missing_exchange, reply};
+use crate::error::{
+    ACCESS_REFUSED, PRECONDITION_FAILED, REPLY_SUCCESS, is_missing_exchange, reply,
+};
 use crate::message::Outgoing;
 use crate::names::{DIRECT_REPLY_TO, exchange, routing_key};
 use crate::topology::Topology;
@@ -39,6 +41,8 @@ const MAX_USED_QUEUES: usize = 10_000;
 /// The maximum number of routes that have a channel of their own. Further routes share the channel
 /// of [`Route::Other`].
 const MAX_ROUTES: usize = 64;
+/// RabbitMQ 4's default for `max_message_size`, which a client cannot query.
+const USUAL_SIZE_LIMIT: usize = 16 << 20;
 
 /// RabbitMQ's response to a published message, or `None` if the timeout elapsed.
 type Confirm = Option<lapin::Result<Confirmation>>;
@@ -142,6 +146,7 @@ impl Publisher {
             used_exchanges: HashSet::new(),
             request_channels: HashMap::new(),
             failure: None,
+            size_limit: USUAL_SIZE_LIMIT,
         };
         self.connector.context.spawn(Box::pin(task.run(requests)));
         sender
@@ -176,12 +181,17 @@ struct Task {
     returned: Vec<(ShortString, Option<ShortString>)>,
     /// The first error in the batch whose confirms are being processed.
     failure: Option<ProviderError>,
+    /// The size above which RabbitMQ may refuse a body, and close the channel.
+    size_limit: usize,
 }
 
 /// The outcome of publishing one message.
 struct Outcome {
     destination: Destination,
     id: Option<ShortString>,
+    bytes: usize,
+    /// Whether no other message was in flight.
+    was_alone: bool,
     is_transaction: bool,
     confirm: Confirm,
     /// The channel for the result of the batch, if this message is the last of its batch.
@@ -220,16 +230,24 @@ impl Task {
             let destination = message.destination.clone();
             let id = message.properties.message_id().clone();
             let on_result = on_result.take_if(|_| index + 1 == count);
+            let bytes = message.body.len();
+            let may_share = !self.is_first_use(&destination) && bytes <= self.size_limit;
+            let shared_channel = if may_share {
+                self.current_channel(&message)
+            } else {
+                None
+            };
+            let was_alone = shared_channel.is_none();
             let outcome = move |confirm| Outcome {
                 destination,
                 id,
+                bytes,
+                was_alone,
                 is_transaction,
                 confirm,
                 on_result,
             };
-            if !self.is_first_use(&message.destination)
-                && let Some(channel) = self.current_channel(&message)
-            {
+            if let Some(channel) = shared_channel {
                 self.in_flight
                     .push_back(publish(channel, message, deadline).map(outcome).boxed());
             } else {
@@ -254,6 +272,7 @@ impl Task {
 
     /// Publishes the first message to an exchange, to a queue or on a channel, while no other is in
     /// flight. A missing or forbidden exchange closes the channel, which would fail the others too.
+    /// So does an oversized message.
     ///
     /// Retries if RabbitMQ rejects it. While a queue elects a leader, which is likely after a
     /// failover, RabbitMQ 3 rejects a publisher's first message. Later messages need no retry,
@@ -407,17 +426,18 @@ impl Task {
         }
     }
 
-    fn check(
-        &mut self,
-        Outcome {
+    fn check(&mut self, outcome: Outcome) -> Result<(), ProviderError> {
+        if let Some(Err(error)) = &outcome.confirm {
+            return self.check_closed_channel(&outcome, error);
+        }
+        let Outcome {
             destination,
             id,
             is_transaction,
             confirm,
             ..
-        }: Outcome,
-    ) -> Result<(), ProviderError> {
-        let Some(confirm) = confirm else {
+        } = outcome;
+        let Some(Ok(confirm)) = confirm else {
             // In a partition, a channel of RabbitMQ 3 can keep waiting for the queue's former
             // leader.
             self.channel = None;
@@ -425,10 +445,6 @@ impl Task {
             return Err(unconfirmed(&destination, id.as_ref(), reason));
         };
 
-        let confirm = match confirm {
-            Ok(confirm) => confirm,
-            Err(error) => return self.check_closed_channel(&destination, id.as_ref(), &error),
-        };
         let is_accepted = confirm.is_ack();
         if let Some(returned) = confirm.take_message() {
             self.returned.push((
@@ -489,10 +505,11 @@ impl Task {
     /// Decides whether a send fails after its channel has closed with the message in flight.
     fn check_closed_channel(
         &mut self,
-        destination: &Destination,
-        id: Option<&ShortString>,
+        outcome: &Outcome,
         error: &lapin::Error,
     ) -> Result<(), ProviderError> {
+        let destination = &outcome.destination;
+        let id = outcome.id.as_ref();
         let exchange = exchange(destination);
         self.used_exchanges.remove(exchange);
         match reply(error) {
@@ -520,9 +537,29 @@ impl Task {
                 self.connector.context.discard_answer(destination);
                 Ok(())
             }
+            Some((PRECONDITION_FAILED | ACCESS_REFUSED, text)) => {
+                let size_limit = size_limit(text);
+                self.size_limit = size_limit.unwrap_or(self.size_limit);
+                let is_cause = outcome.was_alone
+                    || size_limit.is_some_and(|limit| outcome.bytes > limit)
+                    || text.contains(&format!("topic '{}' ", routing_key(destination)));
+                if is_cause {
+                    return Err(self.connector.report(error));
+                }
+                let reason = format!(
+                    "RabbitMQ has closed the channel before it confirmed the message, but may still \
+                     deliver it: {text}"
+                );
+                Err(unconfirmed(destination, id, &reason))
+            }
             _ => Err(self.connector.report(error)),
         }
     }
+}
+
+/// Returns the limit in `message size 9 is larger than configured max size 8`.
+fn size_limit(refusal: &str) -> Option<usize> {
+    refusal.rsplit_once("max size ")?.1.parse().ok()
 }
 
 /// Returns whether `destination` is a queue that the application has named, rather than a caller's

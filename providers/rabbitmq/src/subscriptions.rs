@@ -5,6 +5,8 @@
 //! empty queue, named `QUEUE.topic-1` and so on. Of two processes that declare the same record,
 //! only one succeeds. Each subscriber then brings the bindings in line with the records, which also
 //! completes a change that a crash has interrupted.
+//!
+//! If RabbitMQ cannot report a topic because the names are long, `topic_copy` supplies it.
 
 use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::ProviderError;
@@ -14,8 +16,13 @@ use lapin::types::ShortString;
 
 use crate::connector::Connector;
 use crate::error::{ACCESS_REFUSED, reply};
-use crate::names::{binding_key, exchange, matched_topic, short};
+use crate::names::{binding_key, digest_name, exchange, matched_topic, short};
+use crate::topic_copy::{TopicCopy, quoted_value};
 use crate::topology::Topology;
+
+/// A queue with a longer name appears as a digest in the names of its records, which could
+/// otherwise get too long. No earlier release has created a record for such a queue.
+const MAX_REPEATED_NAME_BYTES: usize = 150;
 
 /// The topics that a subscription has left. Its queue may still have their messages.
 #[derive(Debug, Default)]
@@ -91,18 +98,25 @@ impl SubscriptionQueue<'_> {
         let connector = self.connector;
         let report = |error| connector.report(&error);
         let topic = &subscription.destination;
-        let mut topics = self.read_topics(subscription).await.map_err(report)?;
+        let is_durable = subscription.kind.is_durable();
+        let keeps_backlog = is_durable && subscription.redelivery.listener.is_some();
+        let mut topics = self.read_topics(topic, is_durable).await.map_err(report)?;
         if topics.last().and_then(Option::as_ref) != Some(topic) {
             let is_unused = self.topology.wait_until_unused(self.queue).await;
             if !is_unused.map_err(report)? {
                 return Err(self.in_use(subscription));
             }
-            if subscription.kind.is_durable() && subscription.redelivery.listener.is_some() {
+            if keeps_backlog {
                 self.record_change(subscription, &topics).await?;
+                topics.push(Some(topic.clone()));
             } else {
                 self.replace(subscription).await?;
                 topics.clear();
             }
+        }
+
+        if keeps_backlog {
+            self.copy_topic(topic, topics.len() - 1).await?;
         }
 
         self.topology
@@ -128,58 +142,111 @@ impl SubscriptionQueue<'_> {
         Ok(FormerTopics(former))
     }
 
+    /// Returns the topics that a durable subscription has had, oldest first. Creates nothing.
+    pub(crate) async fn list_topics(
+        &mut self,
+        own: &Destination,
+    ) -> lapin::Result<Vec<Destination>> {
+        if self.topology.consumer_count(self.queue).await?.is_none() {
+            return Ok(Vec::new());
+        }
+        let topics = self.read_topics(own, true).await?;
+        Ok(topics.into_iter().flatten().collect())
+    }
+
     /// Deletes the queue and its records. Returns the number of messages that it held.
     pub(crate) async fn delete(&mut self) -> lapin::Result<u32> {
         let records = self.records().await?;
         let discarded = self.topology.delete(self.queue).await?;
         // A record behind a missing one would never be found again.
         for record in records.iter().rev() {
+            self.copy_of(record).delete().await?;
             self.topology.delete(record).await?;
         }
+        self.copy_of(self.queue).delete().await?;
         Ok(discarded)
     }
 
     /// Returns each topic that the subscription has had, oldest first, or `None` for a topic that
-    /// cannot be read. Creates the queue if it is missing.
+    /// cannot be read. Creates the queue for the subscriber's `own` topic if it is missing.
     async fn read_topics(
         &mut self,
-        subscription: &Subscription,
+        own: &Destination,
+        is_durable: bool,
     ) -> lapin::Result<Vec<Option<Destination>>> {
-        let mut topics = vec![self.read_topic(self.queue, subscription).await?];
-        if subscription.kind.is_durable() {
+        let mut topics = vec![self.read_topic(self.queue, own, is_durable).await?];
+        if is_durable {
             for record in self.records().await? {
-                topics.push(self.read_topic(&record, subscription).await?);
+                topics.push(self.read_topic(&record, own, is_durable).await?);
             }
         }
         Ok(topics)
     }
 
-    /// Reads the topic of `queue` from the text of RabbitMQ's refusal to redeclare it. Returns
-    /// `None` if that text is cut off.
+    /// Reads the topic of `queue` from the text of RabbitMQ's refusal to redeclare it, or else from
+    /// the topic's copy. Returns `None` if that text is cut off, and there is no copy.
     async fn read_topic(
         &mut self,
         queue: &ShortString,
-        subscription: &Subscription,
+        own: &Destination,
+        is_durable: bool,
     ) -> lapin::Result<Option<Destination>> {
-        let own = &subscription.destination;
-        let Some(mut refusal) = self.declare_for(queue, own.name(), subscription).await? else {
+        let Some(mut refusal) = self.declare_for(queue, own.name(), is_durable).await? else {
             return Ok(Some(own.clone()));
         };
         // RabbitMQ cuts its refusal after 255 bytes, some of which repeat the rejected value.
         if !refusal.ends_with('\'')
-            && let Some(shorter) = self.declare_for(queue, "", subscription).await?
+            && let Some(shorter) = self.declare_for(queue, "", is_durable).await?
         {
             refusal = shorter;
         }
 
-        let quoted = refusal.rsplit_once(" but current is ");
-        let Some(name) = quoted.and_then(|(_, quoted)| quoted.split('\'').nth(1)) else {
-            return Ok(None);
-        };
-        if self.declare_for(queue, name, subscription).await?.is_some() {
-            return Ok(None);
+        if let Some(name) = quoted_value(&refusal)
+            && self.declare_for(queue, name, is_durable).await?.is_none()
+        {
+            return Ok(Destination::topic(name).ok());
         }
-        Ok(Destination::topic(name).ok())
+        let copy = self.copy_of(queue).read().await?;
+        if let Some(name) = copy
+            && self.declare_for(queue, &name, is_durable).await?.is_none()
+        {
+            return Ok(Destination::topic(&name).ok());
+        }
+        Ok(None)
+    }
+
+    /// Makes the current `topic` readable for a later subscriber. `changes` is the number of the
+    /// subscription's records.
+    async fn copy_topic(
+        &mut self,
+        topic: &Destination,
+        changes: usize,
+    ) -> Result<(), ProviderError> {
+        let queue = match changes {
+            0 => self.queue.clone(),
+            number => self.record_name(number)?,
+        };
+        let written = self.copy_of(&queue).write(topic.name()).await;
+        match written {
+            // Only a later change needs the copy, so a missing permission must not stop a listener.
+            Err(error) if error.is_amqp_soft_error() => {
+                tracing::warn!(
+                    queue = self.queue.as_str(),
+                    %error,
+                    "cannot record a subscription's topic, so a change of it will be refused"
+                );
+                Ok(())
+            }
+            result => result.map_err(|error| self.connector.report(&error)),
+        }
+    }
+
+    fn copy_of<'a>(&'a mut self, queue: &'a ShortString) -> TopicCopy<'a> {
+        TopicCopy {
+            endpoint: &self.connector.endpoint,
+            topology: self.topology,
+            queue,
+        }
     }
 
     async fn records(&mut self) -> lapin::Result<Vec<ShortString>> {
@@ -197,7 +264,12 @@ impl SubscriptionQueue<'_> {
     }
 
     fn record_name(&self, number: usize) -> Result<ShortString, ProviderError> {
-        let name = format!("{}.topic-{number}", self.queue);
+        let queue = if self.queue.as_str().len() > MAX_REPEATED_NAME_BYTES {
+            digest_name(&self.connector.endpoint.queue_prefix, self.queue)
+        } else {
+            self.queue.to_string()
+        };
+        let name = format!("{queue}.topic-{number}");
         short("queue name for the subscription's new topic", &name)
     }
 
@@ -211,7 +283,8 @@ impl SubscriptionQueue<'_> {
         if topics.contains(&None) {
             let reason = format!(
                 "the subscription's queue `{}` has another topic, whose name is too long for \
-                 RabbitMQ to report; drain and delete that queue, or rename the subscription",
+                 RabbitMQ to report; start the listener once with that topic, so that Corriere \
+                 records it, or drain and delete that queue",
                 self.queue
             );
             return Err(invalid_destination(topic, &reason));
@@ -237,7 +310,10 @@ impl SubscriptionQueue<'_> {
         subscription: &Subscription,
     ) -> Result<(), ProviderError> {
         let topic = subscription.destination.name();
-        match self.declare_for(queue, topic, subscription).await {
+        match self
+            .declare_for(queue, topic, subscription.kind.is_durable())
+            .await
+        {
             Ok(None) => Ok(()),
             Ok(Some(_)) => Err(self.in_use(subscription)),
             Err(error) => Err(self.connector.report(&error)),
@@ -249,11 +325,11 @@ impl SubscriptionQueue<'_> {
         &mut self,
         queue: &ShortString,
         topic: &str,
-        subscription: &Subscription,
+        is_durable: bool,
     ) -> lapin::Result<Option<String>> {
         let prefix = &self.connector.endpoint.queue_prefix;
         self.topology
-            .declare_subscription(queue, topic, subscription.kind.is_durable(), prefix)
+            .declare_subscription(queue, topic, is_durable, prefix)
             .await
     }
 

@@ -41,6 +41,9 @@ const MAX_REDECLARATION_DELAY: Duration = Duration::from_mins(1);
 /// How many times `wait_until_unused` checks a queue's consumer count before it gives up.
 const CONSUMER_CHECKS: u32 = 100;
 const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The time after a cancellation from which an existing queue is not the one being deleted.
+const DELETION_WAIT: Duration = Duration::from_secs(3);
+const DELETION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The queue argument that stores a subscription's topic. It is used to detect a change of topic,
 /// because AMQP cannot list a queue's bindings. RabbitMQ rejects an attempt to redeclare the queue
 /// with a different value.
@@ -105,7 +108,9 @@ impl Topology {
         };
 
         let guard = lock_declaration(&queue).await;
-        let result = self.declare_queue(declared, &mut BTreeSet::new()).await;
+        let result = self
+            .declare_queue(connector, declared, &mut BTreeSet::new())
+            .await;
         drop(guard);
 
         if let Err(error) = &result
@@ -201,7 +206,7 @@ impl Topology {
         }
         for declared in queues {
             let _guard = lock_declaration(&declared.name.as_str().into()).await;
-            note_refusal(self.declare_queue(declared, &mut unbound).await)?;
+            note_refusal(self.declare_queue(connector, declared, &mut unbound).await)?;
         }
 
         *connector.unbound_exchanges.lock() = with_sources(unbound, exchanges);
@@ -213,6 +218,7 @@ impl Topology {
     /// `unbound`.
     async fn declare_queue(
         &mut self,
+        connector: &Connector,
         declared: &Declaration,
         unbound: &mut BTreeSet<String>,
     ) -> Result<()> {
@@ -222,13 +228,16 @@ impl Topology {
             let kind = declared.kind.as_deref().unwrap_or("quorum");
             arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
         }
-        let options = QueueDeclareOptions::durable();
-        let mut result = self
-            .channel()
-            .await?
-            .queue_declare(queue.clone(), options, arguments)
-            .await
-            .map(drop);
+        let channel = self.channel().await?;
+        let mut result = Ok(());
+        if must_exist(connector, declared) {
+            result = inspect(channel, &queue).await.map(drop);
+        }
+        if result.is_ok() {
+            let options = QueueDeclareOptions::durable();
+            let declared = channel.queue_declare(queue.clone(), options, arguments);
+            result = declared.await.map(drop);
+        }
 
         // A queue that was recreated with other arguments needs its bindings too.
         for Binding {
@@ -267,7 +276,17 @@ impl Topology {
             .map_err(|error| connector.report(&error))?
         {
             let created = match configured_queue(&connector.endpoint, &queue) {
-                Some(declared) => self.declare_queue(declared, &mut BTreeSet::new()).await,
+                Some(declared) if must_exist(connector, declared) => {
+                    let reason = "it does not exist on RabbitMQ, and `use_dead_letter_exchange` would \
+                                  destroy failed messages in the configured queue; add \
+                                  `x-dead-letter-exchange` to its `arguments`, or create it yourself if a \
+                                  policy gives it an exchange";
+                    return Err(invalid_destination(destination, reason));
+                }
+                Some(declared) => {
+                    self.declare_queue(connector, declared, &mut BTreeSet::new())
+                        .await
+                }
                 None => {
                     may_create?;
                     self.declare_quorum(&queue, consumer_arguments(destination))
@@ -282,6 +301,29 @@ impl Topology {
             }
         }
         connector.context.note_existing(destination);
+        Ok(())
+    }
+
+    /// Waits until `queue` is gone, if RabbitMQ has just cancelled one of its consumers. It does
+    /// that before it deletes a queue, and a trial declaration meanwhile would bring the queue
+    /// back.
+    pub(crate) async fn wait_for_deletion(
+        &mut self,
+        connector: &Connector,
+        queue: &ShortString,
+    ) -> Result<()> {
+        let creation = &connector.context.options().creation;
+        let Some(cancelled_at) = creation.last_event(queue.as_str()) else {
+            return Ok(());
+        };
+        while cancelled_at
+            .elapsed()
+            .is_ok_and(|time| time < DELETION_WAIT)
+            && self.exists(queue).await?
+        {
+            tokio::time::sleep(DELETION_CHECK_INTERVAL).await;
+        }
+        creation.forget_event(queue.as_str());
         Ok(())
     }
 
@@ -538,6 +580,14 @@ impl Topology {
 
 fn configured_queue<'a>(endpoint: &'a Endpoint, queue: &ShortString) -> Option<&'a Declaration> {
     endpoint.queues.iter().find(|it| it.name == queue.as_str())
+}
+
+/// Returns whether a configured queue must not be created, because it would destroy the messages
+/// that its listener rejects. Only its owner knows whether a policy prevents that.
+fn must_exist(connector: &Connector, declared: &Declaration) -> bool {
+    let creation = &connector.context.options().creation;
+    creation.requires_dead_letter_exchange(&declared.name)
+        && !declared.arguments().contains_key("x-dead-letter-exchange")
 }
 
 /// Refuses a listener that relies on a configured dead-letter exchange which its queue lacks.

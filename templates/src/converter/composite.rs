@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use corriere_core::Message;
 
-use super::{ConversionError, JsonConverter, MessageConverter, SchemaSource, TypeIds, Visit};
+use super::dispatch::dispatched_methods;
+use super::lossless::is_refusal;
+use super::{ConversionError, JsonConverter, MessageConverter, SchemaSource, TypeIds};
 
 /// A converter that delegates each message to one of several converters.
 ///
@@ -41,16 +43,27 @@ impl Default for CompositeConverter {
 
 const NO_CONVERTERS: &str = "the composite converter has no converters";
 
-impl MessageConverter for CompositeConverter {
-    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
+impl CompositeConverter {
+    #[cfg(feature = "protobuf")]
+    pub(super) fn first(&self) -> Option<&dyn MessageConverter> {
+        self.converters.first().map(Arc::as_ref)
+    }
+
+    /// Returns the message from the first converter for which `write` succeeds.
+    pub(super) fn write_with(
+        &self,
+        write: &dyn Fn(&dyn MessageConverter) -> Result<Message, ConversionError>,
+    ) -> Result<Message, ConversionError> {
         let mut first_error = None;
         for converter in &self.converters {
-            match converter.to_message(value) {
+            match write(&**converter) {
                 Ok(message) => return Ok(message),
                 // A converter with schemas can fail because its registry is down, or because the
                 // value violates its schema. Do not fall back to the next converter, which would
                 // put a different format on the topic.
                 Err(error) if converter.schemas().is_some() => return Err(error),
+                // Nor may one odd value, such as NaN, change the format that readers get.
+                Err(error) if is_refusal(&error) => return Err(error),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
         }
@@ -58,18 +71,23 @@ impl MessageConverter for CompositeConverter {
         Err(first_error.unwrap_or_else(|| ConversionError::write(NO_CONVERTERS)))
     }
 
-    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
+    /// Calls `read` with the converter for `message`, or else with each one until it succeeds.
+    pub(super) fn read_with(
+        &self,
+        message: &Message,
+        read: &mut dyn FnMut(&dyn MessageConverter) -> Result<(), ConversionError>,
+    ) -> Result<(), ConversionError> {
         if let Some(converter) = self
             .converters
             .iter()
             .find(|converter| converter.matches_content_type(message))
         {
-            return converter.read(message, visit);
+            return read(&**converter);
         }
 
         let mut errors = Vec::new();
         for converter in &self.converters {
-            match converter.read(message, visit) {
+            match read(&**converter) {
                 Err(error @ (ConversionError::Body { .. } | ConversionError::Read { .. })) => {
                     errors.push(error);
                 }
@@ -84,6 +102,10 @@ impl MessageConverter for CompositeConverter {
             .min_by_key(|error| matches!(error, ConversionError::Body { .. }));
         Err(error.unwrap_or_else(|| ConversionError::read(message, NO_CONVERTERS)))
     }
+}
+
+impl MessageConverter for CompositeConverter {
+    dispatched_methods!();
 
     fn matches_content_type(&self, message: &Message) -> bool {
         self.converters

@@ -2,19 +2,24 @@
 
 use std::fmt;
 
+use corriere_core::text::without_value;
 use corriere_core::{Body, Destination, Message, MessageError};
 use thiserror::Error;
 
 /// An error from converting between a value and a message.
+///
+/// The error's text is logged, so it omits the values in the message, including the type id.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConversionError {
     /// The value cannot be serialised.
-    #[error("cannot convert a value{} to a message: {reason}", of_type(.value))]
+    #[error("cannot convert a value{} to a message{}: {reason}", of_type(.value), at(.path))]
     #[non_exhaustive]
     Write {
         /// The value's type name, if known.
         value: Option<&'static str>,
+        /// The path of the failing field, such as `lines[2].price`, if known.
+        path: Option<String>,
         /// The cause of the failure.
         reason: String,
     },
@@ -44,7 +49,7 @@ pub enum ConversionError {
         target: Option<&'static str>,
     },
     /// The message's type id does not match the requested type.
-    #[error("{message} has type id `{found}`; expected `{expected}`{}", as_type(.target))]
+    #[error("{message} has another type id; expected `{expected}`{}", as_type(.target))]
     #[non_exhaustive]
     Type {
         /// The message that failed to convert.
@@ -119,6 +124,7 @@ impl ConversionError {
     pub fn write(reason: impl fmt::Display) -> Self {
         Self::Write {
             value: None,
+            path: None,
             reason: reason.to_string(),
         }
     }
@@ -148,11 +154,11 @@ impl ConversionError {
         }
     }
 
-    /// Sets the path of the field that could not be deserialised. Has no effect unless this is a
-    /// deserialisation error.
+    /// Sets the path of the field that could not be converted. Has no effect unless this is a
+    /// serialisation or deserialisation error.
     #[must_use]
     pub fn at(mut self, location: impl fmt::Display) -> Self {
-        if let Self::Read { path, .. } = &mut self {
+        if let Self::Write { path, .. } | Self::Read { path, .. } = &mut self {
             *path = Some(location.to_string())
                 .filter(|location| !location.is_empty() && location != ".");
         }
@@ -208,29 +214,6 @@ fn message_context(message: &Message) -> Box<MessageContext> {
     Box::new(message.into())
 }
 
-/// Turns ``invalid type: string "1234", expected u32`` into ``invalid type: string, expected u32``.
-fn without_value(reason: &str) -> String {
-    const BEFORE_VALUE: [&str; 3] = ["invalid type: ", "invalid value: ", "unknown variant "];
-    let Some(start) = BEFORE_VALUE
-        .iter()
-        .filter_map(|phrase| reason.find(phrase))
-        .min()
-    else {
-        return reason.to_owned();
-    };
-
-    // The quoted value can itself contain ", expected ", so search for the last occurrence, which
-    // the deserializer wrote.
-    let end = reason
-        .rfind(", expected ")
-        .filter(|end| *end > start)
-        .unwrap_or(reason.len());
-    match reason[start..end].find(['`', '"']) {
-        Some(quote) => format!("{}{}", reason[..start + quote].trim_end(), &reason[end..]),
-        None => reason.to_owned(),
-    }
-}
-
 fn body_kind(body: &Body) -> &'static str {
     match body {
         Body::Empty => "no body",
@@ -244,27 +227,23 @@ fn body_kind(body: &Body) -> &'static str {
     }
 }
 
-fn describe_id(id: &Option<String>) -> String {
-    id.as_ref()
-        .map_or_else(|| "no type id".to_owned(), |id| format!("type id `{id}`"))
+fn describe_id(id: &Option<String>) -> &'static str {
+    match id {
+        Some(_) => "an unlisted type id",
+        None => "no type id",
+    }
 }
 
 fn of_type(value: &Option<&'static str>) -> String {
-    value
-        .map(|name| format!(" of type `{name}`"))
-        .unwrap_or_default()
+    value.map_or_default(|name| format!(" of type `{name}`"))
 }
 
 fn as_type(target: &Option<&'static str>) -> String {
-    target
-        .map(|name| format!(" as `{name}`"))
-        .unwrap_or_default()
+    target.map_or_default(|name| format!(" as `{name}`"))
 }
 
 fn at(path: &Option<String>) -> String {
-    path.as_ref()
-        .map(|path| format!(" at `{path}`"))
-        .unwrap_or_default()
+    path.as_ref().map_or_default(|path| format!(" at `{path}`"))
 }
 
 #[cfg(test)]

@@ -5,12 +5,14 @@ use std::sync::LazyLock;
 
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Message, Properties};
-use serde::de::{DeserializeOwned, Error as _};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::content_type::declares_format;
-use super::json_body::{JsonBody, error_path, read_from};
-use super::{ConversionError, MessageConverter, Visit};
+use super::content_type::{body_text, content_type, declares_format, declares_text};
+use super::dispatch::dispatched_methods;
+use super::format::{Format, Target};
+use super::json_body::{Shape, read_json};
+use super::lossless::{Lossless, Model};
+use super::{ConversionError, MessageConverter};
 
 pub(super) const APPLICATION_JSON: &str = "application/json";
 
@@ -35,9 +37,10 @@ static PROPERTIES: LazyLock<Properties> = LazyLock::new(|| {
 /// Outgoing messages have `content_type` set to `application/json`.
 ///
 /// When you read a message as a `String`, its text is returned verbatim instead of being parsed in
-/// two cases:
+/// these cases:
 ///
 /// - The message is a text message without a JSON content type.
+/// - The message is a bytes message with a `text/*` content type other than JSON.
 /// - The message is a bytes message without any content type, and does not start with a quote.
 ///
 /// To write and check type ids, wrap this converter in a
@@ -52,13 +55,12 @@ impl JsonConverter {
     pub fn new() -> Self {
         Self
     }
+}
 
-    pub(super) fn encode<T: Serialize + ?Sized>(
-        &self,
-        value: &T,
-    ) -> Result<Message, ConversionError> {
+impl Format for JsonConverter {
+    fn write<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
         let mut buffer = BUFFER.take();
-        serde_json::to_writer(&mut buffer, value).map_err(ConversionError::write)?;
+        write_json(&mut buffer, value)?;
         let text = simdutf8::basic::from_utf8(&buffer).map_err(ConversionError::write)?;
         let mut message = Message::new(Body::Text(Some(text.into())));
 
@@ -71,22 +73,32 @@ impl JsonConverter {
         Ok(message)
     }
 
-    pub(super) fn decode<T: DeserializeOwned>(
-        &self,
-        message: &Message,
-    ) -> Result<T, ConversionError> {
-        decode_body(message, JsonBody::from_message(message)?)
+    fn parse(&self, message: &Message, target: &mut impl Target) -> Result<(), ConversionError> {
+        let bytes = match message.body() {
+            Body::Empty | Body::Text(None) => return read_json(message, "", Shape::Absent, target),
+            Body::Text(Some(text)) => {
+                let shape = Shape::of(text, declares_format(message, "json"));
+                return read_json(message, text, shape, target);
+            }
+            Body::Bytes(body) => body.as_bytes(),
+            _ => {
+                let expected = "JSON in a text or bytes body";
+                return Err(ConversionError::unexpected_body(message, expected));
+            }
+        };
+
+        let text = body_text(message, bytes)?;
+        let is_json = match content_type(message) {
+            Some(_) => declares_format(message, "json") || !declares_text(message),
+            // The clients of Kafka and NATS send plain text as bytes without a content type.
+            None => text.starts_with('"'),
+        };
+        read_json(message, &text, Shape::of(&text, is_json), target)
     }
 }
 
 impl MessageConverter for JsonConverter {
-    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-        self.encode(value)
-    }
-
-    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
-        read_body(message, JsonBody::from_message(message)?, visit)
-    }
+    dispatched_methods!();
 
     fn matches_content_type(&self, message: &Message) -> bool {
         // An object message with a JSON content type belongs to `ObjectConverter`.
@@ -94,33 +106,10 @@ impl MessageConverter for JsonConverter {
     }
 }
 
-/// Deserialises `body` as `T`. Errors include the path of the failing field.
-pub(super) fn decode_body<'de, T: Deserialize<'de>>(
-    message: &Message,
-    body: JsonBody<'de>,
-) -> Result<T, ConversionError> {
-    read_from(body).map_err(|error| {
-        let path = error_path(body, |json| T::deserialize(json).map(drop));
-        ConversionError::read(message, error).at(path)
-    })
-}
-
-/// Calls `visit` with a deserializer for `body`. Errors include the path of the failing field.
-pub(super) fn read_body(
-    message: &Message,
-    body: JsonBody<'_>,
-    visit: Visit<'_>,
+pub(super) fn write_json<T: Serialize + ?Sized>(
+    buffer: &mut Vec<u8>,
+    value: &T,
 ) -> Result<(), ConversionError> {
-    let outcome = body.read_all(|json| {
-        visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(json))
-            .map_err(serde_json::Error::custom)
-    });
-
-    outcome.map_err(|error| {
-        let path = error_path(body, |json| {
-            visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(json))
-                .map_err(serde_json::Error::custom)
-        });
-        ConversionError::read(message, error).at(path)
-    })
+    serde_json::to_writer(buffer, &Lossless::new(Model::Json, value))
+        .map_err(ConversionError::write)
 }

@@ -1,26 +1,15 @@
 //! A deserializer for JSON message bodies.
 
-use std::cell::Cell;
-
-use corriere_core::{Body, Message, Properties};
-use serde::de::{Deserialize, Deserializer, Error as _, Visitor};
+use corriere_core::Message;
+use serde::de::{Deserializer, Error as _, Visitor};
 use serde_json::Error;
-use serde_json::de::SliceRead;
+use serde_json::de::StrRead;
 
 use super::ConversionError;
-use super::content_type::declares_format;
-
-/// A message body to be read as JSON.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct JsonBody<'de> {
-    bytes: &'de [u8],
-    /// The same data as `bytes`, if the body is text.
-    text: Option<&'de str>,
-    shape: Shape<'de>,
-}
+use super::format::Target;
 
 #[derive(Clone, Copy, Debug)]
-enum Shape<'de> {
+pub(super) enum Shape<'de> {
     Json,
     /// Text without a JSON content type. If the caller requests a string, the text is returned
     /// verbatim, because most producers set no content type on plain text. For any other target
@@ -30,77 +19,44 @@ enum Shape<'de> {
     Absent,
 }
 
-impl<'de> JsonBody<'de> {
-    /// Borrows the body of a text or bytes message.
-    pub(super) fn from_message(message: &'de Message) -> Result<Self, ConversionError> {
-        let (bytes, text) = match message.body() {
-            Body::Empty | Body::Text(None) => {
-                return Ok(Self {
-                    bytes: &[],
-                    text: None,
-                    shape: Shape::Absent,
-                });
-            }
-            Body::Text(Some(text)) => (text.as_bytes(), Some(&**text)),
-            Body::Bytes(body) => (&**body.as_bytes(), None),
-            _ => {
-                return Err(ConversionError::unexpected_body(
-                    message,
-                    "JSON in a text or bytes body",
-                ));
-            }
-        };
-
-        let shape = match text {
-            _ if bytes.is_empty() => Shape::Empty,
-            Some(text) if !declares_format(message, "json") => Shape::Undeclared(text),
-            // The clients of Kafka and NATS send plain text as bytes without a content type.
-            None if message.properties().get(Properties::CONTENT_TYPE).is_none()
-                && !bytes.starts_with(b"\"") =>
-            {
-                str::from_utf8(bytes).map_or(Shape::Json, Shape::Undeclared)
-            }
-            _ => Shape::Json,
-        };
-
-        Ok(Self { bytes, text, shape })
-    }
-
-    /// Wraps bytes that are known to be JSON.
-    pub(super) fn declared(bytes: &'de [u8]) -> Self {
-        Self {
-            bytes,
-            text: None,
-            shape: Shape::Json,
+impl<'de> Shape<'de> {
+    pub(super) fn of(text: &'de str, is_json: bool) -> Self {
+        match text {
+            "" => Self::Empty,
+            _ if is_json => Self::Json,
+            _ => Self::Undeclared(text),
         }
-    }
-
-    /// Calls `read` to deserialise one JSON value. Fails if the body has trailing data after that
-    /// value.
-    pub(super) fn read_all<R>(
-        self,
-        read: impl FnOnce(JsonDeserializer<'_, 'de>) -> Result<R, Error>,
-    ) -> Result<R, Error> {
-        let mut json = serde_json::Deserializer::from_slice(self.bytes);
-        let was_json = Cell::new(false);
-        let value = read(JsonDeserializer {
-            json: &mut json,
-            was_json: &was_json,
-            shape: self.shape,
-        })?;
-
-        // Text returned verbatim bypasses the parser, so there is no trailing data to check.
-        if was_json.get() {
-            json.end()?;
-        }
-        Ok(value)
     }
 }
 
-/// A deserializer that reads a single JSON value from a [`JsonBody`].
-pub(super) struct JsonDeserializer<'a, 'de> {
-    json: &'a mut serde_json::Deserializer<SliceRead<'de>>,
-    was_json: &'a Cell<bool>,
+/// Fills `target` from `text`, which is the body of `message`. Fails if data follows the value.
+pub(super) fn read_json<'de>(
+    message: &Message,
+    text: &'de str,
+    shape: Shape<'de>,
+    target: &mut impl Target,
+) -> Result<(), ConversionError> {
+    // A peer that has put a file into a text message may have kept its byte order mark.
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let mut json = serde_json::Deserializer::from_str(text);
+    let mut was_json = false;
+    let mut result = target.fill(JsonDeserializer {
+        json: &mut json,
+        was_json: &mut was_json,
+        shape,
+    });
+
+    // Text returned verbatim bypasses the parser, so there is no trailing data to check.
+    if result.is_ok() && was_json {
+        result = json.end();
+    }
+    result.map_err(|error| ConversionError::read(message, error))
+}
+
+/// A deserializer that reads a single JSON value from a body.
+struct JsonDeserializer<'a, 'de> {
+    json: &'a mut serde_json::Deserializer<StrRead<'de>>,
+    was_json: &'a mut bool,
     shape: Shape<'de>,
 }
 
@@ -113,13 +69,13 @@ impl<'a, 'de> JsonDeserializer<'a, 'de> {
 
     /// Returns the underlying `serde_json` deserializer, so that the body is parsed as JSON
     /// regardless of its content type. Fails if the message has no body.
-    fn json(self) -> Result<&'a mut serde_json::Deserializer<SliceRead<'de>>, Error> {
+    fn json(self) -> Result<&'a mut serde_json::Deserializer<StrRead<'de>>, Error> {
         if matches!(self.shape, Shape::Absent) {
             return Err(Error::custom(
                 "a missing value can only be read as an `Option` or `()`",
             ));
         }
-        self.was_json.set(true);
+        *self.was_json = true;
         Ok(self.json)
     }
 }
@@ -171,6 +127,9 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
         match self.shape {
             // `serde_json` recognises raw and arbitrary-precision values by the newtype name.
             Shape::Json => self.json()?.deserialize_newtype_struct(name, visitor),
+            Shape::Undeclared(_) if name.starts_with("$serde_json::") => {
+                self.json()?.deserialize_newtype_struct(name, visitor)
+            }
             _ => visitor.visit_newtype_struct(self),
         }
     }
@@ -202,26 +161,5 @@ impl<'de> Deserializer<'de> for JsonDeserializer<'_, 'de> {
         deserialize_enum(name: &'static str, variants: &'static [&'static str]);
         deserialize_identifier();
         deserialize_ignored_any();
-    }
-}
-
-/// Returns the path of the field that failed to deserialise. The path is found by running `read`
-/// again with path tracking, because tracking is too slow to enable for every message.
-pub(super) fn error_path<'de>(
-    body: JsonBody<'de>,
-    read: impl FnOnce(
-        serde_path_to_error::Deserializer<'_, '_, JsonDeserializer<'_, 'de>>,
-    ) -> Result<(), Error>,
-) -> String {
-    let mut track = serde_path_to_error::Track::new();
-    let _ = body.read_all(|json| read(serde_path_to_error::Deserializer::new(json, &mut track)));
-    track.path().to_string()
-}
-
-pub(super) fn read_from<'de, T: Deserialize<'de>>(body: JsonBody<'de>) -> Result<T, Error> {
-    match (body.shape, body.text) {
-        // Reading from bytes would validate the UTF-8 of every key and string again.
-        (Shape::Json, Some(text)) => serde_json::from_str(text),
-        _ => body.read_all(|json| T::deserialize(json)),
     }
 }

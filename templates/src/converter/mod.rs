@@ -3,7 +3,7 @@
 //! | Converter | Writes | Reads |
 //! | --- | --- | --- |
 //! | [`JsonConverter`] (default) | JSON in a text message | JSON in a text or bytes message |
-//! | [`TextConverter`] | strings, characters and numbers as a text message | a text message |
+//! | [`TextConverter`] | strings, characters and numbers as a text message | a text message, or bytes with a `text/*` type |
 //! | [`BytesConverter`] | bytes as a bytes message | a bytes message |
 //! | [`MapConverter`] | a flat struct or map as a map message | a map message |
 //! | [`ObjectConverter`] | any type as an object message | an object or bytes message with a JSON content type |
@@ -14,15 +14,23 @@
 //! [`CompositeConverter`] selects a converter by content type, and [`TypeIdConverter`] adds type
 //! ids.
 //!
+//! A value that would not arrive as it was sent is refused, with an error that names the field.
+//!
 //! A missing body converts only to `None` or `()`. An empty text body converts to an empty
 //! `String`.
 
+#[cfg(feature = "avro")]
+#[doc(hidden)]
+pub mod avro;
 mod bytes;
 mod composite;
 mod content_type;
+mod dispatch;
 mod error;
+mod format;
 mod json;
 mod json_body;
+mod lossless;
 mod map;
 #[cfg(feature = "msgpack")]
 mod msgpack;
@@ -51,6 +59,8 @@ use corriere_core::{Body, Message};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+#[cfg(feature = "avro")]
+use self::avro::AvroConverter;
 pub use self::bytes::BytesConverter;
 pub use self::composite::CompositeConverter;
 pub use self::error::{ConversionError, MessageContext};
@@ -173,20 +183,6 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
     }
 }
 
-/// Runs `visit` on `deserializer` while tracking the current field path, so that an error can name
-/// the field that failed to deserialise.
-#[cfg(any(feature = "xml", feature = "msgpack"))]
-fn read_tracked<'de>(
-    message: &Message,
-    deserializer: impl serde::Deserializer<'de>,
-    visit: Visit<'_>,
-) -> Result<(), ConversionError> {
-    let mut track = serde_path_to_error::Track::new();
-    let tracked = serde_path_to_error::Deserializer::new(deserializer, &mut track);
-    let result = visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(tracked));
-    result.map_err(|error| ConversionError::read(message, error).at(track.path()))
-}
-
 impl dyn MessageConverter {
     /// Serialises `value` into a new message.
     ///
@@ -195,16 +191,13 @@ impl dyn MessageConverter {
     pub fn encode<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
         #[cfg(feature = "protobuf")]
         if let Some(name) = protobuf::full_name(serialized_name(value)) {
-            return protobuf::encode(self, name, &value)
+            let is_custom = dispatch::writes_with_custom_converter(self);
+            return protobuf::encode(self, is_custom, name, &value)
                 .map_err(|error| error.with_source_type(type_name::<T>()));
         }
 
-        // Fast path for the default converter: avoids dynamic dispatch per field.
-        let encoded = match self.as_json() {
-            Some(json) => json.encode(value),
-            None => self.to_message(&value),
-        };
-        let mut message = encoded.map_err(|error| error.with_source_type(type_name::<T>()))?;
+        let mut message = dispatch::write(self, value)
+            .map_err(|error| error.with_source_type(type_name::<T>()))?;
 
         // Serde reports no type name for a struct with a flattened field, and the converter does
         // not know `T`. The type id of such a struct is therefore set here.
@@ -230,14 +223,11 @@ impl dyn MessageConverter {
                 .map_err(|error| error.with_target_type(type_name::<T>()));
         }
 
-        let decoded = match self.as_json() {
-            Some(json) => json.decode(message),
-            None => self.decode_erased(message),
-        };
-        decoded.map_err(|error| error.with_target_type(type_name::<T>()))
+        self.decode_body(message)
+            .map_err(|error| error.with_target_type(type_name::<T>()))
     }
 
-    fn decode_erased<T: DeserializeOwned>(&self, message: &Message) -> Result<T, ConversionError> {
+    fn decode_body<T: DeserializeOwned>(&self, message: &Message) -> Result<T, ConversionError> {
         // As in `encode`, only this method knows the name of a struct with a flattened field.
         if let Some(ids) = self.type_ids()
             && let Some(name) = type_name::flattened_target_name::<T>()
@@ -247,15 +237,8 @@ impl dyn MessageConverter {
         }
 
         let mut value = None;
-        self.read(message, &mut |deserializer| {
-            value = Some(erased_serde::deserialize(deserializer)?);
-            Ok(())
-        })?;
+        dispatch::read(self, message, &mut value)?;
         value.ok_or_else(|| ConversionError::read(message, "the converter produced no value"))
-    }
-
-    fn as_json(&self) -> Option<&JsonConverter> {
-        (self as &dyn Any).downcast_ref()
     }
 }
 

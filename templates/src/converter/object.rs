@@ -2,12 +2,16 @@
 
 use corriere_core::message::ObjectBody;
 use corriere_core::{Body, Message, Properties};
+use serde::Serialize;
 
-use super::json::{APPLICATION_JSON, read_body};
-use super::json_body::JsonBody;
+use super::content_type::{body_text, declares_format};
+use super::dispatch::dispatched_methods;
+use super::format::{Format, Target};
+use super::json::{APPLICATION_JSON, write_json};
+use super::json_body::{Shape, read_json};
 use super::read_value::read_null;
 use super::type_name::serialized_name;
-use super::{ConversionError, MessageConverter, Visit};
+use super::{ConversionError, MessageConverter};
 
 /// Serialises values as JSON in object messages. Sets `content_type` to `application/json` and
 /// `_type` to the serde type name, if there is one.
@@ -27,8 +31,13 @@ impl ObjectConverter {
 }
 
 impl MessageConverter for ObjectConverter {
-    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-        let bytes = serde_json::to_vec(value).map_err(ConversionError::write)?;
+    dispatched_methods!();
+}
+
+impl Format for ObjectConverter {
+    fn write<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
+        let mut bytes = Vec::new();
+        write_json(&mut bytes, value)?;
         let mut message = Message::new(Body::Object(ObjectBody::new(bytes)));
         message.set_property(Properties::CONTENT_TYPE, APPLICATION_JSON)?;
         if let Some(name) = serialized_name(value) {
@@ -37,24 +46,20 @@ impl MessageConverter for ObjectConverter {
         Ok(message)
     }
 
-    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
+    fn parse(&self, message: &Message, target: &mut impl Target) -> Result<(), ConversionError> {
         const EXPECTED: &str =
             "an object or bytes body whose property `content_type` is application/json";
         let bytes = match message.body() {
             Body::Object(body) => body.as_bytes(),
             Body::Bytes(body) => body.as_bytes(),
-            Body::Empty => return read_null(message, visit),
+            Body::Empty => return read_null(message, target),
             _ => return Err(ConversionError::unexpected_body(message, EXPECTED)),
         };
 
-        let content_type = message
-            .property::<String>(Properties::CONTENT_TYPE)
-            .ok()
-            .flatten();
-        if content_type.as_deref() != Some(APPLICATION_JSON) {
+        if !declares_format(message, "json") {
             return Err(ConversionError::unexpected_body(message, EXPECTED));
         }
 
-        read_body(message, JsonBody::declared(bytes), visit)
+        read_json(message, &body_text(message, bytes)?, Shape::Json, target)
     }
 }

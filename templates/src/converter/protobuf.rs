@@ -26,7 +26,10 @@ const NAME_PREFIX: &str = "$protobuf:";
 /// The `content_type` of a Protobuf message.
 pub const PROTOBUF_CONTENT_TYPE: &str = "application/x-protobuf";
 
-/// A payload that is sent and received as Protobuf, whichever converter is configured.
+/// A payload that is sent and received as Protobuf, whichever built-in converter is configured.
+///
+/// A template with a converter of your own refuses to send it, because that converter would be
+/// bypassed.
 ///
 /// The message has a bytes body, and its type id is the full Protobuf name of `T`. Receiving fails
 /// with a [`ConversionError`] if the body is invalid or the message has a different type id.
@@ -130,12 +133,19 @@ pub(super) fn full_name(serde_name: Option<&str>) -> Option<&str> {
 /// Encodes a [`Proto`] of the type `full_name`. The converter supplies only the type id settings.
 pub(super) fn encode(
     converter: &dyn MessageConverter,
+    is_custom: bool,
     full_name: &str,
     value: &dyn erased_serde::Serialize,
 ) -> Result<Message, ConversionError> {
     if converter.schemas().is_some() {
         return Err(ConversionError::write(
             "a `schema_registry` converter sends only Avro; use another converter to send Protobuf without framing",
+        ));
+    }
+    if is_custom {
+        return Err(ConversionError::write(
+            "Protobuf would bypass the application's own converter, which may encrypt or sign; \
+             send it with a template that has a built-in converter",
         ));
     }
 

@@ -6,23 +6,26 @@ use corriere_core::{Message, Value};
 use serde::de::value::{Error, SeqDeserializer, StrDeserializer};
 use serde::de::{Deserializer, Error as _, Unexpected, Visitor};
 
-use super::{ConversionError, Visit};
+use super::ConversionError;
+use super::format::Target;
 
-/// Calls `visit` with a deserializer for a single value.
+/// Fills `target` from a single value.
 pub(super) fn read_value(
     message: &Message,
     value: &Value,
-    visit: Visit<'_>,
+    target: &mut impl Target,
 ) -> Result<(), ConversionError> {
-    visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(
-        ValueDeserializer(value),
-    ))
-    .map_err(|error| ConversionError::read(message, error))
+    target
+        .fill(ValueDeserializer(value))
+        .map_err(|error| ConversionError::read(message, error))
 }
 
-/// Calls `visit` with a deserializer that yields null. Used for messages without a body.
-pub(super) fn read_null(message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
-    read_value(message, &Value::Null, visit)
+/// Fills `target` from null. Used for messages without a body.
+pub(super) fn read_null(
+    message: &Message,
+    target: &mut impl Target,
+) -> Result<(), ConversionError> {
+    read_value(message, &Value::Null, target)
 }
 
 /// A serde deserializer for a single JMS [`Value`]. It follows the conversion rules of Jakarta
@@ -39,13 +42,23 @@ impl<'de> ValueDeserializer<'de> {
         };
         match text.trim().parse() {
             Ok(value) => Ok(Some(value)),
-            Err(_) => Err(Error::custom(format_args!("`{text}` is not {expected}"))),
+            Err(_) => Err(Error::custom(format_args!("the text is not {expected}"))),
+        }
+    }
+
+    /// Passes the value to a visitor that cannot take null.
+    fn present<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match self.0 {
+            Value::Null => Err(Error::custom(
+                "a missing value can only be read as an `Option` or `()`",
+            )),
+            _ => self.deserialize_any(visitor),
         }
     }
 
     fn integer<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.parse::<i128>("an integer")? {
-            None => self.deserialize_any(visitor),
+            None => self.present(visitor),
             // Integer visitors check the range themselves, but few accept an `i128`.
             Some(number) => match (i64::try_from(number), u64::try_from(number)) {
                 (Ok(number), _) => visitor.visit_i64(number),
@@ -54,13 +67,18 @@ impl<'de> ValueDeserializer<'de> {
             },
         }
     }
+}
 
-    fn float<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.parse::<f64>("a number")? {
-            None => self.deserialize_any(visitor),
-            Some(number) => visitor.visit_f64(number),
+/// Defines methods that parse a string as the requested type.
+macro_rules! parse_as {
+    ($($method:ident => $visit:ident, $expected:literal;)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            match self.parse($expected)? {
+                None => self.present(visitor),
+                Some(value) => visitor.$visit(value),
+            }
         }
-    }
+    )*};
 }
 
 macro_rules! forward_to {
@@ -76,9 +94,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
-            Value::Null => Err(Error::custom(format_args!(
-                "a missing value can only be read as an `Option` or `()`"
-            ))),
+            Value::Null => visitor.visit_unit(),
             Value::Boolean(value) => visitor.visit_bool(*value),
             Value::Byte(value) => visitor.visit_i8(*value),
             Value::Short(value) => visitor.visit_i16(*value),
@@ -93,22 +109,26 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
             Value::Float(value) => visitor.visit_f32(*value),
             Value::Double(value) => visitor.visit_f64(*value),
             Value::String(text) => visitor.visit_borrowed_str(text),
-            Value::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
+            // Serde buffers a flattened field through this method, and cannot read a `Vec<u8>` from
+            // buffered bytes.
+            Value::Bytes(bytes) => {
+                SeqDeserializer::new(bytes.iter().copied()).deserialize_any(visitor)
+            }
         }
     }
 
     forward_to! { integer: deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128 }
-    forward_to! { integer: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 }
-    forward_to! { float: deserialize_f32 deserialize_f64 }
+    forward_to! { integer: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 }
     forward_to! { deserialize_string: deserialize_str }
-    forward_to! { deserialize_any: deserialize_char deserialize_map deserialize_identifier }
+    forward_to! { present: deserialize_char deserialize_map deserialize_identifier deserialize_seq }
+    forward_to! { deserialize_any: deserialize_unit }
     forward_to! { deserialize_bytes: deserialize_byte_buf }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.parse::<bool>("`true` or `false`")? {
-            None => self.deserialize_any(visitor),
-            Some(value) => visitor.visit_bool(value),
-        }
+    parse_as! {
+        deserialize_bool => visit_bool, "`true` or `false`";
+        deserialize_u128 => visit_u128, "an unsigned integer";
+        deserialize_f32 => visit_f32, "a number";
+        deserialize_f64 => visit_f64, "a number";
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -122,7 +142,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
             Value::Double(value) => visitor.visit_string(value.to_string()),
             // The `String` visitor would accept valid UTF-8 bytes, but JMS forbids that conversion.
             Value::Bytes(bytes) => Err(Error::invalid_type(Unexpected::Bytes(bytes), &visitor)),
-            Value::Null | Value::Char(_) | Value::String(_) => self.deserialize_any(visitor),
+            Value::Null | Value::Char(_) | Value::String(_) => self.present(visitor),
         }
     }
 
@@ -130,19 +150,13 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
         match self.0 {
             // JMS forbids reading a string as bytes.
             Value::String(text) => Err(Error::invalid_type(Unexpected::Str(text), &visitor)),
-            _ => self.deserialize_any(visitor),
-        }
-    }
-
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.0 {
-            Value::Bytes(bytes) => visitor.visit_seq(SeqDeserializer::new(bytes.iter().copied())),
-            _ => self.deserialize_any(visitor),
+            Value::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
+            _ => self.present(visitor),
         }
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Error> {
-        self.deserialize_seq(visitor)
+        self.present(visitor)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -151,7 +165,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
         _: usize,
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.deserialize_seq(visitor)
+        self.present(visitor)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -160,20 +174,17 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        self.deserialize_any(visitor)
+        match self.0 {
+            // A derived visitor would take the bytes for its fields.
+            Value::Bytes(bytes) => Err(Error::invalid_type(Unexpected::Bytes(bytes), &visitor)),
+            _ => self.present(visitor),
+        }
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
             Value::Null => visitor.visit_none(),
             _ => visitor.visit_some(self),
-        }
-    }
-
-    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.0 {
-            Value::Null => visitor.visit_unit(),
-            _ => self.deserialize_any(visitor),
         }
     }
 
@@ -203,7 +214,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'de> {
             Some(variant) => {
                 StrDeserializer::new(variant).deserialize_enum(name, variants, visitor)
             }
-            None => self.deserialize_any(visitor),
+            None => self.present(visitor),
         }
     }
 

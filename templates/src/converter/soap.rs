@@ -1,12 +1,19 @@
 //! The converter for SOAP over JMS.
 
+use std::borrow::Cow;
+use std::fmt::Display;
+
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::soap::{Envelope, Fault, FaultCode, Version};
-use corriere_core::xml::Element;
+use corriere_core::xml::{Element, MAX_BYTES};
 use corriere_core::{Body, Message, Properties, Value};
+use serde::Serialize;
 
+use super::dispatch::dispatched_methods;
+use super::format::{Format, Target};
 use super::read_value::read_null;
-use super::{ConversionError, MessageConverter, Visit, read_tracked};
+use super::xml::{self, Document, xml_text};
+use super::{ConversionError, MessageConverter};
 
 // The properties of the W3C recommendation "SOAP over Java Message Service 1.0".
 const BINDING_VERSION: &str = "SOAPJMS_bindingVersion";
@@ -18,7 +25,8 @@ const IS_FAULT: &str = "SOAPJMS_isFault";
 /// Converts a struct or an enum to and from the element in the body of a SOAP envelope.
 ///
 /// The converter reads SOAP 1.1 and 1.2 from text and bytes messages. It writes bytes messages with
-/// the W3C `SOAPJMS_*` properties.
+/// the W3C `SOAPJMS_*` properties. The element must have the serde name of the struct, or of one of
+/// the enum's variants.
 ///
 /// A listener's reply has the same SOAP version and message type (text or bytes) as the request. If
 /// the listener gives up on the request, it replies with a SOAP fault. Reading a fault returns an
@@ -52,6 +60,16 @@ impl SoapConverter {
     /// The converter `"soap12"`, which writes requests in SOAP 1.2.
     pub const SOAP_12: Self = Self(Version::V12);
 
+    fn request(self, payload: &str) -> Result<Message, ConversionError> {
+        let envelope = self.0.envelope("", payload);
+        if envelope.len() > MAX_BYTES {
+            return Err(ConversionError::write(too_large().reason));
+        }
+        let mut message = Message::from_bytes(envelope);
+        set_binding(&mut message, self.0);
+        Ok(message)
+    }
+
     /// Returns the payload of a message that this converter has written.
     fn own_payload(self, message: &Message) -> Option<&str> {
         let empty = self.0.envelope("", "\0");
@@ -63,44 +81,26 @@ impl SoapConverter {
     }
 }
 
-impl MessageConverter for SoapConverter {
-    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-        let payload = quick_xml::se::to_string(value).map_err(ConversionError::write)?;
-        let mut message = Message::from_bytes(self.0.envelope("", &payload));
-        set_binding(&mut message, self.0);
+impl Format for SoapConverter {
+    fn write<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
+        let payload = xml::to_string(value).map_err(ConversionError::write)?;
+        let mut message = self.request(&payload)?;
+        message.set_property(xml::MARKED, true)?;
         Ok(message)
     }
 
-    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
-        if content(message).is_none() {
-            return Err(ConversionError::unexpected_body(
-                message,
-                "SOAP in a text or bytes body",
-            ));
-        }
-
-        let rejected = |fault: Fault| ConversionError::read(message, fault.reason);
-        let envelope = open(message, 1).map_err(rejected)?;
-        let Some(payload) = envelope.payload(&[]).map_err(rejected)? else {
-            return read_null(message, visit);
-        };
-
-        if payload.is(envelope.version.namespace(), "Fault") {
-            let envelope = open(message, 4).map_err(rejected)?;
-            let fault = envelope.payload(&[]).map_err(rejected)?.unwrap_or(payload);
-            return Err(ConversionError::read(
-                message,
-                describe_fault(fault, envelope.version),
-            ));
-        }
-
-        let payload = payload.to_document();
-        read_tracked(
-            message,
-            &mut quick_xml::de::Deserializer::from_str(&payload),
-            visit,
-        )
+    fn parse(&self, message: &Message, target: &mut impl Target) -> Result<(), ConversionError> {
+        read_payload(message, &mut |payload| match payload {
+            Some((document, ancestors)) => document
+                .fill(message, &ancestors, target)
+                .map_err(|error| ConversionError::read(message, error)),
+            None => read_null(message, target),
+        })
     }
+}
+
+impl MessageConverter for SoapConverter {
+    dispatched_methods!();
 
     fn matches_content_type(&self, message: &Message) -> bool {
         text_property(message, CONTENT_TYPE).is_some()
@@ -112,7 +112,7 @@ impl MessageConverter for SoapConverter {
         let Some(payload) = self.own_payload(reply) else {
             return;
         };
-        let version = open(request, 0).map_or(self.0, |envelope| envelope.version);
+        let version = inspect(request).map_or(self.0, |(version, _)| version);
         let mut adapted = reply_to(request, version, version.envelope("", payload));
 
         *adapted.headers_mut() = reply.headers().clone();
@@ -130,10 +130,7 @@ impl MessageConverter for SoapConverter {
     fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
         // If the envelope itself is invalid, report that fault instead of `reason`. Its fault code
         // is more precise, and its description reveals nothing about the handler.
-        let (version, defect) = match open(request, 1) {
-            Ok(envelope) => (envelope.version, envelope.payload(&[]).err()),
-            Err(fault) => (self.0, Some(fault)),
-        };
+        let (version, defect) = inspect(request).unwrap_or_else(|fault| (self.0, Some(fault)));
         let code = if is_invalid {
             FaultCode::Sender
         } else {
@@ -161,10 +158,109 @@ fn text_property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
     message.properties().get(name)?.as_str()
 }
 
-/// Parses the envelope of `message`. The binding's properties are optional, because Axis 1 predates
-/// them.
-fn open(message: &Message, levels: usize) -> Result<Envelope<'_>, Fault> {
-    let unsupported = |reason: &str| Err(Fault::new(FaultCode::Sender, reason));
+fn invalid(reason: impl Display) -> Fault {
+    Fault::new(FaultCode::Sender, reason)
+}
+
+fn too_large() -> Fault {
+    invalid(format_args!(
+        "the envelope exceeds the limit of {MAX_BYTES} bytes"
+    ))
+}
+
+/// A document, with the indexes of its body and its envelope.
+type Payload<'a> = (&'a Document<'a>, [usize; 2]);
+
+/// Checks the envelope of `message`, and calls `read` with its payload, if it has one.
+fn read_payload(
+    message: &Message,
+    read: &mut dyn FnMut(Option<Payload<'_>>) -> Result<(), ConversionError>,
+) -> Result<(), ConversionError> {
+    if content(message).is_none() {
+        return Err(ConversionError::unexpected_body(
+            message,
+            "SOAP in a text or bytes body",
+        ));
+    }
+
+    let rejected = |fault: Fault| ConversionError::read(message, fault.reason);
+    let text = envelope_text(message).map_err(rejected)?;
+    let parts = Parts::parse(&text).map_err(rejected)?;
+    let envelope = Envelope::parse(parts.frame.as_bytes(), 1).map_err(rejected)?;
+    let (Some(payload), Some(ancestors)) =
+        (envelope.payload(&[]).map_err(rejected)?, parts.ancestors)
+    else {
+        return read(None);
+    };
+
+    if payload.is(envelope.version.namespace(), "Fault") {
+        let envelope = Envelope::parse(parts.frame.as_bytes(), 4).map_err(rejected)?;
+        let fault = envelope.payload(&[]).map_err(rejected)?.unwrap_or(payload);
+        return Err(ConversionError::read(
+            message,
+            describe_fault(fault, envelope.version),
+        ));
+    }
+    read(Some((&parts.document, ancestors)))
+}
+
+/// Returns the version of the envelope in `message`, and any defect of its headers or its body.
+fn inspect(message: &Message) -> Result<(Version, Option<Fault>), Fault> {
+    let text = envelope_text(message)?;
+    let parts = Parts::parse(&text)?;
+    let envelope = Envelope::parse(parts.frame.as_bytes(), 1)?;
+    Ok((envelope.version, envelope.payload(&[]).err()))
+}
+
+/// An envelope, divided so that its payload is parsed only once.
+struct Parts<'a> {
+    document: Document<'a>,
+    /// The indexes of the body and of the envelope in `document`.
+    ancestors: Option<[usize; 2]>,
+    /// The text for [`Envelope`], in which an empty element replaces any payload except a fault.
+    frame: Cow<'a, str>,
+}
+
+impl<'a> Parts<'a> {
+    fn parse(text: &'a str) -> Result<Self, Fault> {
+        let document = Document::parse(text).map_err(invalid)?;
+        let source = document.source();
+        let mut frame = Cow::Borrowed(source);
+        let mut ancestors = None;
+
+        if let Some(root) = document.elements(0).next() {
+            document
+                .expect_end(0, document.after(root))
+                .map_err(invalid)?;
+            let is_body = |it: &usize| document.local_name(*it) == "Body";
+            for body in document.elements(root).filter(is_body) {
+                if ancestors.replace([body, root]).is_some() {
+                    return Err(invalid("the envelope has several bodies"));
+                }
+            }
+        }
+        if let Some([body, _]) = ancestors
+            && let Some(payload) = document.elements(body).next()
+            && document.local_name(payload) != "Fault"
+        {
+            let span = document.span(payload);
+            frame = [&source[..span.start], "<payload/>", &source[span.end..]]
+                .concat()
+                .into();
+        }
+
+        Ok(Self {
+            document,
+            ancestors,
+            frame,
+        })
+    }
+}
+
+/// Returns the envelope of `message` as text. The binding's properties are optional, because Axis 1
+/// predates them.
+fn envelope_text(message: &Message) -> Result<Cow<'_, str>, Fault> {
+    let unsupported = |reason: &str| Err(invalid(reason));
     if text_property(message, BINDING_VERSION).is_some_and(|version| version != "1.0") {
         return unsupported("`SOAPJMS_bindingVersion` is not `1.0`");
     }
@@ -179,7 +275,12 @@ fn open(message: &Message, levels: usize) -> Result<Envelope<'_>, Fault> {
         return unsupported("SOAP attachments are not supported");
     }
 
-    Envelope::parse(content(message).unwrap_or_default(), levels)
+    if content(message).is_some_and(|body| body.len() > MAX_BYTES) {
+        return Err(too_large());
+    }
+    let content_type = content_type.or_else(|| text_property(message, Properties::CONTENT_TYPE));
+    let text = xml_text(message, content_type).transpose();
+    Ok(text.map_err(invalid)?.unwrap_or_default())
 }
 
 fn set_binding(message: &mut Message, version: Version) {
@@ -225,7 +326,7 @@ fn describe_fault(fault: &Element<'_>, version: Version) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde::{Deserialize, Serialize};
+    use serde::Deserialize;
 
     use super::*;
 

@@ -38,6 +38,20 @@ struct Parcel {
     note: Option<String>,
 }
 
+/// An application's converter, which wraps a built-in one.
+#[derive(Debug)]
+struct Custom;
+
+impl MessageConverter for Custom {
+    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
+        JsonConverter.to_message(value)
+    }
+
+    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
+        JsonConverter.read(message, visit)
+    }
+}
+
 fn parcel() -> Parcel {
     Parcel {
         id: 17,
@@ -114,18 +128,15 @@ fn json_converter_gives_same_result_with_and_without_type_erasure() {
         lines: Vec::new(),
     };
     let message = json.to_message(&order).unwrap();
-    assert_eq!(message, json.encode(&order).unwrap());
-    let erased: &dyn MessageConverter = &json;
-    assert_eq!(erased.decode_erased::<Order>(&message).unwrap(), order);
+    let (typed, erased): (&dyn MessageConverter, &dyn MessageConverter) = (&json, &Custom);
+    assert_eq!(message, typed.encode(&order).unwrap());
+    assert_eq!(erased.decode::<Order>(&message).unwrap(), order);
 
     let invalid = received(Message::from_text(
         r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#,
     ));
-    let direct = erased.decode::<Order>(&invalid).unwrap_err();
-    let indirect = erased
-        .decode_erased::<Order>(&invalid)
-        .unwrap_err()
-        .with_target_type(type_name::<Order>());
+    let direct = typed.decode::<Order>(&invalid).unwrap_err();
+    let indirect = erased.decode::<Order>(&invalid).unwrap_err();
     assert_eq!(direct, indirect);
 }
 
@@ -414,7 +425,7 @@ fn map_converter_error_identifies_the_invalid_field() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("at `pieces`") && error.contains("`many` is not an integer"),
+        error.contains("at `pieces`: the text is not an integer") && !error.contains("many"),
         "{error}"
     );
 }
@@ -621,4 +632,99 @@ fn type_id_of_a_struct_with_a_flattened_field_is_checked() {
     let refund = converter.encode(&Refund { line: line() }).unwrap();
     let error = converter.decode::<Sale>(&refund).unwrap_err();
     assert!(matches!(error, ConversionError::Type { .. }), "{error}");
+}
+
+fn bytes_message(body: &[u8], content_type: Option<&str>) -> Message {
+    let mut message = Message::from_bytes(body.to_vec());
+    if let Some(content_type) = content_type {
+        message
+            .set_property(Properties::CONTENT_TYPE, content_type)
+            .unwrap();
+    }
+    message
+}
+
+#[test]
+fn json_is_read_in_the_encoding_of_its_mark_or_its_charset() {
+    let json = converter("json");
+    let latin = Some("application/json; charset=ISO-8859-1");
+    let mut text = Message::from_text("\u{feff}\"ü\"");
+    text.set_property(Properties::CONTENT_TYPE, "application/json")
+        .unwrap();
+    for message in [
+        bytes_message(b"\xef\xbb\xbf\"\xc3\xbc\"", None),
+        bytes_message(b"\xff\xfe\"\0\xfc\0\"\0", Some("application/json")),
+        bytes_message(b"\"\xfc\"", latin),
+        text,
+    ] {
+        assert_eq!(json.decode::<String>(&message).unwrap(), "ü");
+    }
+    assert_eq!(
+        json.decode::<u8>(&Message::from_text("\u{feff}7")).unwrap(),
+        7
+    );
+
+    let error = json
+        .decode::<String>(&bytes_message(b"\"\xfc\"", None))
+        .unwrap_err();
+    assert!(error.to_string().contains("not valid UTF-8"), "{error}");
+}
+
+#[test]
+fn bytes_with_a_text_type_are_text_only_for_a_reader_that_wants_text() {
+    let message = bytes_message(b"gr\xfc\xdfe", Some("text/plain;charset=latin1"));
+    for name in ["json", "text", "bytes"] {
+        assert_eq!(converter(name).decode::<String>(&message).unwrap(), "grüße");
+    }
+    assert_eq!(
+        converter("bytes").decode::<Vec<u8>>(&message).unwrap(),
+        b"gr\xfc\xdfe"
+    );
+}
+
+#[test]
+fn array_is_not_read_from_the_start_of_a_longer_body() {
+    assert!(
+        converter("bytes")
+            .decode::<[u8; 2]>(&Message::from_bytes("abc"))
+            .is_err()
+    );
+}
+
+#[test]
+fn value_is_sent_only_up_to_the_depth_that_can_be_read() {
+    let nested =
+        |levels| (0..levels).fold(serde_json::json!(1), |inner, _| serde_json::json!([inner]));
+    for converter in ["json", "msgpack"]
+        .into_iter()
+        .flat_map(ConverterType::named)
+    {
+        let converter = (converter.build)();
+        let message = converter.encode(&nested(127)).unwrap();
+        assert_eq!(
+            converter.decode::<serde_json::Value>(&message).unwrap(),
+            nested(127)
+        );
+        let error = converter.encode(&nested(128)).unwrap_err();
+        assert!(error.to_string().contains("128 or more levels"), "{error}");
+    }
+}
+
+#[test]
+#[cfg(feature = "protobuf")]
+fn protobuf_does_not_bypass_an_applications_converter() {
+    let behind_ids = TypeIdConverter::new(Arc::new(Custom), TypeIds::default());
+    for converter in [&Custom as &dyn MessageConverter, &behind_ids] {
+        let error = converter.encode(&Proto(7_u32)).unwrap_err();
+        assert!(error.to_string().contains("would bypass"), "{error}");
+    }
+}
+
+#[test]
+fn composite_converter_does_not_change_its_format_for_a_refused_value() {
+    let composite = CompositeConverter::new(["json", "text"].map(converter).into());
+    let error = (&composite as &dyn MessageConverter)
+        .encode(&f64::NAN)
+        .unwrap_err();
+    assert!(error.to_string().contains("JSON has no NaN"), "{error}");
 }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use corriere_core::{Message, Properties, Value};
 use serde::de::DeserializeOwned;
 
-use super::type_name::{deserialized_name, serialized_name, target_name};
-use super::{ConversionError, MessageConverter, SchemaSource, Visit};
+use super::dispatch::dispatched_methods;
+use super::type_name::target_name;
+use super::{ConversionError, MessageConverter, SchemaSource};
 
 /// The settings of a [`TypeIdConverter`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,26 +143,30 @@ impl TypeIdConverter {
     pub fn new(inner: Arc<dyn MessageConverter>, ids: TypeIds) -> Self {
         Self { inner, ids }
     }
-}
 
-impl MessageConverter for TypeIdConverter {
-    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
-        let mut message = self.inner.to_message(value)?;
-        if let Some(id) = self.ids.id_for(serialized_name(value)) {
+    pub(super) fn inner(&self) -> &dyn MessageConverter {
+        &*self.inner
+    }
+
+    pub(super) fn ids(&self) -> &TypeIds {
+        &self.ids
+    }
+
+    /// Sets the type id of a `message` whose payload has the serde type name `name`.
+    pub(super) fn add_id(
+        &self,
+        mut message: Message,
+        name: Option<&str>,
+    ) -> Result<Message, ConversionError> {
+        if let Some(id) = self.ids.id_for(name) {
             message.set_property(&self.ids.property, id)?;
         }
         Ok(message)
     }
+}
 
-    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
-        let name = deserialized_name(|probe| {
-            drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(
-                probe,
-            )));
-        });
-        self.ids.check(message, name)?;
-        self.inner.read(message, visit)
-    }
+impl MessageConverter for TypeIdConverter {
+    dispatched_methods!();
 
     fn matches_content_type(&self, message: &Message) -> bool {
         self.inner.matches_content_type(message)

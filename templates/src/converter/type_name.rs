@@ -52,7 +52,7 @@ fn shape_of<T: Serialize + ?Sized>(value: &T) -> Shape {
 
 /// Returns the name in the declaration of `T`, looking through references and wrappers such as
 /// `Box` and `Option`.
-fn declared_name<T: ?Sized>() -> &'static str {
+pub(super) fn declared_name<T: ?Sized>() -> &'static str {
     let paths = type_name::<T>().split(['<', '>', ',', '&', ' ']);
     let mut own = paths.filter(|path| {
         path.contains("::") && !path.starts_with("alloc::") && !path.starts_with("core::")

@@ -7,6 +7,7 @@ use corriere_core::Value;
 use serde::ser::{self, Impossible, Serialize, SerializeSeq, SerializeTuple, Serializer};
 use thiserror::Error;
 
+use super::lossless::{Lossless, Model};
 use super::serializer_methods::{convert, forward, reject};
 
 /// The reason a value cannot be serialised as a scalar.
@@ -14,6 +15,9 @@ use super::serializer_methods::{convert, forward, reject};
 pub(super) enum NotAScalar {
     #[error("{0}")]
     Shape(&'static str),
+    /// An integer, with its decimal digits.
+    #[error("a number beyond the range of a long")]
+    BeyondLong(String),
     #[error("{0}")]
     Custom(String),
 }
@@ -29,17 +33,17 @@ impl ser::Error for NotAScalar {
 /// Java has no unsigned types, so `u8` becomes `short`, `u16` becomes `int`, and `u32` and `u64`
 /// become `long`.
 pub(super) fn to_value<T: Serialize + ?Sized>(value: &T) -> Result<Value, NotAScalar> {
-    value.serialize(ValueSerializer)
+    Lossless::new(Model::Jms, value).serialize(ValueSerializer)
 }
 
-struct ValueSerializer;
+pub(super) struct ValueSerializer;
 
 impl ValueSerializer {
-    fn long<N: TryInto<i64>>(number: N) -> Result<Value, NotAScalar> {
+    fn long<N: TryInto<i64> + Copy + Display>(number: N) -> Result<Value, NotAScalar> {
         number
             .try_into()
             .map(Value::Long)
-            .map_err(|_| NotAScalar::Shape("a number beyond the range of a long"))
+            .map_err(|_| NotAScalar::BeyondLong(number.to_string()))
     }
 }
 
@@ -101,6 +105,22 @@ impl Serializer for ValueSerializer {
     fn serialize_seq(self, len: Option<usize>) -> Result<Octets, NotAScalar> {
         // The length is only a hint, so cap the preallocation.
         Ok(Octets(Vec::with_capacity(len.unwrap_or(0).min(64 * 1024))))
+    }
+
+    fn collect_seq<I>(self, items: I) -> Result<Value, NotAScalar>
+    where
+        I: IntoIterator<Item: Serialize>,
+    {
+        // A loop without an early exit compiles to one copy for a slice of bytes.
+        let mut failure = None;
+        let octets = items.into_iter().map(|item| {
+            item.serialize(OctetSerializer).unwrap_or_else(|error| {
+                failure.get_or_insert(error);
+                0
+            })
+        });
+        let octets: Vec<u8> = octets.collect();
+        failure.map_or_else(|| Ok(Value::Bytes(octets.into())), Err)
     }
 
     fn serialize_tuple(self, len: usize) -> Result<Octets, NotAScalar> {

@@ -2,13 +2,14 @@
 
 use std::fmt::Display;
 
+use corriere_core::id::is_resend_id;
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::schedule::{
-    JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, SchedulerAction, SchedulerRequest,
+    JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, ORIGINAL_JOB_ID, SchedulerAction, SchedulerRequest,
 };
 use corriere_core::{
     Body, DeliveryMode, Destination, JmsError, Message, Priority, Schedule, SendOptions, Session,
-    Timestamp, identity,
+    Timestamp, Value, identity,
 };
 use easy_ext::ext;
 
@@ -72,8 +73,7 @@ impl JmsTemplate {
                     .headers()
                     .message_id
                     .as_ref()
-                    .map(ToString::to_string)
-                    .unwrap_or_default();
+                    .map_or_default(ToString::to_string);
                 let schedule = Schedule::of(&message)?.unwrap_or_default();
                 identity::mark_listed_as_scheduled(&mut message);
                 list.push(ScheduledMessage {
@@ -100,9 +100,10 @@ impl JmsTemplate {
     /// Returns `false` if there was nothing to cancel: the message has been delivered or cancelled,
     /// its transaction has not committed, or the id is unknown.
     ///
-    /// ActiveMQ does not report whether it found the message, so on ActiveMQ the result is always
-    /// `true`. ActiveMQ also generates its own job ids, so on ActiveMQ, never use the id that the
-    /// send returned. Take `id` from [`JmsTemplate::scheduled`] or from a delivery instead.
+    /// ActiveMQ generates its own job ids, which [`JmsTemplate::scheduled`] and `scheduledJobId`
+    /// show. They work here too, but the result can then be `true` although nothing was cancelled.
+    /// To find a message by the id of its send, this method lists ActiveMQ's jobs. That list omits
+    /// expired jobs. For another client's message, pass the job's id.
     ///
     /// The cancellation never joins a transaction. If the future is dropped, the cancellation may
     /// still happen.
@@ -155,6 +156,13 @@ impl JmsTemplate {
         // The outbox relay publishes a row before deleting it. The broker may therefore have the
         // message even if it was still in an outbox.
         let session = self.sessions.dedicated_session().await?;
+        let capabilities = session.connection().capabilities();
+        if capabilities.has(Capability::Scheduling)
+            && capabilities.has(Capability::GeneratedJobIds)
+            && !id.parse().is_ok_and(|id| is_resend_id(&id))
+        {
+            return Ok(cancel_listed(&session, &destination, id).await? || was_in_outbox);
+        }
         match submit(&session, SchedulerAction::Remove(id), &destination).await {
             Ok(()) => Ok(true),
             Err(JmsError::Provider(ProviderError::NotScheduled)) => Ok(was_in_outbox),
@@ -186,52 +194,84 @@ pub impl JmsTemplate {
             return self.scheduled_in_outboxes(&destination, limit).await;
         }
 
-        let replies = session.create_temporary_queue().await?;
-        let consumer = session.create_consumer(&replies).await?;
-        submit(
-            &session,
-            SchedulerAction::Browse(replies.destination().clone()),
-            &destination,
-        )
-        .await?;
-        // The protocol does not mark the end of a listing, so send an end marker after the broker's
-        // replies. The marker is a message without a job id.
-        let last = request_options().with_priority(Priority::new(0)?);
-        session
-            .send(&replies, &Message::new(Body::Empty), &last)
-            .await?;
-
-        let mut list = Vec::new();
-        while list.len() < limit as usize
-            && let Some(reply) = consumer.receive().await?
-            && let Some(id) = reply.property(JOB_ID)?
-        {
-            // ActiveMQ lists the messages of all destinations.
-            if reply
-                .original_destination()
-                .is_none_or(|target| target == destination)
-            {
-                let next_delivery = reply
-                    .property::<i64>(NEXT_TIME)?
-                    .map(|time| Timestamp(time.unsigned_abs()));
-                let schedule = Schedule::of(&reply)?.unwrap_or_default();
-                let mut message = reply.into_message();
-                identity::mark_listed_as_scheduled(&mut message);
-                list.push(ScheduledMessage {
-                    id,
-                    schedule,
-                    next_delivery,
-                    message,
-                });
-            }
-        }
-
+        let mut list = browse(&session, &destination, limit, |_| true).await?;
         session.close().await?;
-        replies.delete().await?;
-
         list.sort_by_key(|scheduled| scheduled.next_delivery);
         Ok(list)
     }
+}
+
+/// Returns the first `limit` wanted messages in the broker's scheduler.
+async fn browse(
+    session: &Session,
+    destination: &Destination,
+    limit: u32,
+    is_wanted: impl Fn(&Message) -> bool,
+) -> Result<Vec<ScheduledMessage>, TemplateError> {
+    let replies = session.create_temporary_queue().await?;
+    let consumer = session.create_consumer(&replies).await?;
+    submit(
+        session,
+        SchedulerAction::Browse(replies.destination().clone()),
+        destination,
+    )
+    .await?;
+    // The protocol does not mark the end of a listing, so send an end marker after the broker's
+    // replies. The marker is a message without a job id.
+    let last = request_options().with_priority(Priority::new(0)?);
+    session
+        .send(&replies, &Message::new(Body::Empty), &last)
+        .await?;
+
+    let mut list = Vec::new();
+    while list.len() < limit as usize
+        && let Some(reply) = consumer.receive().await?
+        && let Some(id) = reply.property(JOB_ID)?
+    {
+        // ActiveMQ lists the messages of all destinations.
+        if reply
+            .original_destination()
+            .is_none_or(|target| target == *destination)
+            && is_wanted(reply.message())
+        {
+            let next_delivery = reply
+                .property::<i64>(NEXT_TIME)?
+                .map(|time| Timestamp(time.unsigned_abs()));
+            let schedule = Schedule::of(&reply)?.unwrap_or_default();
+            let mut message = reply.into_message();
+            identity::mark_listed_as_scheduled(&mut message);
+            list.push(ScheduledMessage {
+                id,
+                schedule,
+                next_delivery,
+                message,
+            });
+        }
+    }
+
+    consumer.close().await?;
+    replies.delete().await?;
+    Ok(list)
+}
+
+/// Cancels the jobs that have `id`, or whose send has returned `id`. Returns whether there were
+/// any.
+async fn cancel_listed(
+    session: &Session,
+    destination: &Destination,
+    id: String,
+) -> Result<bool, TemplateError> {
+    let has_id = |message: &Message| {
+        let property = |name| message.properties().get(name).and_then(Value::as_str);
+        property(ORIGINAL_JOB_ID) == Some(&id) || property(JOB_ID) == Some(&id)
+    };
+    let jobs = browse(session, destination, u32::MAX, has_id).await?;
+    let is_found = !jobs.is_empty();
+    // ActiveMQ does not list a job whose time to live has passed, and `id` may be that job's own.
+    for job in jobs.into_iter().map(|job| job.id).chain([id]) {
+        submit(session, SchedulerAction::Remove(job), destination).await?;
+    }
+    Ok(is_found)
 }
 
 async fn submit(

@@ -26,6 +26,8 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
     ("GET queues/work/messages?limit=0", "", 400, "from 1 to 1000"),
     ("GET queues/work/messages?selektor=a", "", 400, "unknown field `selektor`"),
     ("GET queues/work/messages?cursor=0-18446744073709551615-9", "", 400, "invalid `cursor`"),
+    // The value is refused without being parsed, or its number would be out of range.
+    (SEND, r#"{"messages": [{"properties": {"a": [0, 1e999]}}]}"#, 422, "expected a JSON scalar"),
     ("POST queues/work/purge", "", 400, "EOF"),
     ("POST queues/work/purge?selector=n%3D7", "{}", 400, "query parameters"),
     ("POST queues/work/purge", r#"{"selektor": "n = 7"}"#, 422, "unknown field `selektor`"),

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use corriere::broker::BrokerAccess;
-use corriere_core::Destination;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::broker_helpers::wait_for_stats;
 use corriere_tests::certificates::Certificates;
@@ -57,6 +57,66 @@ async fn every_operation_except_health_probes_requires_credentials() {
             client.call("GET queues", "")
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn monitor_gets_statistics_but_no_messages_on_a_broker_without_rules() {
+    let (app, client) = start(
+        "listen = ['tcp://127.0.0.1:0', 'stomp://127.0.0.1:0', 'http://127.0.0.1:0']
+         users.shop = { password = 'secret' }
+         users.monitor = { password = 'secret', groups = ['monitors', 'shops'] }",
+    )
+    .await;
+    let [shop, monitor] = ["shop", "monitor"].map(|name| client.as_user(name, "secret"));
+    shop.send("queues/orders", 2);
+    assert!(monitor.get("queues").to_string().contains("orders"));
+    assert!(monitor.call("GET /metrics", "").1.contains("orders"));
+
+    let urls = app.listen_urls();
+    let rest = AdminClient::at(urls[2].clone()).as_user("monitor", "secret");
+    for (client, line, body) in [
+        (&monitor, "GET queues/orders/messages", ""),
+        (&monitor, "GET queues/orders/causes", ""),
+        (&monitor, "GET scheduled/orders/messages", ""),
+        (&monitor, "POST queues/orders/receive", "{}"),
+        (
+            &monitor,
+            "POST queues/orders/messages",
+            r#"{"messages": [{}]}"#,
+        ),
+        (&rest, "GET /api/message/orders?type=queue", ""),
+        (&rest, "POST /api/message/orders?type=queue", "{}"),
+    ] {
+        assert_eq!(client.call(line, body).0, 403, "{line}");
+    }
+
+    let url = format!("{}?jms.userName=monitor&jms.password=secret", urls[0]);
+    let factory = ConnectionFactory::from_url(&url).unwrap();
+    let connection = factory.create_connection().await.unwrap();
+    let session = connection
+        .create_session(AcknowledgeMode::Client)
+        .await
+        .unwrap();
+    let error = session.create_consumer(&queue("orders")).await.unwrap_err();
+    assert!(
+        error.to_string().contains("`monitors` need a rule"),
+        "{error}"
+    );
+    assert!(session.create_temporary_queue().await.is_err());
+
+    for command in ["SEND", "SUBSCRIBE\nid:1"] {
+        let mut socket = TcpStream::connect(urls[1].replace("stomp://", "")).unwrap();
+        socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+        let frames = format!(
+            "CONNECT\nlogin:monitor\npasscode:secret\n\n\0\
+             {command}\ndestination:/queue/orders\nreceipt:1\n\n\0"
+        );
+        socket.write_all(frames.as_bytes()).unwrap();
+        let answer = BufReader::new(socket).split(0).nth(1).unwrap().unwrap();
+        let answer = String::from_utf8(answer).unwrap();
+        assert!(answer.contains("`monitors` need a rule"), "{answer}");
+    }
+    assert_eq!(shop.texts("orders").len(), 2);
 }
 
 /// The most specific permission rule takes precedence. A rule for a queue does not

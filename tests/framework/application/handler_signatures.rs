@@ -32,7 +32,7 @@ async fn handler_arguments_are_extracted_from_headers_and_range_checked_properti
     }
     assert_eq!(
         app.settled(reads_jms_headers::DEF).await.failures(),
-        ["property `size` is out of range: 256"]
+        ["property `size` is out of range for `u8`"]
     );
     assert_eq!(app.take_one::<String>("out").await, "A None 1 255");
 }

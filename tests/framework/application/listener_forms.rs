@@ -101,7 +101,7 @@ async fn messages_are_routed_to_methods_by_type_id_and_handled_in_order() {
                 .times(unknown)
                 .failures()
                 .iter()
-                .all(|text| text.contains("\"Returned\""))
+                .all(|text| text.contains("accepts the type id in property `kind`"))
         );
         for reply in replies {
             assert_eq!(app.take_one::<String>("out").await, reply);

@@ -1,7 +1,5 @@
 //! Application lifecycle tests with the embedded broker.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 mod acceptors;
 mod admin;
 mod auto_configuration;
@@ -23,6 +21,8 @@ mod health;
 mod lifecycle;
 mod listener_forms;
 mod listeners;
+mod log_limits;
+mod message_size;
 mod recovery;
 mod remote_delivery;
 mod routing;

@@ -1,7 +1,5 @@
 //! Tests of configuration parsing, validation and error messages.
 
-#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
-
 mod check;
 mod connection_factories;
 mod environment;

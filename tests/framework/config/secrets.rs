@@ -318,7 +318,7 @@ async fn strings_in_bean_settings_can_be_parsed_as_numbers_and_booleans() {
         inner: std::collections::BTreeMap<String, Option<u32>>,
     }
     let text = "[beans.b]\ntype = \"x\"\nport = \"${env:N}\"\nrate = \"1.5\"\nsecure = \"true\"\nlarge = \"${env:N}\"\n\
-                small = -3\nname = 5\nlist = [1, \"${env:N}\"]\ninner = { a = \"7\", b = 8 }";
+                small = -3\nname = '5'\nlist = [1, \"${env:N}\"]\ninner = { a = \"7\", b = 8 }";
     let read = document(text, &[("N", "25")]).read(&[]).unwrap();
     let settings: Settings = BeanSettings::from(&read.beans.get("b").unwrap().settings)
         .read()

@@ -4,6 +4,7 @@ mod access;
 mod conditions;
 mod dead_letters;
 mod full_store;
+mod hostile;
 mod instances;
 mod messages;
 mod pages;

@@ -55,6 +55,25 @@ async fn each_failure_has_one_line_with_the_attempt_the_limit_and_the_next_time(
 }
 
 #[tokio::test]
+async fn message_that_the_broker_drops_is_not_called_dead_lettered() {
+    let app = TestApp::new().config("broker.dead_letter_non_persistent = false");
+    let app = app.listeners([logged::DEF]).start().await;
+    let (log, _guard) = LogCapture::capture();
+    let template = app.template();
+    let send = template
+        .to("in")
+        .delivery_mode(corriere_core::DeliveryMode::NonPersistent);
+    send.convert_and_send("invalid").await.unwrap();
+    app.idle().await;
+
+    assert!(app.dead_letters("in").await.is_empty());
+    let lines = log.lines_containing(&["listener failed"]);
+    assert_eq!(lines.len(), 1, "{lines:#?}");
+    assert!(!lines[0].contains("dead-lettered"), "{lines:#?}");
+    assert!(lines[0].contains("may drop"), "{lines:#?}");
+}
+
+#[tokio::test]
 async fn other_outcomes_have_one_line_that_names_the_listener() {
     for (text, expected) in [
         ("invalid", &["WARN", "listener failed", "dead-lettered"][..]),

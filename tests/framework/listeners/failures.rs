@@ -277,7 +277,7 @@ async fn message_with_a_missing_or_invalid_header_is_dead_lettered_immediately()
         "{causes:?}"
     );
     assert!(
-        causes[1].contains("`attempt`") && causes[1].contains("three"),
+        causes[1].contains("`attempt`") && !causes[1].contains("three"),
         "{causes:?}"
     );
 }

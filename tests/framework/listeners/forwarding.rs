@@ -1,5 +1,6 @@
 //! A received message that the application sends again is a new message.
 
+use corriere::core::Body;
 use corriere::prelude::*;
 use corriere::service::State;
 use corriere::testing::RunningTestApp;
@@ -317,4 +318,60 @@ async fn key_on_a_repeating_schedule_is_refused(app: TestApp) {
     app.advance(secs(60));
     assert_eq!(app.take_one::<i32>("ticks").await, 1);
     app.assert_empty("ticks");
+}
+
+#[corriere::test]
+async fn key_that_a_spawned_task_copies_is_renewed_and_repeats_still_match(app: TestApp) {
+    let orders = async |input: Properties, template: Bean<JmsTemplate>| {
+        let mut copy = Message::new(Body::Empty);
+        for (name, value) in input.iter() {
+            copy.set_property(name, value.clone()).unwrap();
+        }
+        let round = round_of(&copy) + 1;
+        let task = tokio::spawn(async move {
+            for _ in 0..2 {
+                let send = template.to(if round < 3 { "orders" } else { "done" });
+                send.property("round", round).send(&copy).await.unwrap();
+            }
+        });
+        task.await.unwrap();
+    };
+    let orders = ListenerDef::new("orders", orders).queue("orders");
+    let app = app.listeners([orders.set("idempotent.key", "JMSMessageID")]);
+    let app = app.start().await;
+    for _ in 0..2 {
+        let send = app.template().to("orders").property(MESSAGE_KEY, "7");
+        let send = send.property("round", 0);
+        send.send(&Message::new(Body::Empty)).await.unwrap();
+        assert_eq!(pending(app.idle().await, "done"), 2);
+    }
+}
+
+#[corriere::test]
+async fn only_a_copy_that_keeps_the_key_carries_a_record_of_its_input(app: TestApp) {
+    let orders = async |input: Message, template: Bean<JmsTemplate>| {
+        let task = tokio::spawn(async move {
+            template.to("forwarded").send(&input).await?;
+            template.to("copied").send(&copy_of(&input)).await?;
+            let send = template.to("own").property(MESSAGE_KEY, "8");
+            send.send(&copy_of(&input)).await
+        });
+        task.await.unwrap().map(drop)
+    };
+    let orders = ListenerDef::new("orders", orders).queue("orders");
+    let app = app.listeners([orders]).start().await;
+    let send = app.template().to("orders").property(MESSAGE_KEY, "7");
+    send.convert_and_send(&1).await.unwrap();
+
+    for (queue, key, expected) in [
+        ("forwarded", None, vec![]),
+        ("copied", Some("7"), vec!["", "Path"]),
+        ("own", Some("8"), vec![""]),
+    ] {
+        let message = app.take_message(queue).await;
+        let names = message.properties().names();
+        let suffixes = Vec::from_iter(names.filter_map(|name| name.strip_prefix(MESSAGE_KEY)));
+        assert_eq!(suffixes, expected, "{queue}");
+        assert_eq!(key_of(&message).as_deref(), key);
+    }
 }

@@ -225,7 +225,7 @@ async fn repeated_holds_degrade_the_health_until_a_call_succeeds() {
             .status()
             .problem()
             .unwrap()
-            .contains("3 times without a success: 429")
+            .contains("3 times without a success; see the log for the error of message `ID:")
     );
 
     // A message that is always rate limited must let the other one go first.

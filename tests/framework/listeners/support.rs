@@ -78,8 +78,7 @@ impl Fixture {
         ContainerSettings {
             acknowledge: listener
                 .setting("ack")
-                .map(|mode| mode.parse().unwrap())
-                .unwrap_or_default(),
+                .map_or_default(|mode| mode.parse().unwrap()),
             concurrency: listener
                 .setting("concurrency")
                 .map_or(Concurrency::ONE, |range| range.parse().unwrap()),

@@ -10,6 +10,8 @@ use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::internal::SuspendInternals;
 use corriere_container::listener_container::ContainerSettings;
 use corriere_core::provider::SubscriptionKind;
+use corriere_tests::application_helpers::application_builder;
+use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::log_capture::LogCapture;
 
 use crate::listeners::support::{Fixture, Log, json};
@@ -209,5 +211,48 @@ async fn paused_listener_and_a_handler_that_stops_early_leave_the_backlog_with_a
         assert!(container.stop().await.is_clean());
         assert_eq!(fixture.log.all(), [first]);
         assert_eq!(logs.lines_with(LEFT_WARNING), 1, "{}", logs.text());
+    }
+}
+
+#[tokio::test]
+async fn stop_waits_for_the_non_blocking_retries_that_are_due_in_time_and_counts_the_others() {
+    // Each message is the delay of its only retry, in milliseconds.
+    let handler = async |delay: u64, log: Bean<Log>, shutdown: Shutdown| {
+        shutdown.requested().await;
+        let is_retry = log.all().contains(&delay.to_string());
+        log.add(delay.to_string());
+        if is_retry {
+            return Ok(());
+        }
+        Err(ListenerError::postpone(
+            Duration::from_millis(delay),
+            "not yet",
+        ))
+    };
+    let cases: [(&[u64], _); 2] = [(&[400, 800], 0), (&[3_600_000, 400, 7_200_000], 2)];
+    for (delays, left) in cases {
+        for is_shared in [false, true] {
+            let (logs, _guard) = LogCapture::capture();
+            let mut listener = ListenerDef::new("postpones", handler).topic("prices");
+            if is_shared {
+                listener = listener.set("shared", "true").set("subscription", "audit");
+                listener = listener.set("durable", "false").set("concurrency", "2-2");
+            }
+            let builder = application_builder("broker.name = 'last-retries'").bean(Log::default());
+            let app = builder.add_listener(listener).start().await.unwrap();
+            or_timeout(app.listener_registry().all()[0].ready()).await;
+            let log: Bean<Log> = app.bean_by_type().unwrap();
+            for delay in delays {
+                let template = app.template().unwrap();
+                let sent = template.convert_and_send_to("topic://prices", delay);
+                sent.await.unwrap();
+            }
+
+            assert!(or_timeout(app.stop()).await.is_clean());
+            assert_eq!(log.all().len(), 2 * delays.len() - left, "{:?}", log.all());
+            let warnings = logs.lines_containing(&[LEFT_WARNING, &format!("at_least={left}")]);
+            assert_eq!(warnings.len(), left.min(1), "{}", logs.text());
+            assert_eq!(logs.lines_with(LEFT_WARNING), warnings.len());
+        }
     }
 }

@@ -755,3 +755,49 @@ async fn resume_is_refused_if_there_is_no_pause_to_end_and_no_instance_runs_the_
         app.stop().await;
     }
 }
+
+#[tokio::test]
+async fn closures_of_two_services_have_their_own_pauses() {
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}/service.db", directory.path().display());
+    let broker = broker();
+    let start = async |closure_type, ids: &[&'static str]| {
+        let listeners = ids.iter().map(|id| {
+            let mut listener = listener_of("src/main.rs", id).topic("orders");
+            listener.closure_type = closure_type;
+            listener
+        });
+        let builder = builder(&broker, &url).listeners(listeners);
+        builder.start().await.unwrap()
+    };
+    let (billing, shipping) = ("billing::main::{{closure}}", "shipping::main::{{closure}}");
+    let listener = |app: &Application| app.service().listener("a").unwrap();
+
+    for ids in [&["a"][..], &["a", "b"]] {
+        let app = start(billing, ids).await;
+        listener(&app).pause().await.unwrap();
+        app.stop().await;
+
+        let app = start(shipping, ids).await;
+        assert!(paused_ids(&app).is_empty());
+        listener(&app).resume().await.unwrap();
+        app.stop().await;
+
+        // Earlier releases have named the closure's file instead of its crate.
+        let app = start(billing, ids).await;
+        assert_eq!(paused_ids(&app), ["a"]);
+        let rename = "UPDATE corriere_service SET name = replace(name, 'billing', 'src/main.rs'), \
+                      content = CAST(replace(content, 'billing', 'src/main.rs') AS BLOB) \
+                      WHERE kind = 'pause' RETURNING name";
+        let pool = app.bean_by_type::<AnyPool>().unwrap();
+        let names: Vec<String> = sqlx::query_scalar(rename).fetch_all(&pool).await.unwrap();
+        assert!(names[0].contains(" topic://orders service=src/main.rs"));
+        app.stop().await;
+
+        let app = start(billing, ids).await;
+        assert_eq!(paused_ids(&app), ["a"]);
+        listener(&app).resume().await.unwrap();
+        assert!(paused_ids(&app).is_empty());
+        app.stop().await;
+    }
+}

@@ -1,6 +1,7 @@
 //! Tests the transactional outbox and inbox against each supported database.
 
 mod brokers;
+mod confirmations;
 mod connections;
 mod crashes;
 mod data_sources;
@@ -27,6 +28,8 @@ mod subscriptions;
 mod support;
 mod takeovers;
 mod test_kit;
+mod tls;
+mod turns;
 mod write_lock;
 
 use corriere::observability::HealthStatus;
@@ -51,6 +54,9 @@ on_each_database! {
     relay::undeliverable_row_blocks_only_its_group,
     relay::rejecting_destination_does_not_starve_the_others,
     relay::message_that_the_broker_would_always_reject_is_refused,
+    turns::flood_of_one_group_does_not_hold_up_the_others,
+    confirmations::relay_waits_for_a_late_confirmation,
+    confirmations::cancellation_waits_for_a_row_in_flight,
     statements::statement_sends_its_messages_in_order_if_it_commits,
     statements::statement_sends_large_and_many_messages_whole,
     schemas::newer_tables_are_used,

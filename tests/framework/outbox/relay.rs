@@ -499,9 +499,9 @@ pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) 
     assert_eq!(fixture.drain("orders").await, [1]);
 
     fixture.app.bean::<Bean<Outbox>>("db").unwrap().stop().await;
-    // The second batch skipped the rest of the rejecting destination.
+    // The first batch had 499 of the rejected rows, and the later batches skipped the rest.
     fixture
-        .wait_for_count("corriere_outbox WHERE attempts = 0", 1)
+        .wait_for_count("corriere_outbox WHERE attempts = 0", 502)
         .await;
 }
 

@@ -47,6 +47,20 @@ async fn by_reply(input: Message, _: Inbox, template: Bean<JmsTemplate>) -> Opti
     None
 }
 
+async fn by_task(input: Message, _: Inbox, template: Bean<JmsTemplate>) {
+    tokio::spawn(resend(input, template));
+}
+
+async fn by_task_with_delivery(input: Delivery, _: Inbox, template: Bean<JmsTemplate>) {
+    tokio::spawn(resend(input.into_message(), template));
+}
+
+async fn by_task_with_batch(batch: Batch<i32>, _: Inbox, template: Bean<JmsTemplate>) {
+    for input in batch.deliveries() {
+        tokio::spawn(resend(input.message().clone(), template.clone()));
+    }
+}
+
 /// Sends each round through the queue `checks`, whose handler copies it back.
 async fn by_detour(input: Message, _: Inbox, template: Bean<JmsTemplate>) {
     let (queue, copy) = next_round(&input);
@@ -63,6 +77,9 @@ async fn check_rounds(url: &str) {
         ListenerDef::new("template", by_template),
         ListenerDef::new("send_in", by_send_in),
         ListenerDef::new("reply", by_reply).set("send_to", "reply"),
+        ListenerDef::new("task", by_task),
+        ListenerDef::new("delivery", by_task_with_delivery),
+        ListenerDef::new("batch", by_task_with_batch),
         ListenerDef::new("detour", by_detour),
         ListenerDef::new("checks", by_detour),
         ListenerDef::new("idempotent", resend).set("idempotent.key", "JMSMessageID"),

@@ -4,6 +4,7 @@ use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::databases::{Database, PASSWORD};
+use corriere_tests::log_capture::LogCapture;
 use sqlx::{Connection, Executor, PgConnection, Postgres};
 
 use super::brokers::{wait_for_readiness, with_database_url};
@@ -19,6 +20,7 @@ async fn read_settings(mut inbox: Inbox<Postgres>) -> sqlx::Result<String> {
 #[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn transaction_that_cannot_be_ended_delays_only_its_job_until_the_advised_grant() {
     const NAME: &str = "db_logins";
+    let log = LogCapture::global(tracing::Level::INFO);
     let database = Database::shared_postgres();
     let url = database.create(NAME);
     let create_login = format!(
@@ -56,7 +58,8 @@ async fn transaction_that_cannot_be_ended_delays_only_its_job_until_the_advised_
 
     wait_for_readiness(&shop.app, HealthStatus::Degraded).await;
     let health = format!("{:?}", shop.app.health().readiness().await);
-    assert!(health.contains("pg_signal_backend"), "{health}");
+    assert!(health.contains("see the log"), "{health}");
+    assert_ne!(log.lines_with("pg_signal_backend"), 0);
 
     database.execute(NAME, "GRANT pg_signal_backend TO survivor");
     let settings = shop.template.receive_and_convert_from("settings").await;

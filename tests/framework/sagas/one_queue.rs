@@ -6,6 +6,7 @@ use corriere::prelude::*;
 use corriere::sql::{SagaError, Sagas};
 use corriere::testing::RunningTestApp;
 use corriere_tests::client_helpers::or_timeout;
+use corriere_tests::log_capture::LogCapture;
 
 use super::hard_cases::count;
 use super::tally::{Fault, Tally, set_fault};
@@ -113,6 +114,25 @@ async fn request(app: &RunningTestApp, event: Event) -> String {
         Ok(reply) => reply.join(" "),
         Err(error) => error.to_string(),
     }
+}
+
+#[tokio::test]
+async fn log_has_no_key_of_an_instance() {
+    const CART: u32 = 4_111_111_111;
+    let (log, _guard) = LogCapture::capture();
+    let directory = tempfile::tempdir().unwrap();
+    let url = format!("sqlite:{}/test.db", directory.path().display());
+    let app = start_with(&url, Cart::DEFS).await;
+    let late = [Event::Snooze(CART), add(CART, "a")];
+    send(&app, [Event::Open(CART), Event::Close(CART)]).await;
+    send(&app, late).await;
+    app.idle().await;
+
+    for event in ["message ignored", "of saga `cart`"] {
+        let lines = log.lines_containing(&[event, "message_id="]);
+        assert_eq!(lines.len(), 1, "{}", log.text());
+    }
+    assert_eq!(log.lines_with(&CART.to_string()), 0, "{}", log.text());
 }
 
 pub(super) async fn early_messages_are_applied_in_order_before_later_ones(url: &str) {

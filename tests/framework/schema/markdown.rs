@@ -112,7 +112,7 @@ fn row(cells: &[String]) -> String {
 }
 
 fn code(text: Option<&str>) -> String {
-    text.map(|text| format!("`{text}`")).unwrap_or_default()
+    text.map_or_default(|text| format!("`{text}`"))
 }
 
 fn kind(kind: KeyKind) -> String {

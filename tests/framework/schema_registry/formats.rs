@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::stand_in::StandIn;
 use super::{Order, builder, bytes_of, framed, order, send, take, take_value, write_orders};
 
-fn record(name: &str, fields: &[(&str, Value)]) -> Value {
+pub(super) fn record(name: &str, fields: &[(&str, Value)]) -> Value {
     let fields = Vec::from_iter(
         fields
             .iter()
@@ -281,13 +281,13 @@ async fn unknown_schema_or_hostile_body_is_dead_lettered_unchanged() {
         (framed(nulls, &HUGE), "too many values for its size"),
         (
             framed(list, &vec![2; 100_000]),
-            "nested more than 64 levels",
+            "nested more than 128 levels",
         ),
         (
             framed(list, &[2, 9]),
             "next`: schema 3: the union has no index -5",
         ),
-        (framed(endless, &[]), "nested more than 64 levels"),
+        (framed(endless, &[]), "nested more than 128 levels"),
         (framed(fixed, &[1]), "the payload ends within a value"),
         (framed(invalid, &[]), "the Avro schema is invalid"),
         (
@@ -320,14 +320,12 @@ async fn damaged_payload_never_panics_and_no_prefix_is_accepted() {
         .await
         .unwrap();
     let template = app.template().unwrap();
-    template
-        .convert_and_send_to("orders", &order())
-        .await
-        .unwrap();
-    assert_eq!(take_value::<Order>(&app, "orders").await, order());
-
     let converter = template.message_converter();
-    let payload = bytes_of(&converter.encode(&order()).unwrap()).split_off(5);
+    let intact = converter.encode(&order()).unwrap();
+    converter.schemas().unwrap().fetch(&intact).await.unwrap();
+    assert_eq!(converter.decode::<Order>(&intact).unwrap(), order());
+
+    let payload = bytes_of(&intact).split_off(5);
     for length in 0..payload.len() {
         assert!(
             converter

@@ -1,8 +1,11 @@
 //! Tests the converter for the Schema Registry.
 
+mod buffered;
 mod formats;
 mod outages;
+mod payloads;
 mod peers;
+mod references;
 mod stand_in;
 
 use std::collections::BTreeMap;
@@ -131,7 +134,7 @@ async fn take_value<T: serde::de::DeserializeOwned>(app: &Application, queue: &s
 }
 
 #[tokio::test]
-async fn orders_pass_through_templates_replies_and_batches_with_one_lookup() {
+async fn orders_pass_through_templates_replies_and_batches_with_one_lookup_for_each_queue() {
     let registry = StandIn::start();
     let pay = ListenerDef::new("pay", async |order: Order| Order {
         status: Status::Paid,
@@ -174,7 +177,8 @@ async fn orders_pass_through_templates_replies_and_batches_with_one_lookup() {
         .await
         .unwrap();
     assert_eq!(reply, order());
-    assert_eq!(registry.state().requests, at_startup + 1);
+    // The fourth queue is the temporary one for the reply.
+    assert_eq!(registry.state().requests, at_startup + 4);
     assert_eq!(registry.state().schemas[0].0, "orders-value");
 }
 
@@ -399,7 +403,7 @@ async fn client_logs_in_over_tls() {
         StandIn::start_with_tls(&certificates.path("valid")),
         directory.path().join("token"),
     );
-    std::fs::write(&token_file, "from-file\n").unwrap();
+    std::fs::write(&token_file, "\u{feff}from-file\n").unwrap();
     let common = format!(
         "tls.ca = '{}'\n{}",
         certificates.path("ca"),

@@ -159,11 +159,11 @@ async fn schemas_are_shared_with_confluent_through_a_real_registry() {
         "-XX:TieredStopAtLevel=1",
         "-XX:+UseSerialGC",
         "-Dquarkus.http.host=127.0.0.1",
+        "-Dquarkus.management.host=127.0.0.1",
+        "-Dquarkus.management.port=0",
     ]);
     java.arg(format!("-Dquarkus.http.port={port}")).arg("-jar");
-    java.arg(installed(
-        "apicurio/apicurio-registry-app-2.3.1.Final-runner.jar",
-    ));
+    java.arg(installed("apicurio/quarkus-run.jar"));
     let _server = KillOnDrop(
         java.current_dir(directory.path())
             .stdout(Stdio::null())
@@ -175,7 +175,7 @@ async fn schemas_are_shared_with_confluent_through_a_real_registry() {
         assert!(start.elapsed() < STARTUP_TIMEOUT, "Apicurio did not start");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let url = format!("http://127.0.0.1:{port}/apis/ccompat/v6");
+    let url = format!("http://127.0.0.1:{port}/apis/ccompat/v7");
     // Unlike an application's startup, the script waits for a slow first answer.
     confluent(&url, &["avro"]);
     let app = exchange_orders(&url).await;

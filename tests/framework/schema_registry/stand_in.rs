@@ -23,6 +23,8 @@ pub(super) struct State {
     /// The status with which a proxy answers every request.
     pub(super) proxy_status: Option<u16>,
     pub(super) required_login: Option<&'static str>,
+    /// The status and the error code for a lookup by id that names a subject.
+    pub(super) answer_to_subject: Option<(u16, u32)>,
     pub(super) requests: usize,
 }
 
@@ -105,20 +107,32 @@ impl State {
         }
 
         let body: Value = serde_json::from_str(&request.body).unwrap_or_default();
-        let by_number = |number: &str| {
+        let wanted = request.query.strip_prefix("subject=");
+        if let (Some(_), Some((status, code))) = (wanted, self.answer_to_subject) {
+            return Some((status, json!({ "error_code": code })));
+        }
+
+        let numbered = |number: &str| {
+            let number = number.parse().ok();
             self.schemas
                 .iter()
-                .find(|(_, it)| it["id"].as_i64() == number.parse().ok())
+                .filter(move |(_, it)| it["id"].as_i64() == number)
         };
+        let path = request.path.replace("%3A", ":");
         let found = match (
             request.method.as_str(),
-            &Vec::from_iter(request.path.split('/'))[1..],
+            &Vec::from_iter(path.split('/'))[1..],
         ) {
             ("GET", ["subjects", subject, "versions", "latest"]) => {
                 self.schemas.iter().rfind(|(it, _)| it == subject)
             }
-            ("GET", ["schemas", "ids", number] | ["subjects", _, "versions", number]) => {
-                by_number(number)
+            // Confluent looks for the subject in every context, and then for the id alone in the
+            // default context.
+            ("GET", ["schemas", "ids", number]) => numbered(number)
+                .find(|(subject, _)| subject.rsplit(':').next() == wanted)
+                .or_else(|| numbered(number).find(|(subject, _)| !subject.starts_with(":."))),
+            ("GET", ["subjects", subject, "versions", number]) => {
+                numbered(number).find(|(it, _)| it == subject)
             }
             ("POST", ["subjects", subject]) => self
                 .schemas

@@ -3,9 +3,11 @@
 mod cancellation;
 mod concurrency;
 mod conversion;
+mod decimals;
 mod defaults;
 mod expiry;
 mod operations;
+mod payloads;
 mod pipelining;
 mod receive_timeouts;
 mod request_reply;
@@ -13,3 +15,4 @@ mod round_trips;
 mod send;
 mod support;
 mod transactions;
+mod xml;

@@ -22,8 +22,7 @@ impl Harness {
         let browsed = self
             .machine
             .browse(&queue.clone().into(), cursor, usize::MAX)
-            .map(|(browsed, _)| browsed)
-            .unwrap_or_default();
+            .map_or_default(|(browsed, _)| browsed);
         let mut messages = Vec::new();
         for BrowsedMessage { location, body, .. } in browsed {
             let message = body.or_else(|| self.model.store().message(location.stored()).cloned());

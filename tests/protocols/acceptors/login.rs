@@ -347,6 +347,7 @@ async fn invalid_token_is_rejected_with_its_reason() {
             "broker.oidc.user_claim",
         ),
         (forged("EdDSA"), "not signed by a key"),
+        (forged("ES512"), "PS512, ES256, ES384 or EdDSA"),
         (forged("HS256"), "not a JSON Web Token"),
         (forged("none"), "not a JSON Web Token"),
         ("opaque".to_owned(), "not a JSON Web Token"),

@@ -3,6 +3,7 @@
 
 mod ajax;
 pub(crate) mod clients;
+mod encodings;
 mod fuzzing;
 mod listening;
 mod login;

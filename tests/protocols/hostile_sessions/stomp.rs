@@ -23,8 +23,7 @@ impl Stomp {
     fn start_send(&self, to: &Place) -> String {
         let transaction = self
             .transaction
-            .map(|id| format!("transaction:{id}\n"))
-            .unwrap_or_default();
+            .map_or_default(|id| format!("transaction:{id}\n"));
         format!("SEND\ndestination:{}\n{transaction}", destination(to))
     }
 }

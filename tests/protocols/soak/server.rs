@@ -313,11 +313,6 @@ impl Server {
 fn program() -> PathBuf {
     match env::var_os("CORRIERE_SOAK_SERVER") {
         Some(path) => std::path::absolute(path).unwrap(),
-        None => env::current_exe()
-            .unwrap()
-            .ancestors()
-            .nth(2)
-            .unwrap()
-            .join("corriere"),
+        None => corriere_tests::target_dir::profile().join("corriere"),
     }
 }

@@ -156,10 +156,8 @@ impl Model {
             let browsed = machine
                 .browse_cursor(&dlq)
                 .and_then(|cursor| machine.browse(&dlq, cursor, usize::MAX));
-            let (browsed, mut order) = (
-                browsed.map(|(browsed, _)| browsed).unwrap_or_default(),
-                Vec::new(),
-            );
+            let browsed = browsed.map_or_default(|(browsed, _)| browsed);
+            let mut order = Vec::new();
             for copy in browsed.iter().filter_map(|it| it.body.as_deref()) {
                 let expected = |index: &usize| self.entries[*index].dead_letter.as_ref();
                 let is_match = |index: &usize| {

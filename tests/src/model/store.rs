@@ -343,8 +343,7 @@ impl StoreModel {
         self.totals
             .iter()
             .find(|(other, _)| other == recipient)
-            .map(|(_, totals)| *totals)
-            .unwrap_or_default()
+            .map_or_default(|(_, totals)| *totals)
     }
 
     fn totals_mut(&mut self, recipient: &Recipient) -> &mut LifetimeStats {

@@ -40,9 +40,7 @@ impl Model {
             .connections
             .iter()
             .find(|connection| connection.key == owner);
-        let prefix = connection
-            .map(|connection| format!("{}:", connection.identity))
-            .unwrap_or_default();
+        let prefix = connection.map_or_default(|connection| format!("{}:", connection.identity));
         let is_own =
             destination.name().starts_with(&prefix) && destination.name().len() > prefix.len();
         if !destination.is_temporary() || !is_own {

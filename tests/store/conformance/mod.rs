@@ -8,6 +8,7 @@
 mod application;
 mod backups;
 mod broker_state;
+mod changed_subscriptions;
 mod cluster;
 mod contents;
 mod contract;

@@ -8,6 +8,7 @@ const TABLES: &[(&str, usize, u32)] = &[
     ("queue", 1, 0),
     ("queue", 2, 934_464_028),
     ("queue", 3, 573_842_682),
+    ("queue", 4, 4_176_550_211),
     ("outbox", 1, 1_557_252_279),
     ("saga", 1, 3_135_542_495),
     ("dead_letters", 1, 2_908_409_131),
@@ -15,11 +16,16 @@ const TABLES: &[(&str, usize, u32)] = &[
     ("history", 1, 2_986_948_152),
     ("store", 1, 0),
     ("store", 2, 2_270_386_881),
+    ("store", 3, 0),
 ];
 
 /// The component, the version and the checksum of the routines of that version. Never change a
 /// row. To change a routine, append a version to the schema and a row to this list.
-const ROUTINES: &[(&str, usize, u32)] = &[("queue", 2, 2_651_831_064), ("queue", 3, 2_606_612_009)];
+const ROUTINES: &[(&str, usize, u32)] = &[
+    ("queue", 2, 2_651_831_064),
+    ("queue", 3, 2_606_612_009),
+    ("queue", 4, 3_023_157_276),
+];
 
 /// Covers the statements as each database gets them, so a new column type for `{key}` counts too.
 fn checksum(statements: &[&str]) -> u32 {

@@ -445,8 +445,7 @@ impl History {
     pub(super) fn health_of(&self, instance: u32) -> Health {
         self.reports_of(instance)
             .last()
-            .map(|report| report.health)
-            .unwrap_or_default()
+            .map_or_default(|report| report.health)
     }
 
     pub(super) fn reports_of(&self, instance: u32) -> &[Report] {

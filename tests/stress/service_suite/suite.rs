@@ -176,17 +176,8 @@ impl Suite<'_> {
         };
         self.database()
             .execute(name, &format!("SET ROLE corriere; {EFFECTS_TABLE}"));
-        // The outbox repeats a send that is not confirmed within half of its lease, and a busy
-        // Kafka needs over 5 s. A recurring job keeps the default, because its successor waits for
-        // six leases after a crash.
-        let has_long_lease = scenario.handler == Handler::Inbox && !scenario.has_recurring_job;
-        let lease = if has_long_lease {
-            ", lease = '30s'"
-        } else {
-            ""
-        };
         // Each instance reaches the broker under another address.
-        format!("data_sources.db = {{ url = '{url}', broker_id = 'suite'{lease} }}")
+        format!("data_sources.db = {{ url = '{url}', broker_id = 'suite' }}")
     }
 
     async fn inject(&mut self, fault: Fault, runs: &mut [Run]) {

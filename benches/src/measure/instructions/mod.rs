@@ -94,7 +94,7 @@ impl<'a> Callgrind<'a> {
         );
         fs::write(&source, include_str!("slow_clock.c"))?;
         run(Command::new("cc")
-            .args(["-O2", "-shared", "-fPIC", "-o"])
+            .args(["-std=gnu23", "-O2", "-shared", "-fPIC", "-o"])
             .arg(&slow_clock)
             .arg(source))?;
         Ok(Self {

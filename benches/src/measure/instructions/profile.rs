@@ -14,7 +14,7 @@ const RUNTIME: &str = "tokio and the rest";
 /// function, such as `malloc` or a method of `Message`, belongs to the layer of its caller.
 const LAYERS: &[(&str, &str)] = &[
     ("serde_json::", JSON),
-    ("corriere_templates::converter::json", JSON),
+    ("corriere_templates::converter::", JSON),
     // The derived implementations of serde's traits.
     ("corriere_bench::driver::payload::_::", JSON),
     ("corriere_bench::driver::order::_::", JSON),

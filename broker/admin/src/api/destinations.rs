@@ -208,8 +208,7 @@ pub(super) async fn assign_subscription(
     };
     let prefix = request
         .previous_user
-        .map(|user| scoped_name(user, ""))
-        .unwrap_or_default();
+        .map_or_default(|user| scoped_name(user, ""));
     let Some(unscoped) = part.strip_prefix(&*prefix) else {
         return Err(ApiError::bad_request(format!(
             "`{part}` does not start with `{prefix}`"

@@ -227,8 +227,7 @@ pub(super) async fn metrics(caller: Caller) -> Response {
             &context
                 .application
                 .as_ref()
-                .map(|it| it.bridges())
-                .unwrap_or_default(),
+                .map_or_default(|it| it.bridges()),
         );
         add_members(&mut text, &caller.members());
     }

@@ -140,7 +140,7 @@ async fn send(
     let destination = match destination {
         Some(destination) => destination,
         None => {
-            parameters.add_form(&content)?;
+            parameters.add_form(&content, content_type)?;
             parameters.take_destination(name, &headers)?
         }
     };

@@ -86,7 +86,7 @@ pub(crate) fn decode(
         None if content_type.is_none_or(is_text) => BodyType::Text,
         None => BodyType::Bytes,
     };
-    let mut message = Message::new(mapping::decode_body(body_type, content)?);
+    let mut message = Message::new(mapping::decode_body(body_type, content_type, content)?);
 
     // JSON is only the transfer format of maps and streams.
     if let Some(content_type) =

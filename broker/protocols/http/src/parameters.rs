@@ -1,6 +1,7 @@
 //! The parameters of a request. As in a Java servlet, they come from the query string and from a
 //! form body.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use axum::http::HeaderMap;
 use corriere_broker_net::mapping::{
     MAX_HEADERS, MappingError, excerpt, parse_destination, parse_value,
 };
-use corriere_core::{Destination, DestinationKind};
+use corriere_core::{Destination, DestinationKind, encoding};
 use percent_encoding::percent_decode;
 
 use crate::error::{Error, Result};
@@ -24,26 +25,33 @@ pub(crate) struct Parameters(BTreeMap<String, String>);
 impl Parameters {
     pub(crate) fn from_query(query: Option<&str>) -> Result<Self> {
         let mut parameters = Self::default();
-        parameters.add_form(query.unwrap_or_default().as_bytes())?;
+        parameters.add_form(query.unwrap_or_default().as_bytes(), None)?;
         Ok(parameters)
     }
 
-    /// Parses and adds URL-encoded parameters. Rejects invalid UTF-8, because lossy decoding would
-    /// corrupt the message.
-    pub(crate) fn add_form(&mut self, form: &[u8]) -> Result {
-        self.add_form_up_to(form, MAX_HEADERS)
+    /// Parses and adds URL-encoded parameters. Rejects text that is invalid in the charset of
+    /// `content_type`, because lossy decoding would corrupt the message.
+    pub(crate) fn add_form(&mut self, form: &[u8], content_type: Option<&str>) -> Result {
+        self.add_form_up_to(form, content_type, MAX_HEADERS)
     }
 
     /// Does the same as [`Self::add_form`], with another limit on the number of parameters.
-    pub(crate) fn add_form_up_to(&mut self, form: &[u8], max_count: usize) -> Result {
+    pub(crate) fn add_form_up_to(
+        &mut self,
+        form: &[u8],
+        content_type: Option<&str>,
+        max_count: usize,
+    ) -> Result {
+        let charset = content_type.and_then(encoding::charset);
         let decode = |part: Option<&[u8]>| {
             let spaced: Vec<_> = part
                 .unwrap_or_default()
                 .iter()
                 .map(|&it| if it == b'+' { b' ' } else { it })
                 .collect();
-            String::from_utf8(percent_decode(&spaced).collect())
-                .map_err(|_| Error::bad_request("a parameter is not valid UTF-8"))
+            encoding::decode(&Cow::from(percent_decode(&spaced)), charset)
+                .map(Cow::into_owned)
+                .map_err(|error| Error::bad_request(format!("invalid parameter: {error}")))
         };
         for pair in form
             .split(|byte| *byte == b'&')

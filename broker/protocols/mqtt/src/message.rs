@@ -311,8 +311,7 @@ pub(crate) fn encode(message: &Message) -> Publish {
             .headers()
             .destination
             .as_ref()
-            .map(topic::name_of)
-            .unwrap_or_default()
+            .map_or_default(topic::name_of)
             .into(),
         packet_id: None,
         payload,

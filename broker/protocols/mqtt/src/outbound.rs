@@ -321,7 +321,7 @@ impl Outbound {
                 || (qos == QoS::AtLeastOnce && dispatch.delivery_count > 1),
             is_retained: message::is_replayed(message)
                 || (keeps_flag && message::was_published_to_retain(message)),
-            subscription_ids: matched.map(|it| it.ids).unwrap_or_default(),
+            subscription_ids: matched.map_or_default(|it| it.ids),
         };
         self.planned.push_back((dispatch, plan));
         true

@@ -126,11 +126,10 @@ impl Client {
     /// credentials.
     #[must_use]
     pub fn has_certificate(&self) -> bool {
-        #[cfg(feature = "security")]
-        if self.certificate.is_some() {
-            return true;
+        cfg_select! {
+            feature = "security" => self.certificate.is_some(),
+            _ => false,
         }
-        false
     }
 
     /// Returns the error for the client if it was evicted because its token or certificate has

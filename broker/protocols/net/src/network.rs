@@ -206,11 +206,10 @@ impl Network {
     /// Returns whether the broker verifies credentials.
     #[must_use]
     pub fn has_users(&self) -> bool {
-        #[cfg(feature = "security")]
-        if self.security().is_some() {
-            return true;
+        cfg_select! {
+            feature = "security" => self.security().is_some(),
+            _ => false,
         }
-        false
     }
 
     /// Returns whether the broker rejects clients without valid credentials.
@@ -227,11 +226,10 @@ impl Network {
     }
 
     pub(crate) fn has_certificate(&self) -> bool {
-        #[cfg(feature = "tls")]
-        if self.tls().is_some() {
-            return true;
+        cfg_select! {
+            feature = "tls" => self.tls().is_some(),
+            _ => false,
         }
-        false
     }
 
     /// Returns the limits of each connection.

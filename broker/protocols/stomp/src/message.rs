@@ -60,7 +60,8 @@ pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
         None if frame.get("content-length").is_some() => BodyType::Bytes,
         None => BodyType::Text,
     };
-    let mut message = Message::new(mapping::decode_body(body_type, frame.body)?);
+    let content_type = frame.get("content-type");
+    let mut message = Message::new(mapping::decode_body(body_type, content_type, frame.body)?);
     message.headers_mut().delivery_mode = if is_confirmed(frame) {
         DeliveryMode::Persistent
     } else {

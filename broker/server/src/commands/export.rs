@@ -15,6 +15,7 @@ use ureq::http::Method;
 use super::Incomplete;
 use super::messages::open_input;
 use crate::api::{Endpoint, parse, query};
+use crate::input;
 use crate::signals::temporary_file;
 use crate::terminal::{Terminal, progress};
 
@@ -137,7 +138,9 @@ pub(crate) struct Import {
 impl Import {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let failure = || format!("cannot import {}", self.file.display());
-        let mut file = open_seekable(&self.file).with_context(failure)?;
+        let mut file = open_seekable(&self.file)
+            .and_then(as_utf8)
+            .with_context(failure)?;
         // An import is not atomic, so reject a corrupt file before the broker receives any part of
         // it.
         for (source, count) in verify(&file).with_context(failure)?.unreadable {
@@ -181,6 +184,21 @@ fn open_seekable(path: &Path) -> Result<File> {
     let mut copy = tempfile::tempfile()?;
     io::copy(&mut open_input(None, Some(path))?, &mut copy)?;
     Ok(copy)
+}
+
+/// Returns `file`, or a copy in plain UTF-8 if an editor or PowerShell has given it a byte order
+/// mark.
+fn as_utf8(mut file: File) -> Result<File> {
+    file.rewind()?;
+    if !matches!(BufReader::new(&file).fill_buf()?, [0xef | 0xfe | 0xff, ..]) {
+        return Ok(file);
+    }
+    file.rewind()?;
+    let mut copy = io::BufWriter::new(tempfile::tempfile()?);
+    for line in input::lines(file)? {
+        writeln!(copy, "{}", line?)?;
+    }
+    Ok(copy.into_inner()?)
 }
 
 /// Checks that `file` contains a complete export.

@@ -1,21 +1,23 @@
 //! `corriere send`, `corriere receive` and `corriere browse`.
 
-use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_broker_admin::model::{
     BodyData, BrowsePage, BrowsedMessage, MessageData, ReceiveRequest, ReceiveResponse,
     SendRequest, SendResponse, TypedValue,
 };
+use corriere_core::encoding;
 use corriere_core::schedule::{CRON, DELAY};
 use serde_json::json;
 use ureq::http::Method;
 
 use super::Incomplete;
 use crate::api::{Api, Endpoint, encode, query, queue_path};
+use crate::input;
 use crate::terminal::{Terminal, progress};
 
 /// The maximum number of messages to send or receive in one admin API request.
@@ -36,7 +38,7 @@ pub(crate) struct Send {
     /// Read the body from this file, or from the standard input for `-`.
     #[arg(long, short, conflicts_with = "body")]
     file: Option<PathBuf>,
-    /// Send each line of the input as a separate message.
+    /// Send each line of the input as a separate message. Blank lines are skipped.
     #[arg(long)]
     lines: bool,
     /// Send a bytes message instead of a text message.
@@ -110,9 +112,10 @@ pub(super) fn read_body(mut input: impl Read, is_binary: bool) -> Result<String>
     if is_binary {
         return Ok(BASE64_STANDARD.encode(content));
     }
-    String::from_utf8(content)
-        .ok()
-        .context("the input is not UTF-8 text; pass --bytes to send binary data")
+    match encoding::decode(&content, None) {
+        Ok(text) => Ok(text.into_owned()),
+        Err(error) => bail!("cannot read the input: {error}, or pass --bytes to send binary data"),
+    }
 }
 
 pub(super) fn body_data(content: String, is_binary: bool) -> BodyData {
@@ -183,10 +186,14 @@ impl Send {
 
     /// Returns the bodies of the messages to send. The bodies are Base64-encoded if `--bytes` is
     /// set.
-    fn bodies(&self) -> Result<Box<dyn Iterator<Item = io::Result<String>> + '_>> {
+    fn bodies(&self) -> Result<Box<dyn Iterator<Item = Result<String>> + '_>> {
         let input = open_input(self.body.as_deref(), self.file.as_deref())?;
         if self.lines {
-            return Ok(Box::new(BufReader::new(input).lines()));
+            let lines = input::lines(input).context("cannot read the input")?;
+            let is_blank = |line: &String| line.trim().is_empty();
+            return Ok(Box::new(
+                lines.filter(move |line| !line.as_ref().is_ok_and(is_blank)),
+            ));
         }
         let body = read_body(input, self.bytes)?;
         Ok(Box::new(std::iter::repeat_n(body, self.count).map(Ok)))

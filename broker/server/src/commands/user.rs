@@ -9,6 +9,7 @@ use corriere_broker_net::security::{User, Users};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::input;
 use crate::terminal::Terminal;
 
 #[derive(Debug, clap::Args)]
@@ -113,10 +114,9 @@ impl Options {
 
 fn new_password() -> Result<String> {
     if !io::stdin().is_terminal() {
-        return Ok(io::stdin()
-            .lines()
+        return input::lines(io::stdin())?
             .next()
-            .context("expected a password on standard input")??);
+            .context("expected a password on standard input")?;
     }
     let password = rpassword::prompt_password("New password: ")?;
     ensure!(

@@ -11,6 +11,7 @@ mod backup;
 mod cluster;
 mod commands;
 mod drain;
+mod encodings;
 mod migrate;
 mod mqtt;
 mod rescue;

@@ -21,34 +21,64 @@ pub(crate) struct Change {
     pub(crate) selector: Option<Selector>,
     /// Whether the subscription has ever had another topic than `topic`.
     pub(crate) has_former_topic: bool,
+    /// The latest topics that the subscription has left, oldest first.
+    pub(crate) former_topics: Vec<Destination>,
 }
 
 impl Change {
     pub(crate) fn to_fact(&self, name: &SubscriptionName) -> StoreOperation {
-        FactKey::Subscription(name.clone()).put(
-            Fields::default()
-                .text(self.stored_topic.name())
-                .text(self.topic.name())
-                .bool(self.no_local)
-                .option(self.selector.as_ref().map(Selector::as_str), Fields::text)
-                .bool(self.has_former_topic),
-        )
+        let mut fields = Fields::default()
+            .text(self.stored_topic.name())
+            .text(self.topic.name())
+            .bool(self.no_local)
+            .option(self.selector.as_ref().map(Selector::as_str), Fields::text)
+            .bool(self.has_former_topic);
+        if self.former_topics != self.implied_former_topics() {
+            fields = fields.u64(self.former_topics.len() as u64);
+            for topic in &self.former_topics {
+                fields = fields.text(topic.name());
+            }
+        }
+        FactKey::Subscription(name.clone()).put(fields)
     }
 
     pub(crate) fn recovered(value: &[u8]) -> Result<Self, DecodeError> {
         let mut fields = FieldReader::new(value);
-        let mut topic = || Destination::topic(&fields.shared_text()?).map_err(|_| "invalid topic");
-        Ok(Self {
-            stored_topic: topic()?,
-            topic: topic()?,
+        let mut change = Self {
+            stored_topic: read_topic(&mut fields)?,
+            topic: read_topic(&mut fields)?,
             no_local: fields.bool()?,
             // If a selector no longer parses, keeping every message is the safe choice.
             selector: fields
                 .option(FieldReader::shared_text)?
                 .and_then(|source| Selector::parse_stored(&source).ok()),
             has_former_topic: fields.bool()?,
-        })
+            former_topics: Vec::new(),
+        };
+
+        if fields.rest().is_empty() {
+            change.former_topics = change.implied_former_topics();
+            return Ok(change);
+        }
+        for _ in 0..fields.u64()? {
+            change.former_topics.push(read_topic(&mut fields)?);
+        }
+        Ok(change)
     }
+
+    /// Returns the former topics of a fact that does not list them. An earlier release neither
+    /// writes nor reads that list.
+    fn implied_former_topics(&self) -> Vec<Destination> {
+        if self.stored_topic == self.topic {
+            Vec::new()
+        } else {
+            vec![self.stored_topic.clone()]
+        }
+    }
+}
+
+fn read_topic(fields: &mut FieldReader<'_>) -> Result<Destination, DecodeError> {
+    Destination::topic(fields.text()?).map_err(|_| "invalid topic")
 }
 
 /// How far the fact of a changed subscription has been written.

@@ -28,6 +28,9 @@ use crate::machine::ids::{ConsumerKey, QueueKey};
 use crate::machine::queue::QueueKind;
 use crate::status::subscriptions::DurableSubscription;
 
+/// The limit on a subscription's former topics, which a client could otherwise add without end.
+const MAX_FORMER_TOPICS: usize = 16;
+
 #[derive(Debug)]
 pub(crate) struct Durable {
     pub(crate) queue: QueueKey,
@@ -41,6 +44,9 @@ pub(crate) struct Durable {
     pub(crate) rescue: Option<Rescue>,
     /// `None` unless the settings have changed in place.
     change: Option<ChangeWrites>,
+    /// The latest topics that the subscription has left, oldest first. A listener finds its earlier
+    /// dead letters through them.
+    pub(crate) former_topics: Vec<Destination>,
 }
 
 impl Durable {
@@ -173,6 +179,7 @@ impl DurableSubscriptions {
             offline_since: None,
             rescue: None,
             change: None,
+            former_topics: Vec::new(),
         });
         Some(queue)
     }
@@ -219,7 +226,15 @@ impl DurableSubscriptions {
     ) -> Option<QueueKey> {
         let client_id = Arc::clone(&self.public_name(name).client_id);
         let current = self.versions.get_mut(name)?.last_mut()?;
+        let left = destinations.queue(current.queue)?.destination().clone();
         destinations.move_subscription(current.queue, &subscribe.destination)?;
+        current.former_topics.push(left);
+        current
+            .former_topics
+            .retain(|topic| *topic != subscribe.destination);
+        if current.former_topics.len() > MAX_FORMER_TOPICS {
+            current.former_topics.remove(0);
+        }
         let filter = Filter::new(subscribe.no_local, client_id, subscribe.selector.clone());
         destinations.set_durable_filter(current.queue, filter);
         current.no_local = subscribe.no_local;
@@ -236,6 +251,7 @@ impl DurableSubscriptions {
     ) -> Option<()> {
         let current = self.versions.get_mut(name)?.last_mut()?;
         current.change.get_or_insert_default().is_stored = true;
+        current.former_topics = change.former_topics;
         let queue = destinations.queue_mut(current.queue)?;
         queue.recover_change(change.stored_topic, change.has_former_topic);
         Some(())
@@ -255,6 +271,7 @@ impl DurableSubscriptions {
             no_local: current.no_local,
             selector: destinations.durable_selector(current.queue).cloned(),
             has_former_topic: queue.has_former_topic(),
+            former_topics: current.former_topics.clone(),
         };
         let writes = current.change.as_mut()?;
         writes.latest += 1;

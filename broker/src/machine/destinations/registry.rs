@@ -912,8 +912,7 @@ impl Destinations {
     pub(crate) fn add_incoming(&self, target: Target) -> UsageToken {
         self.usage(target)
             .expected()
-            .map(Usage::add_incoming)
-            .unwrap_or_default()
+            .map_or_default(Usage::add_incoming)
     }
 
     /// Returns the number of messages that were sent to `target` but are not enqueued yet, because
@@ -965,7 +964,7 @@ impl Destinations {
         } else {
             None
         };
-        let mut stats = topic.map(|topic| topic.stats).unwrap_or_default();
+        let mut stats = topic.map_or_default(|topic| topic.stats);
         self.queues_of(target)
             .for_each(|queue| stats.add(&queue.stats()));
         stats

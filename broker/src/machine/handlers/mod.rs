@@ -35,6 +35,7 @@ mod requeue;
 // Layer 3: admission.
 mod eviction;
 mod limits;
+mod message_size;
 
 // Layer 4: the messages that the broker sends itself.
 mod replay;

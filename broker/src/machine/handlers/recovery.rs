@@ -85,7 +85,7 @@ impl Machine {
         let mut changes = recover_changes(&recovered.facts);
         for durable in recovered.subscriptions {
             let name = &durable.subscription;
-            // A release that knows no changes may have replaced the subscription since.
+            // A cluster member with an earlier release may have replaced the subscription since.
             let change = match changes.get(name) {
                 Some(change) if change.stored_topic == durable.topic => changes.remove(name),
                 _ => None,
@@ -184,7 +184,9 @@ impl Machine {
                 None => Err("unknown key"),
             };
             if let Err(reason) = result {
-                tracing::error!(key = &*key, reason, "ignoring an invalid fact in the store");
+                // The further lines of a key have the duplicate id, which is a property's value.
+                let key = key.lines().next();
+                tracing::error!(key, reason, "ignoring an invalid fact in the store");
             }
         }
         self.durables.recover_renames(swaps, &mut self.destinations);

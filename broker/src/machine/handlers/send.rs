@@ -95,6 +95,7 @@ impl Machine {
             return Err(not_found("producer", send.producer));
         }
         self.check_message(&send.message)?;
+        self.check_sent_size(connection, &send.message)?;
         self.check_room_to_retain(connection, send)?;
         let key = DuplicateKey::of(&send.message, self.destinations.config())?;
         if key.is_some()
@@ -125,6 +126,7 @@ impl Machine {
         now: Timestamp,
     ) -> Result<(), ProviderError> {
         self.check_message(message)?;
+        self.check_size(message)?;
         DuplicateKey::of(message, self.destinations.config())?;
         message.replace_key()?;
         self.scheduler.check(message, now)
@@ -411,8 +413,7 @@ impl Machine {
                     .headers()
                     .message_id
                     .as_ref()
-                    .map(ToString::to_string)
-                    .unwrap_or_default();
+                    .map_or_default(ToString::to_string);
                 self.reject_send(request, send, &ProviderError::InDoubt { message_id });
                 return true;
             }

@@ -467,6 +467,18 @@ impl Machine {
                     self.list_subscriptions(connection),
                 )));
             }
+            Command::ListTopics {
+                name,
+                client_id,
+                topic,
+            } => {
+                let name = match client_id {
+                    Some(client_id) => SubscriptionName { client_id, name },
+                    None => SubscriptionName::shared(&name),
+                };
+                let topics = self.list_topics(&name, &topic);
+                return Ok(Reply::Now(Confirmation::Topics(topics)));
+            }
             Command::Browse {
                 subscription,
                 session,

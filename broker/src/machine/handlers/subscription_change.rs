@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use corriere_broker_store::SubscriptionName;
+use corriere_broker_store::{Recipient, SubscriptionName};
+use corriere_core::Destination;
 use corriere_core::provider::{ProviderError, Subscribe};
 
 use crate::machine::continuation::OnStored;
@@ -36,6 +37,37 @@ impl Machine {
         let is_ordinary =
             topic.is_some_and(|topic| !is_internal(topic)) && !is_internal(&subscribe.destination);
         is_ordinary && (is_listener || self.durables.awaits_subscriber(name))
+    }
+
+    /// Returns the former topics of the subscription with the public `name`, and then `topic`.
+    ///
+    /// The list is empty unless `topic` is the current topic, because the user's permission has
+    /// been checked only for `topic`.
+    pub(super) fn list_topics(
+        &self,
+        name: &SubscriptionName,
+        topic: &Destination,
+    ) -> Vec<Destination> {
+        let stored = self.durables.stored_name(name).clone();
+        let topics = self.topics_of(&Recipient::Subscription(stored));
+        if topics.last() == Some(topic) {
+            topics
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Returns the former topics of a subscription, and then its current topic.
+    pub(crate) fn topics_of(&self, source: &Recipient) -> Vec<Destination> {
+        let Recipient::Subscription(name) = source else {
+            return Vec::new();
+        };
+        let Some(durable) = self.durables.get(name) else {
+            return Vec::new();
+        };
+        let current = self.destinations.name(Target::Queue(durable.queue));
+        let topics = durable.former_topics.iter().chain(current);
+        topics.cloned().collect()
     }
 
     /// Gives an unused subscription the settings of `subscribe`. The caller must then call

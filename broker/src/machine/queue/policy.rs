@@ -54,8 +54,7 @@ impl Policy {
             && !destination.is_temporary()
             && config.is_dlq(destination.name());
         let dlq_template = match policy
-            .map(|it| (it.dead_letter_queue.as_deref(), it.dead_letter_strategy))
-            .unwrap_or_default()
+            .map_or_default(|it| (it.dead_letter_queue.as_deref(), it.dead_letter_strategy))
         {
             // Only a fixed name continues a chain of dead-letter queues, so every chain can be
             // checked for cycles.
@@ -75,7 +74,7 @@ impl Policy {
         Self {
             redelivery: Arc::new(redelivery.unwrap_or_else(|| config.redelivery.clone())),
             prefetch: policy.and_then(|policy| policy.prefetch),
-            limits: policy.map(|policy| policy.limits).unwrap_or_default(),
+            limits: policy.map_or_default(|policy| policy.limits),
             is_dlq,
             job_target,
             last_value_key: policy

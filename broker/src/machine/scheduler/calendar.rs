@@ -143,10 +143,10 @@ impl Calendar {
         let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
         let cron = parser.build().parse(expression);
         let mut cron = cron.map_err(|error| {
-            format!("{expression:?} is not a valid five-field cron expression: {error}")
+            format!("the value is not a valid five-field cron expression: {error}")
         })?;
         let start = jiff::Timestamp::from_second((time.0 / 1_000) as i64).ok();
-        let never = || format!("{expression:?} never matches");
+        let never = || "the cron expression never matches".to_owned();
 
         // Left alone, croner searches day by day until the year 5000 before it gives up.
         if !matches_any_date(&cron.pattern) {

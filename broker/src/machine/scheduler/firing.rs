@@ -244,8 +244,7 @@ impl SchedulerStep<'_> {
         let _usage = self
             .destinations
             .queue(at.queue)
-            .map(|queue| queue.usage().add_consumer())
-            .unwrap_or_default();
+            .map_or_default(|queue| queue.usage().add_consumer());
         let firing = Firing {
             job: at,
             routed,

@@ -13,6 +13,13 @@ pub const RETAINED_QUEUE: &str = "$corriere.retained";
 /// these facts.
 pub const REPLICA_PREFIX: &str = "replica ";
 
+/// The start of the keys of the facts that override a durable subscription's settings.
+///
+/// A release that ignored such a fact would discard the subscription's backlog. A store must
+/// therefore write these facts in a format version that such a release refuses. All other data
+/// keeps the earlier version, so that most brokers can still be rolled back.
+pub const SUBSCRIPTION_PREFIX: &str = "subscription ";
+
 /// A small value that is stored under a key.
 ///
 /// A store returns all facts when it is opened, and may keep them in memory. Bulky data therefore
@@ -43,5 +50,11 @@ impl Fact {
     #[must_use]
     pub fn is_replica_state(&self) -> bool {
         self.key.starts_with(REPLICA_PREFIX)
+    }
+
+    /// Returns whether the key starts with [`SUBSCRIPTION_PREFIX`].
+    #[must_use]
+    pub fn is_subscription_change(&self) -> bool {
+        self.key.starts_with(SUBSCRIPTION_PREFIX)
     }
 }

@@ -31,7 +31,7 @@ use thiserror::Error;
 
 pub use corriere_core::codec;
 pub use corriere_core::codec::message::{decode_message, encode_message};
-pub use fact::{Fact, REPLICA_PREFIX, RETAINED_QUEUE};
+pub use fact::{Fact, REPLICA_PREFIX, RETAINED_QUEUE, SUBSCRIPTION_PREFIX};
 pub use memory::MemoryStore;
 pub use producers::{RecentProducers, Sequences, send_id};
 pub use recovered::{

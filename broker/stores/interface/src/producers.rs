@@ -171,7 +171,6 @@ impl Sequences {
     }
 
     /// Returns the runs of consecutive numbers in ascending order.
-    #[must_use]
     pub fn runs(&self) -> impl ExactSizeIterator<Item = RangeInclusive<u64>> {
         self.runs.iter().map(|(first, last)| *first..=*last)
     }

@@ -142,7 +142,8 @@ fn read(file: &dyn DataFile) -> io::Result<InFlight> {
         let remaining = usize::try_from(length - offset).unwrap_or(usize::MAX);
         let bytes = &mut chunk[..remaining.min(1_024 * SLOT_BYTES) / SLOT_BYTES * SLOT_BYTES];
         file.read_exact_at(bytes, offset)?;
-        for (stored, delivery, bits) in bytes.chunks_exact(SLOT_BYTES).filter_map(decode) {
+        for (stored, delivery, bits) in bytes.as_chunks::<SLOT_BYTES>().0.iter().filter_map(decode)
+        {
             match delivery {
                 0 => found.dispatched.extend(
                     DispatchMark {
@@ -181,7 +182,7 @@ fn checksum(slot: &[u8], delivery: u32) -> u32 {
     }
 }
 
-fn decode(slot: &[u8]) -> Option<(StoredId, u32, u128)> {
+fn decode(slot: &[u8; SLOT_BYTES]) -> Option<(StoredId, u32, u128)> {
     let (stored, remaining) = slot.split_first_chunk()?;
     let (delivery, remaining) = remaining.split_first_chunk()?;
     let (crc, bits) = remaining.split_first_chunk()?;

@@ -295,15 +295,13 @@ fn holder() -> String {
         .as_deref()
         .and_then(Path::file_name)
         .map(|name| name.to_string_lossy().into_owned());
-    let program = program
-        .map(|program| format!(" ({program})"))
-        .unwrap_or_default();
+    let program = program.map_or_default(|program| format!(" ({program})"));
     let host = fs::read_to_string("/proc/sys/kernel/hostname").ok();
     let host = host
         .as_deref()
         .map(str::trim)
         .filter(|host| !host.is_empty());
-    let host = host.map(|host| format!(" on {host}")).unwrap_or_default();
+    let host = host.map_or_default(|host| format!(" on {host}"));
     let seconds = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());

@@ -19,11 +19,7 @@ pub(super) fn encode(message: &Message, recipients: &[Addressee]) -> Option<Vec<
         .map_or(0, |last| last + 1);
     out.put_u32(count.try_into().ok()?);
     for to in &recipients[..count] {
-        let uri = to
-            .header
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let uri = to.header.as_ref().map_or_default(ToString::to_string);
         out.put_u32(uri.len().try_into().ok()?);
         out.put_slice(uri.as_bytes());
     }

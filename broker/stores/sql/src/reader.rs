@@ -211,8 +211,7 @@ impl<'a> Reader<'a> {
             .map(|it| i64::try_from(*it).unwrap_or(i64::MAX));
         let priority = range
             .priority
-            .map(|it| format!(" AND priority = {}", it.level()))
-            .unwrap_or_default();
+            .map_or_default(|it| format!(" AND priority = {}", it.level()));
         let condition = format!("queue_id = {queue} AND seq BETWEEN {first} AND {last}{priority}");
         for (id, row) in self.session.select(Table::Messages, &condition).await? {
             found

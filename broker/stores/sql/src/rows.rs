@@ -18,6 +18,11 @@ use super::tables::Row;
 /// The size of the parts into which a large message is split, so that no statement exceeds MySQL's
 /// `max_allowed_packet`.
 pub(super) const PART_BYTES: usize = 1 << 20;
+/// A bit in a fact's `key_bytes`, which makes a program for schema version 2 refuse the database.
+///
+/// Unlike a version in `corriere_schema`, the bit also stops a standby that was already waiting,
+/// and it covers a row that is still in the local journal.
+const SINCE_VERSION_3: u64 = 1 << 30;
 /// The number of row keys reserved for each message body in `corriere_bodies`. A large body is
 /// split across several rows.
 const KEYS_PER_BODY: u64 = 4_096;
@@ -276,8 +281,13 @@ impl PreparedPart {
 
 pub(super) fn fact_row(fact: &Fact) -> Row {
     let data = [fact.key.as_bytes(), &fact.value[..]].concat();
+    let flags = if fact.is_subscription_change() {
+        SINCE_VERSION_3
+    } else {
+        0
+    };
     Row::new(
-        &[fact.key.len() as u64],
+        &[fact.key.len() as u64 | flags],
         &[fact.message.map(|stored| stored.0)],
         data.into(),
     )
@@ -286,6 +296,7 @@ pub(super) fn fact_row(fact: &Fact) -> Row {
 /// The inverse of [`fact_row`]. Returns `None` if the row is invalid.
 pub(super) fn parse_fact(row: &Row) -> Option<Fact> {
     let ([key_bytes], [message]) = (row.required(), row.nullable());
+    let key_bytes = key_bytes & !SINCE_VERSION_3;
     let key = str::from_utf8(row.data.get(..key_bytes as usize)?).ok()?;
     Some(Fact {
         key: key.into(),

@@ -8,9 +8,12 @@ use bytes::Bytes;
 use corriere_database::Schema;
 
 /// The tables of the store.
+///
+/// Version 3 adds only the row of a changed subscription. A program for version 2 can use the
+/// tables until they have such a row, which it refuses.
 pub const SCHEMA: Schema<'_> = Schema {
     component: "store",
-    versions: &[&[], VERSION_2],
+    versions: &[&[], VERSION_2, &[]],
     routines: &[],
     oldest_compatible: 2,
 };

@@ -259,7 +259,7 @@ pub enum ConfigError {
     /// A placeholder cannot be resolved.
     #[error(
         "{location}: placeholder `{placeholder}` {reason}{}{}",
-        location.excerpt(), definition.as_ref().map(should_be_defined).unwrap_or_default()
+        location.excerpt(), definition.as_ref().map_or_default(should_be_defined)
     )]
     #[non_exhaustive]
     Placeholder {

@@ -74,9 +74,9 @@ pub(crate) fn with_substitutions(
     before: Option<&str>,
     substitutions: &[Substitution<'_>],
 ) -> String {
-    let mut origin = before.unwrap_or(CODE).to_owned();
+    // The separator marks the value as expanded, even if only a default has applied.
+    let mut origin = format!("{}{SEPARATOR}", before.unwrap_or(CODE));
     for substitution in substitutions {
-        origin.push(SEPARATOR);
         let (kind, name) = match substitution {
             Substitution::Variable(name) => ('v', name),
             Substitution::File(path) => ('f', path),
@@ -84,6 +84,7 @@ pub(crate) fn with_substitutions(
         };
         origin.push(kind);
         origin.push_str(name);
+        origin.push(SEPARATOR);
     }
 
     origin
@@ -118,6 +119,13 @@ pub(crate) fn of(value: &Value) -> ValueOrigin<'_> {
         base,
         substitutions,
     }
+}
+
+/// Returns whether `value` was set by an environment variable or written with a placeholder. Such a
+/// value is a string, whichever type it stands for.
+#[must_use]
+pub fn is_substituted(value: &Value) -> bool {
+    variable_of(value).is_some() || value.origin().is_some_and(|it| it.contains(SEPARATOR))
 }
 
 /// Returns the environment variable that set `value`, if any.

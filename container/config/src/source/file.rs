@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::str::Utf8Chunk;
 use std::sync::Arc;
 
 use config::{FileFormat, Format, Map, Value};
+use corriere_core::encoding;
 use corriere_core::nearest::nearest;
 
 use super::environment;
@@ -27,7 +29,7 @@ impl ConfigFile {
     /// Parses the text of a TOML file. `number` is the file's index in the list of loaded
     /// configuration files.
     pub(crate) fn from_text(number: usize, name: &str, text: &str) -> Result<Self, ConfigError> {
-        // Strip the byte order mark that some editors write.
+        // Text from `include_str!` keeps the byte order mark of its file.
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let named = |source| NamedSource {
             name: name.to_owned(),
@@ -79,11 +81,12 @@ impl ConfigFile {
         })?;
 
         let name = path.display().to_string();
-        match std::str::from_utf8(&bytes) {
-            Ok(text) => Self::from_text(number, &name, text),
-            Err(error) => {
-                let valid = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
-                let position = SourceText::invalid_file(&valid).line_and_column(valid.len());
+        match encoding::decode(&bytes, None) {
+            Ok(text) => Self::from_text(number, &name, &text),
+            Err(_) => {
+                let first = bytes.utf8_chunks().next();
+                let valid = first.as_ref().map_or("", Utf8Chunk::valid);
+                let position = SourceText::invalid_file(valid).line_and_column(valid.len());
                 Err(ConfigError::NotUtf8 {
                     origin: Origin::File {
                         name,

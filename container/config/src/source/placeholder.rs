@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use config::{Map, Value, ValueKind};
+use corriere_core::encoding;
 use corriere_core::nearest::{did_you_mean, nearest};
 
 use crate::diagnostics::origin::{self, Substitution};
@@ -320,8 +321,8 @@ impl Expander<'_> {
             format!("refers to unreadable file `{}`: {error}", path.display())
         };
 
-        let mut text = match std::fs::read(&path) {
-            Ok(bytes) => String::from_utf8(bytes).map_err(|_| unreadable(&"invalid UTF-8"))?,
+        let mut text = match encoding::read_file(&path) {
+            Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(unreadable(&error)),
         };

@@ -67,6 +67,7 @@ pub struct DataSourceConfig {
     #[key(expects = "the broker that the database has recorded")]
     pub previous_broker: Option<Setting<String>>,
     /// How often the relay, which publishes the outbox, checks for committed rows while it is idle.
+    /// It looks sooner after a send of its own process.
     /// If you set this key, sagas check for due timeouts at the same interval. If you leave it
     /// unset, sagas check once a second, and the relay slows down to once a second after 5 s
     /// without work. If the queues are in this database, sends do not pass through the relay, and
@@ -75,10 +76,10 @@ pub struct DataSourceConfig {
     pub outbox_poll_interval: Duration,
     /// How long an instance can be unresponsive before the other instances take over its work. This
     /// work consists of its stored retries (see `store_retries`), its permits for
-    /// `shared_concurrency`, its running action on dead letters, and the batch that its outbox
-    /// relay is publishing. The lease on a run of a recurring job is six times as long. The relay
-    /// uses a tenth of `lease` as its send timeout. Queues in PostgreSQL have a separate lease,
-    /// which the URL option `postgres.lease` sets.
+    /// `shared_concurrency`, its running action on dead letters, and the rows that its outbox relay
+    /// is publishing. The lease on a run of a recurring job is six times as long, and so is the
+    /// time for which the relay waits for a silent broker. Queues in PostgreSQL have a separate
+    /// lease, which the URL option `postgres.lease` sets.
     #[key(default = "10s", positive)]
     pub lease: Duration,
     /// How long the inbox remembers a processed message for deduplication. A duplicate that arrives

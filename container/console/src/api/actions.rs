@@ -15,6 +15,7 @@ use corriere_json::{BodyData, TypedValue};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
+use super::body::LimitedJson;
 use super::filter::{Filter, Selected, StatePath};
 use super::send::check_property_name;
 use super::{WithCaller, WithService};
@@ -27,7 +28,10 @@ const ACTION_WAIT: Duration = Duration::from_secs(1);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The largest deletion for which the audit trail records the message id of each message.
 const MAX_AUDITED_MESSAGES: usize = 25;
+/// The maximum number of values in a selection. A request has no room for so many different ids.
+const MAX_FILTER_VALUES: usize = 2_000_000;
 
+type FilterBody = LimitedJson<Filter, MAX_FILTER_VALUES>;
 type ActionResponse = ApiResult<(StatusCode, Json<ActionSummary>)>;
 
 #[derive(Deserialize)]
@@ -51,7 +55,7 @@ pub(super) async fn run_now(
     service: WithService,
     caller: WithCaller,
     path: Path<StatePath>,
-    filter: Json<Filter>,
+    filter: FilterBody,
 ) -> ActionResponse {
     act(
         service,
@@ -68,7 +72,7 @@ pub(super) async fn retry(
     service: WithService,
     caller: WithCaller,
     path: Path<StatePath>,
-    filter: Json<Filter>,
+    filter: FilterBody,
 ) -> ActionResponse {
     act(
         service,
@@ -85,7 +89,7 @@ pub(super) async fn delete(
     service: WithService,
     caller: WithCaller,
     path: Path<StatePath>,
-    filter: Json<Filter>,
+    filter: FilterBody,
 ) -> ActionResponse {
     act(
         service,
@@ -102,7 +106,7 @@ pub(super) async fn dead_letter(
     service: WithService,
     caller: WithCaller,
     path: Path<StatePath>,
-    filter: Json<Filter>,
+    filter: FilterBody,
 ) -> ActionResponse {
     act(
         service,
@@ -119,7 +123,7 @@ async fn act(
     Extension(service): WithService,
     Extension(caller): WithCaller,
     Path(path): Path<StatePath>,
-    Json(filter): Json<Filter>,
+    LimitedJson(filter): FilterBody,
     operation: Operation,
     action_of: fn(Selection) -> Action,
 ) -> ActionResponse {
@@ -140,8 +144,7 @@ async fn act(
     let limit = selected
         .filter
         .limit
-        .map(|limit| format!("up to {limit} of "))
-        .unwrap_or_default();
+        .map_or_default(|limit| format!("up to {limit} of "));
     let message_ids = if operation == Operation::Delete {
         message_ids(&selected.filter, &selection).await
     } else {
@@ -166,11 +169,7 @@ async fn message_ids(filter: &Filter, selection: &Selection) -> String {
     {
         return String::new();
     }
-    let messages = selection
-        .list()
-        .await
-        .map(|page| page.messages)
-        .unwrap_or_default();
+    let messages = selection.list().await.map_or_default(|page| page.messages);
     let ids = Vec::from_iter(
         messages
             .iter()
@@ -183,7 +182,7 @@ pub(super) async fn retry_edited(
     Extension(service): WithService,
     Extension(caller): WithCaller,
     Path(path): Path<StatePath>,
-    Json(request): Json<EditRequest>,
+    LimitedJson(request): LimitedJson<EditRequest>,
 ) -> ActionResponse {
     caller.check_may_send()?;
 
@@ -277,7 +276,7 @@ async fn run(service: Arc<Service>, caller: Caller, action: Action) -> ApiResult
         .find(|action| action.id == id);
     let progress = result
         .clone()
-        .unwrap_or_else(|_| summary.map(|action| action.progress).unwrap_or_default());
+        .unwrap_or_else(|_| summary.map_or_default(|action| action.progress));
     let Progress {
         succeeded,
         failed,

@@ -10,8 +10,8 @@ use corriere_container::internal::SelectionInternals;
 use corriere_container::service::condition::Condition;
 use corriere_container::service::{Matches, QueuedMessage, Selection, State};
 use corriere_core::Message;
-use serde::{Deserialize, Deserializer, de};
-use serde_json::Value;
+use serde::de::{self, IgnoredAny, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
@@ -97,11 +97,37 @@ impl Filter {
 fn array_or_json_text<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<Condition>, D::Error> {
-    let conditions = match Value::deserialize(deserializer)? {
-        Value::String(text) => serde_json::from_str(&text),
-        array => serde_json::from_value(array),
-    };
-    conditions.map_err(de::Error::custom)
+    deserializer.deserialize_any(ConditionsVisitor)
+}
+
+/// A visitor that keeps only as many conditions as [`Filter::check_length`] needs to refuse them.
+struct ConditionsVisitor;
+
+impl<'de> Visitor<'de> for ConditionsVisitor {
+    type Value = Vec<Condition>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array of conditions")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
+        let mut json = serde_json::Deserializer::from_str(text);
+        let conditions = json.deserialize_seq(self).map_err(E::custom)?;
+        json.end().map_err(E::custom)?;
+        Ok(conditions)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+        let mut conditions = Vec::new();
+        while conditions.len() <= MAX_CONDITIONS {
+            let Some(condition) = items.next_element()? else {
+                return Ok(conditions);
+            };
+            conditions.push(condition);
+        }
+        while items.next_element::<IgnoredAny>()?.is_some() {}
+        Ok(conditions)
+    }
 }
 
 /// The messages that a request has selected.

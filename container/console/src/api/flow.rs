@@ -46,10 +46,7 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
     }
 
     let describe = |node: &Node| {
-        let listeners = listeners_of
-            .get(node)
-            .map(Vec::as_slice)
-            .unwrap_or_default();
+        let listeners = listeners_of.get(node).map_or_default(Vec::as_slice);
         json!({ "kind": node.kind(), "name": node.name(), "listeners": listeners })
     };
     let summaries: Vec<_> = containers

@@ -5,6 +5,7 @@
 //! Times are milliseconds since the Unix epoch, and durations name their unit.
 
 mod actions;
+mod body;
 mod causes;
 mod filter;
 mod flow;

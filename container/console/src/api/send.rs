@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::{WithCaller, WithService};
+use super::{WithCaller, WithService, body};
 use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
@@ -32,8 +32,7 @@ pub(super) struct SendRequest {
     destination: String,
     payload: Box<RawValue>,
     group: Option<String>,
-    #[serde(default)]
-    properties: BTreeMap<String, TypedValue>,
+    properties: Option<Box<RawValue>>,
 }
 
 /// Returns the destinations that the form offers.
@@ -74,7 +73,11 @@ pub(super) async fn send(
         )));
     };
 
-    let names = Vec::from_iter(request.properties.keys().map(String::as_str));
+    let properties: BTreeMap<String, TypedValue> = match &request.properties {
+        Some(json) => body::parse(json)?,
+        None => BTreeMap::new(),
+    };
+    let names = Vec::from_iter(properties.keys().map(String::as_str));
     for name in &names {
         check_property_name(name)?;
     }
@@ -93,7 +96,7 @@ pub(super) async fn send(
     if let Some(group) = &request.group {
         send = send.group(group);
     }
-    for (name, TypedValue(value)) in &request.properties {
+    for (name, TypedValue(value)) in &properties {
         send = send.property(name, value.clone());
     }
 
@@ -103,8 +106,7 @@ pub(super) async fn send(
         // an `f64` can hold.
         send.convert_and_send(&request.payload).await
     } else {
-        let payload: Value =
-            serde_json::from_str(request.payload.get()).map_err(ApiError::bad_request)?;
+        let payload: Value = body::parse(&request.payload)?;
         send.convert_and_send(&payload).await
     };
     let id = sent.map_err(|error| match error {

@@ -14,6 +14,7 @@ use corriere_core::provider::ConnectOptions;
 use corriere_database::{DataSource, Dialect, Rotation};
 use corriere_postgres::Queues;
 use sqlx::PgPool;
+use sqlx::postgres::PgConnectOptions;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -62,17 +63,32 @@ async fn follow_pool(pool: PgPool, rotation: Arc<Rotation>, queues: Option<Queue
     let mut known = None;
     loop {
         let options = pool.connect_options();
-        if known.is_none_or(|known| !Arc::ptr_eq(&known, &options)) {
-            if let Err(error) = rotation.set_url(&url(&options)) {
-                tracing::warn!(%error, "cannot use the new connect options of the application's pool");
-            }
-            if let Some(queues) = &queues {
-                queues.log_in_like(&options);
-            }
+        if known.is_none_or(|known| !Arc::ptr_eq(&known, &options))
+            && let Err(error) = copy_options(&options, &rotation, queues.as_ref())
+        {
+            tracing::warn!(%error, "cannot use the new connect options of the application's pool");
         }
         known = Some(options);
         sleep(POOL_INTERVAL).await;
     }
+}
+
+fn copy_options(
+    options: &PgConnectOptions,
+    rotation: &Rotation,
+    queues: Option<&Queues>,
+) -> Result<(), BoxError> {
+    // A data source raises the TLS mode if the options name a CA.
+    let source = DataSource::from_url(&url(options))?;
+    rotation.set_url(source.driver_url())?;
+    if let Some(queues) = queues {
+        let mode = source
+            .driver_url()
+            .parse::<PgConnectOptions>()?
+            .get_ssl_mode();
+        queues.log_in_like(&options.clone().ssl_mode(mode));
+    }
+    Ok(())
 }
 
 async fn follow_password(login: ConnectOptions, rotation: Arc<Rotation>) {

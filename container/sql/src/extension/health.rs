@@ -111,16 +111,30 @@ async fn check_database(outbox: &Outbox, timeout: Duration) -> ComponentHealth {
         );
     }
 
-    let detail = match (outbox.succeeding_broker(), outbox.last_status().failing) {
-        (None, 0) => return ComponentHealth::UP,
-        (None, failing) => {
-            format!("{failing} outbox rows cannot be published; see `corriere_outbox.last_error`")
-        }
-        (Some(broker), _) => {
-            format!("another application has moved the database to the broker `{broker}`")
-        }
-    };
-    ComponentHealth::new(HealthStatus::Degraded, detail)
+    if let Some(broker) = outbox.succeeding_broker() {
+        let detail = format!("another application has moved the database to the broker `{broker}`");
+        return ComponentHealth::new(HealthStatus::Degraded, detail);
+    }
+
+    let mut problems = Vec::new();
+    let failing = outbox.last_status().failing;
+    if failing > 0 {
+        problems.push(format!(
+            "{failing} outbox rows cannot be published; see `corriere_outbox.last_error`"
+        ));
+    }
+    let stuck = outbox.stuck_destinations();
+    if !stuck.is_empty() {
+        problems.push(format!(
+            "the oldest outbox rows for `{}` do not advance; a destination may be full, a row \
+             refused, or the broker out of reach",
+            stuck.join("`, `")
+        ));
+    }
+    if problems.is_empty() {
+        return ComponentHealth::UP;
+    }
+    ComponentHealth::new(HealthStatus::Degraded, problems.join("; "))
 }
 
 #[cfg(feature = "metrics")]

@@ -293,7 +293,7 @@ impl KeyLock {
             None => "true".to_owned(),
         };
         let token = literal(self.token.as_str());
-        let timeouts = timeout.map(adapt_server_timeouts).unwrap_or_default();
+        let timeouts = timeout.map_or_default(adapt_server_timeouts);
         let begin =
             format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){timeouts}");
 

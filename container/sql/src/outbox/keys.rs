@@ -40,8 +40,7 @@ pub(crate) fn group_key(message: &Message, sender: Option<&str>) -> String {
     property(message, GROUP_ID)
         .as_deref()
         .or(sender)
-        .map(|group| scoped(message, group))
-        .unwrap_or_default()
+        .map_or_default(|group| scoped(message, group))
 }
 
 pub(crate) fn destination(message: &Message) -> String {
@@ -49,8 +48,7 @@ pub(crate) fn destination(message: &Message) -> String {
         .headers()
         .destination
         .as_ref()
-        .map(ToString::to_string)
-        .unwrap_or_default()
+        .map_or_default(ToString::to_string)
 }
 
 /// Prefixes `key` with the message's destination, so that copies of a message on different

@@ -22,7 +22,7 @@ mod withdraw;
 
 use std::error::Error as StdError;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use corriere_container::application::Error;
@@ -131,7 +131,6 @@ impl Outbox {
             database: database.clone(),
             clock,
             holder: ConnectionId::unique().to_string(),
-            average_size: AtomicUsize::new(0),
         };
         tables
             .check_privileges()
@@ -166,6 +165,7 @@ impl Outbox {
             stop: CancellationToken::new(),
             is_closed: AtomicBool::new(false),
             last_status: Mutex::default(),
+            progress: Mutex::default(),
         });
         relay
             .route
@@ -221,6 +221,11 @@ impl Outbox {
         self.relay.broker.as_ref()?.successor()
     }
 
+    /// Returns the destinations whose rows have not advanced for a minute.
+    pub(crate) fn stuck_destinations(&self) -> Vec<String> {
+        self.relay.stuck_destinations()
+    }
+
     /// Returns the connection factory that the relay publishes through.
     #[must_use]
     pub fn connection_factory(&self) -> &ConnectionFactory {
@@ -243,7 +248,7 @@ impl Outbox {
         Error::Database(self.database().source().error("query")(error).into())
     }
 
-    /// Stops the relay after it has finished its current batch.
+    /// Stops the relay, after waiting up to half of `lease` for the confirmation of its sends.
     ///
     /// The remaining rows stay in the database. They are published by another instance of the
     /// service, or after the next start.

@@ -44,8 +44,8 @@ pub(crate) struct Route {
     /// The listeners whose subscriptions the broker has refused. A topic message that one of these
     /// listeners would miss waits in the outbox.
     pub(super) holds: Holds,
-    /// Notified when this process is about to write a message, so that a relay that polls slowly
-    /// returns to its normal interval.
+    /// Notified when this process is about to write a message, so that the relay looks for it
+    /// soon.
     pub(super) sending: Notify,
     /// Notified when rows have been committed, which ends the relay's wait for its next poll.
     pub(super) wakeup: Notify,

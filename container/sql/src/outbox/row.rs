@@ -204,8 +204,7 @@ fn row_key(message: &Message) -> String {
         .headers()
         .message_id
         .as_ref()
-        .map(ToString::to_string)
-        .unwrap_or_default()
+        .map_or_default(ToString::to_string)
 }
 
 #[cfg(test)]

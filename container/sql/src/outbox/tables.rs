@@ -13,8 +13,7 @@
 //! `due_at` uses the application's clock, so the time to compare it with is bound as a parameter.
 //! The other times of the outbox, the relay lease and the inbox use the database's clock.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use corriere_core::{Clock, Timestamp};
@@ -25,7 +24,7 @@ use sqlx::query::Query;
 use sqlx::{FromRow, Row};
 
 use super::row::stored;
-use crate::database::columns::{duration, millis};
+use crate::database::columns::{duration, millis, text};
 use crate::database::{Database, insert_if_new};
 
 /// The tables of the outbox, the inbox, the service's shared state and the jobs.
@@ -52,7 +51,8 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
         "CREATE INDEX corriere_outbox_due ON corriere_outbox (due_at, id)",
         // This table has a single row. `holder` and `expires_at` are the relay lease. `broker` and
         // `broker_renewed_at` record which broker the outbox publishes to (see
-        // `relay::broker_record`).
+        // `relay::broker_record`). After the relay's name, `holder` has the range of ids that
+        // `Lease::has_in_flight` reads.
         "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
          expires_at BIGINT NOT NULL, broker {key} NOT NULL, broker_renewed_at BIGINT NOT NULL)",
         // The deduplication keys of processed messages. The primary key rejects a duplicate.
@@ -71,11 +71,6 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     routines: &[],
     oldest_compatible: 1,
 };
-
-/// The maximum number of rows that each of the two queries for a batch returns.
-const MAX_BATCH_ROWS: usize = 1_000;
-/// The total message size at which a batch is full. The last row of a batch may exceed the limit.
-const MAX_BATCH_BYTES: usize = 16 << 20;
 
 /// The `FROM` and `WHERE` clauses that select the rows that can be published now.
 ///
@@ -113,24 +108,70 @@ pub struct OutboxStatus {
 #[derive(Clone, Copy)]
 pub(super) struct RowIdentity {
     pub(super) id: i64,
-    created_at: i64,
+    pub(super) created_at: i64,
 }
 
 /// A row that the relay has read in order to publish it.
 pub(super) struct OutboxRow {
     pub(super) identity: RowIdentity,
+    pub(super) destination: String,
     /// The key of the message group. It is empty for an ungrouped message.
-    pub(super) group: Vec<u8>,
+    pub(super) group: String,
     /// The time since the row was written, according to the database's clock.
     pub(super) age: Duration,
-    /// Whether the outbox has delayed the message, which is now due.
-    pub(super) was_delayed: bool,
+    /// The time until which the outbox has delayed the message, or 0 if it has not.
+    pub(super) due_at: i64,
     pub(super) message: Stored,
 }
 
-/// The result of publishing a batch. A row that is in none of the lists was not attempted.
+impl OutboxRow {
+    /// Returns the name of the row's *stream*, which is its group or else its destination.
+    pub(super) fn stream(&self) -> &str {
+        if self.group.is_empty() {
+            &self.destination
+        } else {
+            &self.group
+        }
+    }
+}
+
+/// The due rows that [`Tables::read`] returns.
+pub(super) struct Selection<'a> {
+    pub(super) delays: Delays,
+    pub(super) max_rows: usize,
+    /// The total size of the messages. The last row may exceed the limit.
+    pub(super) max_bytes: usize,
+    pub(super) skipped: &'a Skipped,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Delays {
+    /// The rows that the outbox has not delayed.
+    None,
+    Elapsed,
+}
+
+/// The destinations and the [streams](OutboxRow::stream) that a query leaves out.
+#[derive(Clone, Default)]
+pub(super) struct Skipped {
+    pub(super) destinations: Vec<String>,
+    pub(super) streams: Vec<String>,
+}
+
+impl Skipped {
+    pub(super) fn len(&self) -> usize {
+        self.destinations.len() + self.streams.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+/// What has become of the rows that the relay has read. A row that is in none of the lists stays as
+/// it is.
 #[derive(Default)]
-pub(super) struct BatchResult {
+pub(super) struct Outcomes {
     /// The rows that the relay has finished with, and that can be deleted.
     pub(super) published: Vec<RowIdentity>,
     /// The rows that must wait in the outbox because the broker cannot delay them, with their due
@@ -138,10 +179,41 @@ pub(super) struct BatchResult {
     pub(super) delayed: Vec<(RowIdentity, Timestamp)>,
     /// The identity and the error text of each failed row.
     pub(super) failed: Vec<(RowIdentity, String)>,
-    /// The number of sends that the broker did not accept, per destination.
-    pub(super) rejections: HashMap<String, usize>,
-    /// The destinations that have rows for which the batch had no time left.
-    pub(super) unfinished: HashSet<String>,
+}
+
+impl Outcomes {
+    pub(super) fn append(&mut self, other: &mut Self) {
+        self.published.append(&mut other.published);
+        self.delayed.append(&mut other.delayed);
+        self.failed.append(&mut other.failed);
+    }
+}
+
+/// The due rows of one destination.
+#[derive(Debug)]
+pub(super) struct Backlog {
+    pub(super) rows: i64,
+    /// The lowest id and the earliest due time. One of them changes when the next row leaves.
+    pub(super) front: (i64, i64),
+}
+
+/// A relay lease that has not expired.
+pub(super) struct Lease {
+    /// The expiry time, which changes at each renewal.
+    pub(super) expires_at: i64,
+    holder: String,
+}
+
+impl Lease {
+    /// Returns whether the holder had read the row with this `id` before its latest renewal, and
+    /// was still publishing it.
+    pub(super) fn has_in_flight(&self, id: i64) -> bool {
+        let ids = || {
+            let (first, last) = self.holder.split_once(' ')?.1.split_once('-')?;
+            Some(first.parse::<i64>().ok()?..=last.parse().ok()?)
+        };
+        ids().is_some_and(|ids| ids.contains(&id))
+    }
 }
 
 /// Runs the relay's statements on the outbox and inbox tables.
@@ -149,31 +221,29 @@ pub(super) struct BatchResult {
 /// # Publishing a batch
 ///
 /// Every process that shares the database runs a relay. The relays take turns through the *relay
-/// lease*, which gives its holder the right to publish for a limited time. For each batch, a relay
-/// takes these steps:
+/// lease*, which gives its holder the right to publish for a limited time. A relay takes these
+/// steps:
 ///
 /// 1. [`Self::has_due_rows`] checks for work without taking the lease.
-/// 2. [`Self::claim`] takes the lease and reads a batch. It neither locks nor marks the outbox
-///    rows.
-/// 3. The relay sends the messages to the broker, and collects the outcomes in a [`BatchResult`].
-///    The lease is not renewed during this step.
-/// 4. [`Self::complete`] writes the outcomes and releases the lease. This step is needed even if
-///    the batch was empty.
+/// 2. [`Self::claim_lease`] takes the lease. The relay renews it during the next steps.
+/// 3. [`Self::read`] returns rows, which it neither locks nor marks. The relay sends their messages
+///    to the broker, and [`Self::record`] writes the outcomes. This step repeats.
+/// 4. [`Self::release_lease`] lets the other relays in, once no row is due or unconfirmed.
 ///
 /// # Invariants
 ///
 /// - The relay deletes a row only after the broker has confirmed its message, or has reported that
-///   its temporary destination no longer exists. If a relay crashes before step 4, its lease
+///   its temporary destination no longer exists. If a relay crashes before that, its lease
 ///   expires and the rows are published again. Delivery is therefore at least once.
-/// - While a row waits for a retry, no row of its message group is claimed. Otherwise, later
+/// - While a row waits for a retry, no row of its message group is read. Otherwise, later
 ///   messages would overtake the failed message.
-/// - The retry backoff in `complete` must not exceed the 60,000 ms in [`DUE_ROWS`]. A row with a
+/// - The retry backoff in `record` must not exceed the 60,000 ms in [`DUE_ROWS`]. A row with a
 ///   longer backoff would count as due immediately.
-/// - `complete` matches rows by both parts of their [`RowIdentity`], so that it does not delete an
+/// - `record` matches rows by both parts of their [`RowIdentity`], so that it does not delete an
 ///   unpublished message after a failover.
 /// - Unless it expires, the lease is held from before the rows are read until after they are sent.
 ///   The cancellation of a scheduled message relies on this (see [`Self::current_lease`]).
-/// - `claim` and `complete` must be safe to repeat, because the relay calls them again when the
+/// - Each of these methods must be safe to repeat, because the relay calls it again when the
 ///   database connections are replaced.
 #[derive(Debug)]
 pub(super) struct Tables {
@@ -182,9 +252,6 @@ pub(super) struct Tables {
     pub(super) clock: Clock,
     /// The name under which this process holds the relay lease.
     pub(super) holder: String,
-    /// The average size of the messages in the previous batch, in bytes. It determines the
-    /// [`row_limit`] of the next batch.
-    pub(super) average_size: AtomicUsize,
 }
 
 impl Tables {
@@ -225,86 +292,96 @@ impl Tables {
             .map(drop)
     }
 
-    /// Acquires the relay lease for the duration `lease`, and returns the next batch.
+    /// Takes or renews the relay lease, and names the scheduled rows that are `in_flight` in its
+    /// holder.
     ///
-    /// The batch starts with the delayed rows that have become due, ordered by due time. The rows
-    /// without a delay follow in insertion order. Rows for the `skipped` destinations are left out.
-    ///
-    /// Returns `None` if another relay holds the lease, or if `broker` is given and the database
+    /// Returns `false` if another relay holds the lease, or if `broker` is given and the database
     /// has recorded a different broker.
-    pub(super) async fn claim(
+    pub(super) async fn claim_lease(
         &self,
-        lease: Duration,
         broker: Option<String>,
-        skipped: Vec<String>,
-    ) -> sqlx::Result<Option<Vec<OutboxRow>>> {
+        in_flight: Option<RangeInclusive<i64>>,
+    ) -> sqlx::Result<bool> {
         // A single `UPDATE` checks and takes the lease, so only one of several competing relays
         // succeeds. The lease is available in three cases: this relay already holds it, it has
         // expired or been released, or its expiry is too far ahead to be valid (see
         // `max_lease_millis`).
         let acquire = format!(
             "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {{now}} + ? \
-             WHERE (holder = ? OR expires_at NOT BETWEEN {{now}} AND {{now}} + ?) {}",
+             WHERE (holder LIKE ? OR expires_at NOT BETWEEN {{now}} AND {{now}} + ?) {}",
             if broker.is_some() {
                 "AND broker = ?"
             } else {
                 ""
             }
         );
+        let lease = self.database.lease_length();
+        let ids = in_flight.map(|ids| format!("{}-{}", ids.start(), ids.end()));
         let acquire = self
             .database
             .statement(&acquire)
-            .bind(&self.holder)
+            .bind(format!("{} {}", self.holder, ids.unwrap_or_default()))
             .bind(millis(lease))
-            .bind(&self.holder)
+            .bind(self.holder_pattern())
             .bind(max_lease_millis(lease));
         let acquire = broker.into_iter().fold(acquire, Query::bind);
-        if self.database.execute(acquire).await? == 0 {
-            return Ok(None);
-        }
-
-        let limit = row_limit(self.average_size.load(Ordering::Relaxed));
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        // Delayed rows and rows without a delay are read separately, each with their own row limit,
-        // so that a backlog of one kind cannot starve the other kind. The byte limit is shared.
-        for delay_condition in ["due_at > 0", "due_at = 0"] {
-            // `read_batch_row` reads these columns by position. The parameters are the
-            // application's time, followed by the skipped destinations.
-            let select = format!(
-                "SELECT id, message_group, {{now}} - created_at, due_at, headers, body, created_at \
-                 {DUE_ROWS} AND {delay_condition} {} ORDER BY due_at, id LIMIT {limit}",
-                "AND destination <> ? ".repeat(skipped.len())
-            );
-            let select = self.database.statement(&select).bind(self.now());
-            let select = skipped.iter().cloned().fold(select, Query::bind);
-            for row in self
-                .database
-                .fetch_page(
-                    select,
-                    MAX_BATCH_BYTES.saturating_sub(bytes),
-                    read_batch_row,
-                )
-                .await?
-            {
-                bytes += row.message.size();
-                batch.push(row);
-            }
-        }
-
-        self.average_size
-            .store(bytes / batch.len().max(1), Ordering::Relaxed);
-        Ok(Some(batch))
+        Ok(self.database.execute(acquire).await? > 0)
     }
 
-    /// Records the result of a batch, and releases the relay lease.
-    ///
-    /// Published rows are deleted, delayed rows get their due time, and failed rows are scheduled
-    /// for a retry. Rows that were not attempted stay unchanged for a later batch.
+    /// Releases the relay lease, unless it has expired and another relay has taken it.
+    pub(super) async fn release_lease(&self) -> sqlx::Result<()> {
+        let release = "UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder LIKE ?";
+        let release = self.database.statement(release).bind(self.holder_pattern());
+        self.database.execute(release).await.map(drop)
+    }
+
+    fn holder_pattern(&self) -> String {
+        format!("{} %", self.holder)
+    }
+
+    /// Returns the selected rows by due time, and then in insertion order.
+    pub(super) async fn read(&self, selection: &Selection<'_>) -> sqlx::Result<Vec<OutboxRow>> {
+        const STREAM: &str = "CASE WHEN message_group = '' THEN destination ELSE message_group END";
+        let skipped = selection.skipped;
+        let none_of = |column: &str, names: &[String]| match names.len() {
+            0 => String::new(),
+            count => format!("AND {column} NOT IN (?{})", ", ?".repeat(count - 1)),
+        };
+
+        // `read_batch_row` reads these columns by position.
+        let mut select = format!(
+            "SELECT id, message_group, {{now}} - created_at, due_at, headers, body, created_at, destination \
+             {DUE_ROWS} AND {} {} {} ORDER BY due_at, id LIMIT {}",
+            match selection.delays {
+                Delays::None => "due_at = 0",
+                Delays::Elapsed => "due_at > 0",
+            },
+            none_of("destination", &skipped.destinations),
+            none_of(STREAM, &skipped.streams),
+            selection.max_rows
+        );
+        if self.database.dialect() == Dialect::Sqlite {
+            // SQLite reads its clock again after each row that it returns. A retry could become due
+            // meanwhile, and the rest of its group would then be returned without it.
+            let query = select.replace("{now}", "(SELECT now FROM clock)");
+            select = format!("WITH clock AS MATERIALIZED (SELECT {{now}} AS now) {query}");
+        }
+        // The many statements with long lists would push useful ones out of the cache.
+        let select = self.database.statement(&select).bind(self.now());
+        let select = select.persistent(skipped.len() <= 1);
+        let names = skipped.destinations.iter().chain(&skipped.streams);
+        let select = names.cloned().fold(select, Query::bind);
+        self.database
+            .fetch_page(select, selection.max_bytes, read_batch_row)
+            .await
+    }
+
+    /// Deletes the published rows, gives the delayed rows their due time, and schedules the failed
+    /// rows for a retry.
     ///
     /// Each statement commits by itself, so that a process that stalls here holds no database
     /// locks.
-    pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
+    pub(super) async fn record(&self, result: &Outcomes) -> sqlx::Result<()> {
         if !result.published.is_empty() {
             // The statement contains the ids of this batch, so it is never used again. Caching it
             // would push a useful prepared statement out of the cache.
@@ -315,7 +392,7 @@ impl Tables {
             self.database.execute(delete).await?;
         }
 
-        // Setting `due_at` hides a row from `DUE_ROWS` until that time. When the row is claimed
+        // Setting `due_at` hides a row from `DUE_ROWS` until that time. When the row is read
         // again, the nonzero value tells the relay that the delay is already over.
         for (row, due) in &result.delayed {
             let delay = self
@@ -349,16 +426,7 @@ impl Tables {
                 .execute(postpone.bind(row.id).bind(row.created_at))
                 .await?;
         }
-
-        // The condition on `holder` leaves the lease alone if it has expired and another relay has
-        // taken it.
-        let release = self
-            .database
-            .statement("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
-        self.database
-            .execute(release.bind(&self.holder))
-            .await
-            .map(drop)
+        Ok(())
     }
 
     /// Returns the id and the encoded message of each row that has the given key and destination.
@@ -417,22 +485,24 @@ impl Tables {
         Ok(self.database.execute(delete.bind(id)).await? > 0)
     }
 
-    /// Returns the expiry time of the relay lease, or `None` if no relay is publishing.
+    /// Returns the relay lease, or `None` if no relay is publishing.
     ///
-    /// The expiry time changes with each batch. A caller that has deleted a row can therefore wait
-    /// for the value to change. By then, any relay that had already read the row has released or
-    /// lost its lease.
-    pub(super) async fn current_lease(&self) -> sqlx::Result<Option<i64>> {
-        let select = "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
+    /// A caller that has deleted a row can wait for a lease with another expiry time that does not
+    /// have the row in flight. By then, any relay that had already read the row has finished with
+    /// it, or has lost its lease.
+    pub(super) async fn current_lease(&self) -> sqlx::Result<Option<Lease>> {
+        let select = "SELECT expires_at, holder FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";
         let select = self
             .database
             .statement(select)
             .bind(max_lease_millis(self.database.lease_length()));
-        self.database
-            .fetch_optional(select)
-            .await?
-            .map(|row| row.try_get(0))
-            .transpose()
+        let Some(row) = self.database.fetch_optional(select).await? else {
+            return Ok(None);
+        };
+        Ok(Some(Lease {
+            expires_at: row.try_get(0)?,
+            holder: text(&row, 1)?,
+        }))
     }
 
     /// Builds the statement that deletes the published `rows`. The slice must not be empty.
@@ -483,6 +553,26 @@ impl Tables {
             failing: failing.unsigned_abs(),
             lag: duration(lag),
         })
+    }
+
+    /// Returns the backlogs of the 100 destinations with the oldest due rows.
+    pub(super) async fn backlogs(&self) -> sqlx::Result<Vec<(String, Backlog)>> {
+        let select = "SELECT destination, COUNT(*), MIN(id), COALESCE(MIN(NULLIF(due_at, 0)), 0) FROM corriere_outbox \
+                      WHERE due_at <= ? GROUP BY destination ORDER BY MIN(id) LIMIT 100";
+        let select = self.database.statement(select).bind(self.now());
+        let read = |row: &AnyRow| {
+            let backlog = Backlog {
+                rows: row.try_get(1)?,
+                front: (row.try_get(2)?, row.try_get(3)?),
+            };
+            Ok((text(row, 0)?, backlog))
+        };
+        self.database
+            .fetch_all(select)
+            .await?
+            .iter()
+            .map(read)
+            .collect()
     }
 
     /// Deletes up to about 100,000 inbox keys that are older than `retention`, and returns whether
@@ -552,47 +642,26 @@ pub(super) async fn add_lease_row(database: &Database) -> sqlx::Result<()> {
         .map(drop)
 }
 
-/// Decodes a row that [`Tables::claim`] has selected. Also returns the size of its message in
-/// bytes.
+/// Decodes a row that [`Tables::read`] has selected. Also returns the size of its message in bytes.
 fn read_batch_row(row: &AnyRow) -> sqlx::Result<(OutboxRow, usize)> {
-    // Key columns are binary in MySQL and text in the other databases.
-    let group = row
-        .try_get(1)
-        .map(String::into_bytes)
-        .or_else(|_| row.try_get(1))?;
-    let message = stored(row, 4)?;
-    let size = message.size();
-    let was_delayed = row.try_get::<i64, _>(3)? > 0;
-    let identity = RowIdentity {
-        id: row.try_get(0)?,
-        created_at: row.try_get(6)?,
-    };
-    Ok((
-        OutboxRow {
-            identity,
-            group,
-            age: duration(row.try_get(2)?),
-            was_delayed,
-            message,
+    let row = OutboxRow {
+        identity: RowIdentity {
+            id: row.try_get(0)?,
+            created_at: row.try_get(6)?,
         },
-        size,
-    ))
+        destination: text(row, 7)?,
+        group: text(row, 1)?,
+        age: duration(row.try_get(2)?),
+        due_at: row.try_get(3)?,
+        message: stored(row, 4)?,
+    };
+    let size = row.message.size();
+    Ok((row, size))
 }
 
 /// Decodes a row whose columns are an integer (an id or a due time), `headers` and `body`.
 fn read_integer_and_message(row: &AnyRow) -> sqlx::Result<(i64, Stored)> {
     Ok((row.try_get(0)?, stored(row, 1)?))
-}
-
-/// Returns the SQL `LIMIT` for selecting a batch, given the average message size in bytes.
-///
-/// With a fixed limit, the relay would repeatedly fetch large rows, only to discard the rows that
-/// do not fit in the batch.
-fn row_limit(average_size: usize) -> usize {
-    // Rounding keeps the number of distinct prepared statements small.
-    (MAX_BATCH_BYTES / average_size.max(1))
-        .next_power_of_two()
-        .min(MAX_BATCH_ROWS)
 }
 
 /// Returns the longest time that a valid relay lease can have left, in milliseconds.
@@ -604,15 +673,45 @@ fn max_lease_millis(lease: Duration) -> i64 {
     millis(lease.saturating_add(Duration::from_secs(60)))
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "sqlite"))]
 mod tests {
+    use corriere_database::DataSource;
+
     use super::*;
 
-    #[test]
-    fn fewer_rows_are_fetched_at_a_time_when_messages_are_large() {
-        assert_eq!(
-            [0, 1 << 10, 1 << 20, 1 << 30].map(row_limit),
-            [1_000, 1_000, 16, 1]
-        );
+    #[tokio::test]
+    async fn retry_that_becomes_due_during_a_read_is_not_overtaken() {
+        let directory = tempfile::tempdir().unwrap();
+        let url = format!("sqlite:{}/outbox.db", directory.path().display());
+        let source = DataSource::from_url(&url).unwrap();
+        let (database, _tasks) = Database::new(source, Duration::from_secs(10), false);
+        let tables = Tables {
+            database,
+            clock: Clock::system(),
+            holder: String::new(),
+        };
+        tables.run(SCHEMA.versions[0][0]).await.unwrap();
+        tables.run(SCHEMA.versions[0][3]).await.unwrap();
+        // The first and the last row share a group.
+        let insert = "WITH RECURSIVE ids (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < 400) \
+            INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, headers, body) \
+            SELECT 0, id, 'queue://q', IIF(id IN (1, 400), 'g', ''), '{}', x'00' FROM ids";
+        tables.run(insert).await.unwrap();
+
+        let selection = Selection {
+            delays: Delays::None,
+            max_rows: 500,
+            max_bytes: 1 << 20,
+            skipped: &Skipped::default(),
+        };
+        for _ in 0..20 {
+            let fail = "UPDATE corriere_outbox SET retry_at = {now} + 30 WHERE id = 1";
+            tables.run(fail).await.unwrap();
+            let mut rows = 398;
+            while rows == 398 {
+                rows = tables.read(&selection).await.unwrap().len();
+            }
+            assert_eq!(rows, 400);
+        }
     }
 }

@@ -55,7 +55,7 @@ impl Relay {
         destination: &Destination,
         key: &str,
     ) -> Result<(), Box<dyn StdError + Send + Sync>> {
-        // A relay needs the write lock to begin a batch. If a batch has already begun, the row may
+        // A relay needs the write lock to take the lease. If it already has the lease, the row may
         // be on its way to the broker's scheduler. Without a scheduler, the row stays here.
         let capabilities = session.connection().capabilities();
         if capabilities.has(Capability::Scheduling) && self.tables.current_lease().await?.is_some()
@@ -83,7 +83,7 @@ impl Relay {
         let key = columns::bounded(id.to_owned());
         let name = columns::bounded(destination.to_string());
 
-        let mut is_deleted = false;
+        let mut deleted = Vec::new();
         // Usually the row is already gone. Reading before deleting avoids taking a lock in that
         // case, which matters because the caller's own transaction might hold the lock.
         for (row, message) in self.tables.find(&key, &name).await? {
@@ -95,18 +95,25 @@ impl Relay {
                     self.delete_with_commit(&session, destination, &key).await?;
                     return Ok(true);
                 }
-                is_deleted |= self.tables.delete(row).await?;
+                if self.tables.delete(row).await? {
+                    deleted.push(row);
+                }
             }
         }
 
         // A relay in any process may have read the row already. It holds the lease until it has
         // published the row.
-        if is_deleted && let Some(lease) = self.tables.current_lease().await? {
-            while self.tables.current_lease().await? == Some(lease) {
+        if !deleted.is_empty()
+            && let Some(first) = self.tables.current_lease().await?
+        {
+            while let Some(lease) = self.tables.current_lease().await?
+                && (lease.expires_at == first.expires_at
+                    || deleted.iter().any(|row| lease.has_in_flight(*row)))
+            {
                 tokio::time::sleep(LEASE_POLL_INTERVAL).await;
             }
         }
 
-        Ok(is_deleted)
+        Ok(!deleted.is_empty())
     }
 }

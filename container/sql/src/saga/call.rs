@@ -11,6 +11,7 @@ use super::store::{
 use super::{PendingSend, Saga, SagaState, TimeoutChange};
 use corriere_core::client::set_send_headers;
 use corriere_core::provider::ProviderError;
+use corriere_core::text::without_value;
 use corriere_core::{
     ConnectionId, Destination, DiscardReason, Message, MessageId, SendOptions, Timestamp,
     dead_letter,
@@ -146,7 +147,7 @@ impl SagaCall {
                 };
                 tracing::warn!(
                     saga = S::NAME,
-                    key = instance.key(),
+                    message_id = message.headers().jms_message_id(),
                     method = route.name,
                     "message deferred: {reason}"
                 );
@@ -165,7 +166,7 @@ impl SagaCall {
                 let reason = format!("the instance {reason}");
                 tracing::info!(
                     saga = S::NAME,
-                    key = instance.key(),
+                    message_id = message.headers().jms_message_id(),
                     method = route.name,
                     "message ignored: {reason}"
                 );
@@ -220,7 +221,8 @@ impl SagaCall {
 
         if step.instance.record.is_damaged {
             return Err(ListenerError::dead_letter(format!(
-                "instance {key:?} of saga `{saga}` had a corrupt `record` column; check its state, and retry or abort it"
+                "the instance of saga `{saga}` had a corrupt `record` column; check its state, and \
+                 retry or abort it"
             )));
         }
         Ok(Self {
@@ -309,11 +311,7 @@ impl SagaCall {
             // retried.
             target.is_rejected = self.route.method(SagaRole::Timeout).is_none();
         }
-        ListenerError::reject(format!(
-            "instance {:?} of saga `{}` {reason}",
-            self.step.instance.key(),
-            self.saga
-        ))
+        ListenerError::reject(format!("the instance of saga `{}` {reason}", self.saga))
     }
 
     /// Returns the name of the method to call.
@@ -430,7 +428,8 @@ impl SagaCall {
         }
         let json = json.map_err(|error| {
             refuse(&format!(
-                "its payload cannot be stored as JSON and read back: {error}"
+                "its payload cannot be stored as JSON and read back: {}",
+                without_value(&error.to_string())
             ))
         })?;
 
@@ -584,7 +583,6 @@ fn start_span(saga: &str, method: &str, instance: &mut SagaInstance, message: &M
         "saga",
         otel.name = format!("{saga} {method}"),
         saga.name = saga,
-        saga.key = instance.key(),
     );
 
     #[cfg(feature = "opentelemetry")]

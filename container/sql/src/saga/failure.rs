@@ -76,7 +76,7 @@ impl FailedStep<'_> {
 
         tracing::warn!(
             saga,
-            key = target.key,
+            message_id = self.invocation.message().headers().jms_message_id(),
             error,
             "cannot record a failure in the saga's instance"
         );

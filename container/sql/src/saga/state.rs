@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use super::store::SagaInstance;
 use super::unknown_fields;
+use corriere_core::text::without_value;
 use serde::de::value::Error as ProbeError;
 use serde::de::{DeserializeOwned, Error, IgnoredAny, Visitor};
 use serde::{Deserializer, Serialize};
@@ -148,14 +149,21 @@ pub(super) fn read_state<S: SagaState>(instance: &SagaInstance) -> Result<S, Unr
     check_version::<S>(instance)?;
     S::read(instance.version, &instance.state).map_err(|error| {
         let error = error.to_string();
+        let is_json = serde_json::from_slice::<IgnoredAny>(&instance.state).is_ok();
+        let is_unknown_name = is_json && UNKNOWN_NAME_ERRORS.iter().any(|it| error.starts_with(it));
+        // An unknown name comes from another release's code. A value may come from a payload.
+        let error = if is_unknown_name {
+            error
+        } else {
+            without_value(&error)
+        };
         let reason = format!(
             "cannot read the state of saga `{}`, version {}: {error}; if the type has changed, list its former \
              definition in `upgrades_from`",
             S::NAME,
             instance.version
         );
-        let is_json = serde_json::from_slice::<IgnoredAny>(&instance.state).is_ok();
-        if is_json && UNKNOWN_NAME_ERRORS.iter().any(|it| error.starts_with(it)) {
+        if is_unknown_name {
             Unreadable::OtherRelease(reason)
         } else {
             Unreadable::Damaged(reason)
@@ -180,6 +188,7 @@ pub(super) fn write_state<S: SagaState>(
     // Check that the JSON can be read back. A NaN, for example, is written as `null`. Storing an
     // unreadable state would make every later message of the instance fail.
     S::read(S::VERSION, &json).map_err(|error| {
+        let error = without_value(&error.to_string());
         ListenerError::dead_letter(format!(
             "cannot store the state of saga `{}`, because its JSON cannot be read back: {error}",
             S::NAME

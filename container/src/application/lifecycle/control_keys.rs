@@ -16,19 +16,26 @@ pub(super) fn keys_at_startup(
     listener: &PlannedListener,
     others: &[PlannedListener],
 ) -> ControlKeys {
-    let (plain, with_id) = (consumed_by(listener), key_with_id(listener));
-    let id = listener.listener.id;
-    let is_ambiguous = others
-        .iter()
-        .any(|other| other.listener.id != id && consumed_by(other) == plain);
-    let (current, former) = if is_ambiguous {
+    let (id, service) = (listener.listener.id, listener.listener.crate_name());
+    let plain = consumed_by(listener, service);
+    let is_ambiguous = others.iter().any(|other| {
+        other.listener.id != id && consumed_by(other, other.listener.crate_name()) == plain
+    });
+    let with_id = key_with_id(listener, service);
+    let (current, other_form) = if is_ambiguous {
         (with_id, plain)
     } else {
         (plain, with_id)
     };
+
+    let former_service = service_of(&listener.listener);
     ControlKeys {
         current,
-        former: Some(former),
+        former: vec![
+            other_form,
+            consumed_by(listener, former_service),
+            key_with_id(listener, former_service),
+        ],
     }
 }
 
@@ -36,22 +43,21 @@ pub(super) fn keys_at_startup(
 /// because further listeners for the same messages may be added later.
 pub(super) fn keys_after_startup(listener: &PlannedListener) -> ControlKeys {
     ControlKeys {
-        current: key_with_id(listener),
-        former: None,
+        current: key_with_id(listener, listener.listener.crate_name()),
+        former: vec![key_with_id(listener, service_of(&listener.listener))],
     }
 }
 
-fn key_with_id(listener: &PlannedListener) -> String {
+fn key_with_id(listener: &PlannedListener, service: &str) -> String {
     format!(
         "{} listener={}",
-        consumed_by(listener),
+        consumed_by(listener, service),
         listener.listener.id
     )
 }
 
-fn consumed_by(planned: &PlannedListener) -> String {
+fn consumed_by(planned: &PlannedListener, service: &str) -> String {
     let PlannedListener {
-        listener,
         connection_factory,
         settings,
         ..
@@ -63,7 +69,7 @@ fn consumed_by(planned: &PlannedListener) -> String {
         _ = write!(key, " {name}={value}");
     }
     if settings.destination.is_topic() && !subscriber.has_subscription() {
-        _ = write!(key, " service={}", service_of(listener));
+        _ = write!(key, " service={service}");
     }
     key
 }

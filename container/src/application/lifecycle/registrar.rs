@@ -8,6 +8,7 @@ use std::time::Duration;
 use corriere_config::internal::DocumentInternals;
 use corriere_core::Clock;
 use corriere_core::Destination;
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::Capability;
 use corriere_templates::MessageConverter;
 use futures_util::future::try_join_all;
@@ -243,7 +244,7 @@ impl Launcher {
 
         self.sends.observe(&settings.send_chain, &settings.factory);
         self.membership
-            .apply_controls(keys, service_of(&planned.listener), settings);
+            .apply_controls(keys, &planned.listener, settings);
         if let Some(retention) = settings.options.history {
             let listener = &planned.listener;
             let clock = self.clock.clone();
@@ -300,7 +301,9 @@ fn history_owner(listener: &ListenerDef, destination: &Destination) -> String {
 async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
     let listener = container.listener();
     let settings = container.settings();
-    if !settings.is_subscriber() && !container.needs_stored_retry_check() {
+    let may_miss_messages =
+        settings.is_subscriber() || settings.factory.profile().queues_may_need_consumers;
+    if !may_miss_messages && !container.needs_stored_retry_check() {
         return Ok(());
     }
 

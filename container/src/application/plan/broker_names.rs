@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use corriere_config::internal::ConfigErrorInternals;
-use corriere_core::internal::{ConnectionFactoryInternals, DestinationRoutingInternals};
+use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::StartPosition;
 use corriere_core::{Destination, Timestamp, dead_letter};
 
@@ -27,8 +27,12 @@ impl Planner<'_> {
         let options = &table.settings.options;
         if let Some(name) = &options.dead_letter_queue {
             settings.dead_letter_queue = self.dead_letter_queue(listener, name, settings);
+            if name.value.contains("{destination}") {
+                settings.dead_letter_queue_template =
+                    Some(name.value.replace("{listener}", listener.id));
+            }
         } else {
-            settings.dead_letter_queue = common_dead_letter_queue(settings);
+            settings.dead_letter_queue = settings.common_dead_letter_queue(&settings.destination);
         }
 
         if let Some(Setting {
@@ -44,6 +48,16 @@ impl Planner<'_> {
             );
             self.problems
                 .push(ConfigError::invalid(location.clone(), reason));
+        }
+
+        // A connection declares the configured queues before it has any consumer.
+        if options
+            .use_dead_letter_exchange
+            .as_ref()
+            .is_some_and(|it| it.value)
+        {
+            let creation = settings.factory.connect_options().creation;
+            creation.require_dead_letter_exchange(settings.destination.name());
         }
 
         // A topic listener without a subscription name does not inherit `consumer_group` or
@@ -202,30 +216,6 @@ impl Planner<'_> {
             .push(ConfigError::invalid(name.location.clone(), reason));
         None
     }
-}
-
-/// Returns a single dead-letter queue for all topics that the listener's wildcard matches.
-///
-/// The common queue is used only if the broker cannot read the topics' separate dead-letter queues
-/// through a wildcard.
-fn common_dead_letter_queue(settings: &ContainerSettings) -> Option<Destination> {
-    let ContainerSettings {
-        factory,
-        destination,
-        ..
-    } = settings;
-    if !destination.is_topic() || !destination.is_wildcard() {
-        return None;
-    }
-
-    let provider = factory.provider().ok()?;
-    let pattern = destination.default_dead_letter_queue().ok()?;
-    if pattern.is_wildcard() && provider.check_destination(&pattern, None).is_ok() {
-        return None;
-    }
-
-    let queue = Destination::queue(&pattern.name().replace('*', "ANY").replace('>', "ALL")).ok()?;
-    (queue.is_physical() && provider.check_destination(&queue, None).is_ok()).then_some(queue)
 }
 
 fn expand(template: &str, listener: &ListenerDef, destination: &Destination) -> String {

@@ -60,16 +60,12 @@ fn effective_settings(text: &str) -> String {
         broker
             .listen
             .as_ref()
-            .map(|listen| &listen.value[..])
-            .unwrap_or_default(),
+            .map_or_default(|listen| &listen.value[..]),
         archives
     ));
     effective_settings.push(broker.network.allow_anonymous.to_string());
     let network = broker.network.clone();
-    let quotas = network
-        .quotas
-        .map(|it| it.value.quotas().limits)
-        .unwrap_or_default();
+    let quotas = network.quotas.map_or_default(|it| it.value.quotas().limits);
     let limits = corriere_core::quota::Resource::ALL
         .map(|it| quotas.get(&it).map_or(it.default_limit(), |it| *it));
     let oidc = network.login.oidc.map(|it| it.value);

@@ -49,7 +49,7 @@ impl ConnectionSource {
         let peer = others.find(|other| {
             other.factory.is_same(&factory) && other.factory.client_id() == factory.client_id()
         });
-        let slot = peer.map(|peer| Arc::clone(&peer.slot)).unwrap_or_default();
+        let slot = peer.map_or_default(|peer| Arc::clone(&peer.slot));
 
         let source = Arc::new(Self {
             listener,

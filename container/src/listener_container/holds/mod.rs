@@ -1,7 +1,8 @@
 //! Finds what holds a listener back.
 //!
 //! Every hold in the listener's status comes from this module. The log, the health report, the
-//! console and the metrics all read their holds from that status.
+//! console and the metrics all read their holds from that status. The health report needs no login,
+//! so the status names a message only by its id, and never quotes an error of the application.
 //!
 //! This folder reads the container's `state`, and changes nothing. `watchdog` logs holds and
 //! stalled handlers.
@@ -247,14 +248,15 @@ fn hold_of_limit(reason: HoldReason, options: &ListenerOptions) -> Hold {
 }
 
 fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
-    let AwaitedRetry {
-        message_id, error, ..
-    } = retry;
+    let message_id = &retry.message_id;
     let is_fault = retry.since.elapsed() >= shared.settings.options.stall_threshold;
     let (reason, description) = if retry.is_back_pressure {
         (
             HoldReason::BackPressure,
-            format!("message {message_id} waits, without using up attempts: {error}"),
+            format!(
+                "message {message_id} waits, without using up attempts, because a destination is \
+                 full or a resource is unavailable; see the log for the error"
+            ),
         )
     } else if is_fault {
         (
@@ -268,7 +270,10 @@ fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
     } else {
         (
             HoldReason::BlockingRetry,
-            format!("later messages wait for the retry of message {message_id}: {error}"),
+            format!(
+                "later messages wait for the retry of message {message_id}; see the log for the \
+                 error"
+            ),
         )
     };
 
@@ -282,17 +287,19 @@ fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
     }
 }
 
-/// Extends the text `problem` with the message group whose waiting retry has failed most often, if
-/// any.
+/// Extends the text `problem` with the id of the message that has failed most often, among the
+/// waiting retries that hold back a group.
 fn with_failing_group(problem: &str, shared: &Shared) -> String {
     let retries = shared.statistics.recorder.retries().into_iter();
     match retries
-        .filter_map(|retry| Some((retry.attempt, retry.group?)))
+        .filter(|retry| retry.group.is_some())
+        .filter_map(|retry| Some((retry.attempt, retry.message_id?)))
         .max()
     {
-        Some((attempt, group)) => {
+        Some((attempt, id)) => {
             format!(
-                "{problem}; the key or group `{group}` has failed most often (attempt {attempt})"
+                "{problem}; message {id} has failed most often (attempt {attempt}), and holds back \
+                 its key or group; see the log or the console"
             )
         }
         None => problem.to_owned(),

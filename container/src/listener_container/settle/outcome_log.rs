@@ -179,7 +179,7 @@ fn report_attempt(
     };
     let key = identity::history_key(delivery.message());
     let message_id = delivery.headers().jms_message_id();
-    let sent = job.outputs.as_ref().map(Outputs::sent).unwrap_or_default();
+    let sent = job.outputs.as_ref().map_or_default(Outputs::sent);
     let details = Details {
         message_id: message_id.filter(|id| Some(id) != key.as_ref()),
         key,

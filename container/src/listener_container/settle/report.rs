@@ -268,6 +268,9 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         }
         DeliveryOutcome::Redelivered => "returned to the broker",
         DeliveryOutcome::Stored => "stored for another attempt",
+        DeliveryOutcome::DeadLettered if may_be_dropped(shared, job) => {
+            "rejected; the broker may drop it, because it is non-persistent"
+        }
         DeliveryOutcome::DeadLettered => "dead-lettered",
         DeliveryOutcome::Discarded => "discarded",
         DeliveryOutcome::Settled | DeliveryOutcome::FailedAfterSettling => "already settled",
@@ -290,6 +293,13 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
             .then_some(true),
         "listener failed"
     );
+}
+
+/// Returns whether the broker's settings decide if the message of `job` gets a dead letter. The
+/// broker does not tell the listener what it has decided.
+fn may_be_dropped(shared: &Shared, job: &Job) -> bool {
+    !job.delivery.headers().is_persistent()
+        && shared.settings.factory.profile().chooses_dead_letter_queues
 }
 
 /// Returns whether each consumer redelivers its own failed messages, as on ActiveMQ.

@@ -164,6 +164,7 @@ impl<'a> Settler<'a> {
         self.shared
             .awaited_retries
             .on_started(self.worker, deliveries);
+        self.shared.non_blocking_retries.on_received(deliveries);
         // The flag is rarely set, so a plain load avoids the more expensive atomic swap for almost
         // every message.
         if self.awaits_redelivery.load(Ordering::Relaxed)
@@ -238,12 +239,9 @@ impl<'a> Settler<'a> {
         match failure {
             Some(failure) if !failure.is_interrupted => {
                 let next = NextAttempt::non_blocking(failure.kind, Duration::ZERO);
-                self.shared.awaited_retries.on_released(
-                    self.worker,
-                    job.deliveries(),
-                    next,
-                    &failure.text,
-                );
+                self.shared
+                    .awaited_retries
+                    .on_released(self.worker, job.deliveries(), next);
             }
             _ => self.shared.awaited_retries.on_requeued(self.worker),
         }
@@ -265,7 +263,7 @@ impl<'a> Settler<'a> {
         next.blocks_worker &= self.source == Source::Consumer;
         self.shared
             .awaited_retries
-            .on_released(self.worker, job.deliveries(), next, &failure.text);
+            .on_released(self.worker, job.deliveries(), next);
         if next.blocks_worker {
             self.awaits_redelivery.store(true, Ordering::Relaxed);
             self.shared
@@ -510,12 +508,12 @@ impl<'a> Settler<'a> {
         match failure.disposition {
             Disposition::RateLimited { delay } => {
                 // The id lets an operator tell one refused message from an exhausted quota.
-                let reason = match delivery.headers().jms_message_id() {
-                    Some(id) if is_batch => format!("{} (batch with message `{id}`)", failure.text),
-                    Some(id) => format!("{} (message `{id}`)", failure.text),
-                    None => failure.text.clone(),
+                let refused = match delivery.headers().jms_message_id() {
+                    Some(id) if is_batch => format!("the batch with message `{id}`"),
+                    Some(id) => format!("message `{id}`"),
+                    None => "a message without an id".to_owned(),
                 };
-                let hold = self.chain.rate_limited.begin(delay, &reason);
+                let hold = self.chain.rate_limited.begin(delay, &refused);
                 if failure.custody == Custody::Broker
                     && self.must_keep_place(call.invocation.deliveries())
                 {
@@ -569,7 +567,7 @@ impl<'a> Settler<'a> {
         self.with_oldest(|job| match ack {
             AckKind::Redelivered { delay, cause } if cause.is_partial_send => {
                 let delay = delay.get_or_insert_with(|| partial_sends.next_delay(job.deliveries()));
-                partial_sends.record(job.deliveries(), *delay, &cause.text);
+                partial_sends.record(job.deliveries(), *delay);
             }
             _ => partial_sends.forget(job.deliveries()),
         });
@@ -626,11 +624,27 @@ impl<'a> Settler<'a> {
             _ => Vec::new(),
         };
 
+        let next = self.with_oldest(|job| job.failed_attempt.as_ref()?.next);
+        let Some(next) = next.flatten() else {
+            return stored;
+        };
+
+        if matches!(release, AckKind::Redelivered { .. })
+            && self.source == Source::Consumer
+            && !next.blocks_worker
+            && self.shared.settings.loses_backlog_at_stop()
+        {
+            for delivery in deliveries {
+                if !stored.iter().any(|it| std::ptr::eq(*it, delivery)) {
+                    self.shared
+                        .non_blocking_retries
+                        .add(delivery.headers(), next);
+                }
+            }
+        }
+
         if stored.len() < deliveries.len()
             && report::redelivers_in_consumer(self.shared, self.session().session())
-            && let Some(next) = self
-                .with_oldest(|job| job.failed_attempt.as_ref()?.next)
-                .flatten()
         {
             self.shared
                 .workers
@@ -673,8 +687,7 @@ impl<'a> Settler<'a> {
             let refusal = job
                 .call
                 .as_mut()
-                .map(|call| take(&mut call.refusal))
-                .unwrap_or_default();
+                .map_or_default(|call| take(&mut call.refusal));
             (job.delivery.clone(), job.span.clone(), refusal)
         };
         let Some((delivery, span, refusal)) = self.with_oldest(parts) else {

@@ -12,7 +12,7 @@ use corriere_core::{Clock, Delivery, Timestamp};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::recorder::{DUE_RETRY_LIFETIME, shorten};
+use super::recorder::DUE_RETRY_LIFETIME;
 use crate::listener_container::retries::attempt::NextAttempt;
 
 /// The retries that hold a listener back.
@@ -45,8 +45,6 @@ pub(crate) struct AwaitedRetry {
     pub(crate) since: Instant,
     /// The steady time of the next attempt, or `None` if only the broker knows it.
     pub(crate) due_at: Option<Timestamp>,
-    /// The error of the latest attempt.
-    pub(crate) error: String,
     pub(crate) is_back_pressure: bool,
     /// The time at which the broker removes the message, which ends the wait.
     expiration: Option<Timestamp>,
@@ -105,14 +103,8 @@ impl AwaitedRetries {
         });
     }
 
-    /// Records that `deliveries` get the `next` attempt, because their call has ended with `error`.
-    pub(crate) fn on_released(
-        &self,
-        worker: u64,
-        deliveries: &[Delivery],
-        next: NextAttempt,
-        error: &str,
-    ) {
+    /// Records that `deliveries` get the `next` attempt.
+    pub(crate) fn on_released(&self, worker: u64, deliveries: &[Delivery], next: NextAttempt) {
         let headers = deliveries[0].headers();
         let Some(message_id) = headers.jms_message_id() else {
             return self.on_finished(deliveries);
@@ -125,7 +117,6 @@ impl AwaitedRetries {
             due_at: next
                 .is_delay_known
                 .then(|| self.clock.steady().saturating_add(next.delay)),
-            error: shorten(error),
             is_back_pressure,
             expiration: headers.expiration,
             max_jitter: next.max_jitter,

@@ -11,6 +11,7 @@ pub(super) mod lifecycle;
 mod loss_record;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod non_blocking_retries;
 mod partial_sends;
 pub(super) mod pool;
 pub(super) mod recorder;
@@ -28,6 +29,7 @@ use tokio::runtime::Handle;
 use self::awaited_retries::AwaitedRetries;
 use self::chain::Chain;
 use self::lifecycle::Lifecycle;
+use self::non_blocking_retries::NonBlockingRetries;
 use self::partial_sends::PartialSends;
 use self::statistics::Statistics;
 use self::workers::Workers;
@@ -48,6 +50,7 @@ pub(super) struct Shared {
     pub(super) connector: Connector,
     pub(super) pending_retries: PendingRetries,
     pub(super) awaited_retries: AwaitedRetries,
+    pub(super) non_blocking_retries: NonBlockingRetries,
     pub(super) partial_sends: PartialSends,
     pub(super) statistics: Statistics,
     runtime: Handle,
@@ -71,6 +74,7 @@ impl Shared {
             connector: Connector::new(listener.id, &settings),
             pending_retries: PendingRetries::default(),
             awaited_retries: AwaitedRetries::new(settings.clock.clone()),
+            non_blocking_retries: NonBlockingRetries::new(settings.clock.clone()),
             partial_sends: PartialSends::new(
                 settings.clock.clone(),
                 settings.redelivery_policy().initial_delay,

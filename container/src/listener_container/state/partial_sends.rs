@@ -12,7 +12,7 @@ use std::time::Duration;
 use corriere_core::{Clock, Delivery, Timestamp};
 use parking_lot::Mutex;
 
-use super::recorder::{DUE_RETRY_LIFETIME, shorten};
+use super::recorder::DUE_RETRY_LIFETIME;
 use crate::hold::{Hold, HoldReason};
 
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -37,7 +37,6 @@ struct Backoff {
     delay: Duration,
     /// The steady time of the next attempt.
     due_at: Timestamp,
-    error: String,
 }
 
 impl PartialSends {
@@ -72,19 +71,10 @@ impl PartialSends {
     }
 
     /// Records that `deliveries` wait for `delay` after a partial send.
-    pub(crate) fn record(&self, deliveries: &[Delivery], delay: Duration, error: &str) {
+    pub(crate) fn record(&self, deliveries: &[Delivery], delay: Duration) {
         let due_at = self.clock.steady().saturating_add(delay);
         let mut backoffs = self.backoffs.lock();
-        backoffs.extend(ids(deliveries).map(|id| {
-            (
-                id,
-                Backoff {
-                    delay,
-                    due_at,
-                    error: shorten(error),
-                },
-            )
-        }));
+        backoffs.extend(ids(deliveries).map(|id| (id, Backoff { delay, due_at })));
         self.is_set.store(true, Ordering::Relaxed);
     }
 
@@ -117,8 +107,8 @@ impl PartialSends {
         let (id, backoff) =
             waiting.or_else(|| ids(running).find_map(|id| backoffs.get_key_value(&id)))?;
         let description = format!(
-            "each retry of message {id} can send another copy: {}",
-            backoff.error
+            "each retry of message {id} can send another copy, because only some subscribers \
+             accept its send; see the log for the error"
         );
         Some(
             Hold::new(HoldReason::BackPressure, description)

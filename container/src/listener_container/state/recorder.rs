@@ -24,7 +24,7 @@ const MAX_KEPT_SAMPLES: usize = 512;
 /// How long a retry stays listed after its due time. Another process may have received it.
 pub(crate) const DUE_RETRY_LIFETIME: Duration = Duration::from_secs(10);
 /// How long a retry stays listed if only the broker knows its due time.
-const UNDATED_RETRY_LIFETIME: Duration = Duration::from_mins(15);
+pub(crate) const UNDATED_RETRY_LIFETIME: Duration = Duration::from_mins(15);
 
 /// A failed call of a handler.
 #[derive(Clone, Debug)]
@@ -267,6 +267,6 @@ impl Recorder {
     }
 }
 
-pub(crate) fn shorten(error: &str) -> String {
+fn shorten(error: &str) -> String {
     error[..error.floor_char_boundary(MAX_ERROR_BYTES)].to_owned()
 }

@@ -337,8 +337,7 @@ impl Window {
         // under this lock, and the error handler may ask for the status.
         self.machine
             .try_lock_for(STATUS_TIMEOUT)
-            .map(|machine| activities(machine.unsettled()))
-            .unwrap_or_default()
+            .map_or_default(|machine| activities(machine.unsettled()))
     }
 
     /// Returns whether the broker has refused an output, and the output is being sent again.

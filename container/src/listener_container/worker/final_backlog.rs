@@ -5,6 +5,7 @@
 //! the backlog at once, because it may have overtaken older messages. It could have a higher
 //! priority, or come from another partition.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use corriere_core::internal::{ClockInternals, ConsumerInternals};
@@ -97,6 +98,8 @@ impl<'a> FinalBacklog<'a> {
     ) -> Result<(Delivery, Option<Admission>), End> {
         // A listener without a backlog must not wait for a pause or a limit.
         let delivery = self.receive_older(consumer, cutoff, latest_start).await?;
+        // From here on, `is_holding` counts the message if the worker gives up.
+        self.shared.non_blocking_retries.forget(delivery.headers());
         self.is_holding = true;
         self.wait_for_pauses(latest_start).await?;
         let admission = match limits {
@@ -136,13 +139,14 @@ impl<'a> FinalBacklog<'a> {
             let session = &self.window.session;
             let dropped = session.release(&delivery, AckKind::Standard, false).await;
             let ends_at = *search_ends_at.get_or_insert(Instant::now() + SEARCH_TIME);
-            if dropped.is_err() || Instant::now() >= ends_at {
+            if dropped.is_err() || (Instant::now() >= ends_at && !self.expects_retry(latest_start))
+            {
                 return Err(End::Finished);
             }
         }
     }
 
-    /// Receives a message that is available now, or a retry that holds the other messages back.
+    /// Receives a message that is available now, or a retry that is due in time.
     async fn receive(&self, consumer: &Consumer, latest_start: Instant) -> Result<Delivery, End> {
         let retry = self.shared.awaited_retries.oldest();
         if retry.is_some_and(|retry| retry.is_back_pressure) {
@@ -161,6 +165,12 @@ impl<'a> FinalBacklog<'a> {
         }
 
         let Some(retry) = self.shared.awaited_retries.oldest() else {
+            if let Some(delivery) = self
+                .wait_for_non_blocking_retry(consumer, latest_start)
+                .await
+            {
+                return Ok(delivery);
+            }
             return self.wait_for_straggler(consumer).await;
         };
         let time_left = latest_start.saturating_duration_since(Instant::now());
@@ -175,6 +185,36 @@ impl<'a> FinalBacklog<'a> {
             Ok(Ok(Some(delivery))) => Ok(delivery),
             _ => Err(End::Unfinished),
         }
+    }
+
+    /// Returns whether a non-blocking retry should arrive before `latest_start`.
+    fn expects_retry(&self, latest_start: Instant) -> bool {
+        let time_left = latest_start.saturating_duration_since(Instant::now());
+        self.shared
+            .non_blocking_retries
+            .is_any_due(time_left, LATENESS)
+    }
+
+    /// Receives the next message, for as long as a non-blocking retry is expected.
+    async fn wait_for_non_blocking_retry(
+        &self,
+        consumer: &Consumer,
+        latest_start: Instant,
+    ) -> Option<Delivery> {
+        let clock = &self.shared.settings.clock;
+        let mut received = pin!(consumer.receive_unacked());
+        // The worker checks again from time to time, because another worker can get the retry.
+        while self.expects_retry(latest_start) {
+            let checked_at = clock.steady();
+            if let Ok(result) = timeout(LATENESS, &mut received).await {
+                return result.ok().flatten();
+            }
+            // A test's manual clock may never reach the retry.
+            if clock.steady() == checked_at {
+                break;
+            }
+        }
+        None
     }
 
     /// Waits a little for a message that the broker has not reported as available. ActiveMQ sends
@@ -225,6 +265,7 @@ impl<'a> FinalBacklog<'a> {
                 while let Ok(Some(delivery)) =
                     consumer.receive_unacked_timeout(Duration::ZERO).await
                 {
+                    self.shared.non_blocking_retries.forget(delivery.headers());
                     at_least += usize::from(cutoff.includes(&delivery));
                     tokio::task::coop::consume_budget().await;
                 }

@@ -105,8 +105,7 @@ impl RunningCall<'_> {
             .window
             .lock()
             .newest()
-            .map(|job| job.deliveries().to_vec())
-            .unwrap_or_default();
+            .map_or_default(|job| job.deliveries().to_vec());
         // A shutdown may have abandoned the worker.
         let Some(first) = deliveries.first() else {
             return pending().await;

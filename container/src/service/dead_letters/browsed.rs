@@ -142,8 +142,7 @@ fn id_of(letter: &Message) -> String {
         .headers()
         .message_id
         .as_ref()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+        .map_or_default(ToString::to_string);
     format!(
         "{id}@{}",
         dead_letter::failed_at(letter).unwrap_or_default().0

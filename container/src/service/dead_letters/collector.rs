@@ -8,6 +8,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::Destination;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
@@ -28,7 +29,7 @@ const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The first pause of a `FailureBackoff`. Each further pause is four times as long.
 const FIRST_FAILURE_PAUSE: Duration = Duration::from_secs(30);
-/// How often the table is checked for letters that are stored under a renamed listener's former id.
+/// How often the table is checked for letters that are stored under a former id or a former topic.
 /// The check is repeated because an instance with the old release may still be adding such letters.
 const ADOPTION_INTERVAL: Duration = Duration::from_secs(60);
 const PAGE_LETTERS: usize = 250;
@@ -45,6 +46,9 @@ pub(in crate::service) async fn collect(letters: &Letters, table: &dyn LetterTab
     let mut next_adoption = Instant::now();
     loop {
         if Instant::now() >= next_adoption {
+            for collector in collectors.values_mut() {
+                collector.adopted_topics = None;
+            }
             match in_time(adopt_former_letters(letters, table)).await {
                 Ok(()) => next_adoption = Instant::now() + ADOPTION_INTERVAL,
                 Err(problem) => {
@@ -135,6 +139,8 @@ struct Collector {
     is_obstructed: bool,
     passed_at: Option<Instant>,
     counting_time: Duration,
+    /// The former topics whose collected letters have recently been given to the listener.
+    adopted_topics: Option<Vec<Destination>>,
 }
 
 /// The backoff after a failed pass, for a queue with a delivery limit.
@@ -166,6 +172,14 @@ impl Collector {
             && failure_backoff.since.elapsed() < failure_backoff.pause
         {
             return Err(failure_backoff.problem.clone());
+        }
+
+        let located = in_time(letters.locate(owner)).await?;
+        if let Err(problem) = in_time(self.adopt_topics(letters, table, &located)).await {
+            tracing::debug!(
+                ?problem,
+                "cannot look for the dead letters of former topics"
+            );
         }
 
         let source = in_time(letters.broker_source(owner)).await?;
@@ -236,6 +250,30 @@ impl Collector {
             self.shared_queue_backoff = None;
             Ok(())
         }
+    }
+
+    /// Gives the listener the letters that were collected while it had another topic.
+    async fn adopt_topics(
+        &mut self,
+        letters: &Letters,
+        table: &dyn LetterTable,
+        owner: &Owner,
+    ) -> Result<()> {
+        let topics = &owner.former.topics;
+        if self.adopted_topics.as_ref() == Some(topics) {
+            return Ok(());
+        }
+        let mut keys = Vec::from_iter(topics.iter().map(|topic| owner.key_for(topic)));
+        if owner.former.is_any {
+            keys = table.owners().await?;
+            keys.retain(|key| owner.is_key_of_other_topic(key));
+        }
+        for key in keys {
+            table.transfer(&key, &owner.key()).await?;
+            letters.forget_causes(owner.id);
+        }
+        self.adopted_topics = Some(topics.clone());
+        Ok(())
     }
 
     /// Suspends collection until the number of letters in the queue changes.

@@ -12,12 +12,14 @@ use tokio::time::Instant;
 
 use super::browsed::BrowsedLetters;
 use super::error::{Problem, Result};
+use super::former::FormerTopics;
 use super::listed::Listed;
 use super::model::{Access, Causes, LetterCounts};
 use super::ordered::{self, Ordered, SharedQueues};
 use super::owner::Owner;
 use super::source::LetterSource;
 use super::table::{Collected, LetterTable};
+use crate::internal::ListenerContainerInternals;
 use crate::service::error::{self, ServiceError};
 use crate::service::instances::Member;
 use crate::service::messages::CatalogProvider;
@@ -43,6 +45,8 @@ pub(in crate::service) struct Letters {
     connections: Mutex<Vec<Connection>>,
     /// The cached causes of each listener, and the time at which they expire.
     recent_causes: Mutex<HashMap<&'static str, (Causes, Instant)>>,
+    /// The former topics of each listener, as the broker last listed them.
+    former_topics: Mutex<HashMap<&'static str, FormerTopics>>,
     /// The listeners that have a running action.
     pub(super) busy: Mutex<HashSet<&'static str>>,
     shared_queues: SharedQueues,
@@ -62,6 +66,7 @@ impl Letters {
             locks,
             connections: Mutex::default(),
             recent_causes: Mutex::default(),
+            former_topics: Mutex::default(),
             busy: Mutex::default(),
             shared_queues: SharedQueues::default(),
             collector_errors: Mutex::default(),
@@ -165,7 +170,7 @@ impl Letters {
         owner: &Arc<Owner>,
     ) -> Result<Option<Box<dyn LetterSource>>> {
         let connection = self.connection(&owner.factory).await?;
-        let owner = Arc::clone(owner);
+        let owner = self.locate(owner).await?;
         let can_browse = connection.capabilities().has(Capability::Browse);
         let provider = owner
             .factory
@@ -191,6 +196,32 @@ impl Letters {
             connection,
             shared_queues: Arc::clone(&self.shared_queues),
         })))
+    }
+
+    /// Returns `owner` with the former topics of its subscription.
+    pub(super) async fn locate(&self, owner: &Arc<Owner>) -> Result<Arc<Owner>> {
+        if !owner.can_change_topic {
+            return Ok(Arc::clone(owner));
+        }
+        let mut located = self.with_known_topics(owner);
+        if !located.former.is_recent_for(&owner.destination)
+            && let Ok(container) = self.member.listeners.get(owner.id)
+        {
+            let connection = self.connection(&owner.factory).await?;
+            if let Some(former) = FormerTopics::read(&connection, container.settings()).await {
+                self.former_topics.lock().insert(owner.id, former.clone());
+                located.former = former;
+            }
+        }
+        Ok(Arc::new(located))
+    }
+
+    /// Like [`Self::locate`], but does not ask the broker.
+    fn with_known_topics(&self, owner: &Owner) -> Owner {
+        let known = self.former_topics.lock().get(owner.id).cloned();
+        let mut owner = owner.clone();
+        owner.former = known.unwrap_or_default();
+        owner
     }
 
     fn open_connection(&self, factory: &ConnectionFactory) -> Option<Connection> {
@@ -250,7 +281,7 @@ impl Letters {
             can_list: access == Some(Access::Full),
             queues: connection.map_or_else(
                 || owner.queues.clone(),
-                |connection| owner.queues_on(&connection),
+                |connection| self.with_known_topics(owner).queues_on(&connection),
             ),
             is_collected,
             advice,

@@ -22,6 +22,7 @@
 mod browsed;
 pub(super) mod collector;
 mod error;
+mod former;
 mod letters;
 mod listed;
 pub(crate) mod model;

@@ -60,6 +60,16 @@ impl Ordered {
         Ok(self.connection.count(queue, group).await?)
     }
 
+    /// Counts the letters in the queue of a former topic, on which the user may have lost the
+    /// permission.
+    async fn count_former(&self, queue: &Destination) -> Result<u64> {
+        match self.connection.count(queue, None).await {
+            Err(JmsError::Provider(ProviderError::Security { .. })) => Ok(0),
+            counted => Ok(counted?),
+        }
+    }
+
+    /// Returns a reader for the listener's current queue.
     fn reader(&self, action: &str) -> Result<OrderedReader> {
         // Kafka, NATS and RabbitMQ have no composite destinations, so a listener has one
         // dead-letter queue.
@@ -75,17 +85,21 @@ impl Ordered {
         {
             return Err(Problem::Shared(queue.clone()));
         }
+        Ok(self.reader_of(queue, action))
+    }
 
+    fn reader_of(&self, queue: &Destination, action: &str) -> OrderedReader {
         let mut cursor = Cursor::default();
         if let Some(group) = self.group() {
             cursor = cursor.with_group(group).with_start(StartPosition::Earliest);
             cursor.is_permanent = true;
         }
 
-        Ok(OrderedReader {
+        OrderedReader {
             owner: Arc::clone(&self.owner),
             action: action.to_owned(),
             queue: queue.clone(),
+            is_former: self.owner.former.queues.contains(queue),
             cursor,
             consumer: None,
             unread: 0,
@@ -95,7 +109,7 @@ impl Ordered {
             has_foreign: false,
             has_limited_returns: false,
             shared_queues: Arc::clone(&self.shared_queues),
-        })
+        }
     }
 }
 
@@ -107,6 +121,9 @@ impl LetterSource for Ordered {
 
     async fn count_letters(&self) -> Result<LetterCounts> {
         let mut count = 0;
+        for queue in &self.owner.former.queues {
+            count += self.count_former(queue).await?;
+        }
         for queue in &self.owner.queues {
             count += self.count(queue, self.group()).await?;
         }
@@ -128,7 +145,15 @@ impl LetterSource for Ordered {
         let mut reader = self.reader(action)?;
         reader.unread = self.count(&reader.queue, self.group()).await?;
         reader.started_at = reader.has_own_group().then(|| self.owner.clock.now());
-        Ok(Box::new(reader))
+
+        let mut readers = Vec::new();
+        for queue in &self.owner.former.queues {
+            let mut former = self.reader_of(queue, action);
+            former.unread = self.count_former(queue).await?;
+            readers.push(former);
+        }
+        readers.push(reader);
+        Ok(Box::new(ReaderChain { readers, next: 0 }))
     }
 
     async fn keep_position(&self) -> Result<()> {
@@ -146,10 +171,52 @@ impl LetterSource for Ordered {
     }
 }
 
+/// Reads the queues of the listener's former topics, and then its current queue.
+struct ReaderChain {
+    readers: Vec<OrderedReader>,
+    /// The index of the first reader that can have further letters.
+    next: usize,
+}
+
+#[async_trait]
+impl Reader for ReaderChain {
+    async fn take(&mut self, limit: usize) -> Result<Vec<Box<dyn HeldLetter>>> {
+        while let Some(reader) = self.readers.get_mut(self.next) {
+            let taken = reader.take(limit).await;
+            match taken {
+                Ok(page) if page.is_empty() => {}
+                // A former queue that is unsafe to read must not block the current queue. Its
+                // letters are reported as unseen.
+                Err(Problem::Shared(_)) if reader.is_former => {}
+                result => return result,
+            }
+            self.next += 1;
+        }
+        Ok(Vec::new())
+    }
+
+    fn has_limited_returns(&self) -> bool {
+        self.readers.iter().any(Reader::has_limited_returns)
+    }
+
+    async fn close(self: Box<Self>) -> ReadOutcome {
+        let mut total = ReadOutcome::default();
+        for reader in self.readers {
+            let outcome = Box::new(reader).close().await;
+            total.has_unseen |= outcome.has_unseen;
+            total.has_returned_foreign |= outcome.has_returned_foreign;
+            total.is_obstructed |= outcome.is_obstructed;
+        }
+        total
+    }
+}
+
 struct OrderedReader {
     owner: Arc<Owner>,
     action: String,
     queue: Destination,
+    /// Whether `queue` belongs to a former topic. `owns_dead_letter_queue` does not apply to it.
+    is_former: bool,
     cursor: Cursor,
     /// The consumer, which is opened only if there are letters, because opening it can create the
     /// queue.
@@ -194,7 +261,7 @@ impl OrderedReader {
                 Err(JmsError::Provider(ProviderError::InvalidDestination { .. })) => {}
                 opened => return Ok(opened?),
             }
-            if !self.owner.owns_queues {
+            if !self.owner.owns_queues || self.is_former {
                 return Err(self.refuse_queue());
             }
             self.has_limited_returns = true;
@@ -211,7 +278,7 @@ impl OrderedReader {
     }
 
     fn owns(&self, letter: &Message) -> bool {
-        if self.owner.claims_queues && !self.has_own_group() {
+        if self.owner.claims_queues && !self.has_own_group() && !self.is_former {
             return true;
         }
         // Some letters do not record their original destination: either the message was too large

@@ -7,12 +7,13 @@ use corriere_core::{
     Selector, Value,
 };
 
+use super::former::FormerTopics;
 use crate::internal::{ListenerContainerInternals, QueuedMessageInternals};
 use crate::listener_container::{ContainerSettings, ListenerContainer};
 use crate::service::model::QueuedMessage;
 
 /// The facts about a listener that are needed to find and retry its dead letters.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Owner {
     pub(super) id: &'static str,
     /// The listener's factory, without its client id.
@@ -27,6 +28,12 @@ pub(super) struct Owner {
     /// The queues that can have the letters. If the listener's destination is a wildcard, they are
     /// wildcards too.
     pub(super) queues: Vec<Destination>,
+    /// Whether the listener has a durable subscription that stays the same if its topic changes.
+    ///
+    /// This is `false` on Kafka. There, two services can use one name for different topics.
+    pub(super) can_change_topic: bool,
+    /// The subscription's former topics. Empty until `Letters::locate` has asked the broker.
+    pub(super) former: FormerTopics,
     /// Whether the listener has a `dead_letter_queue`, either because one was configured or because
     /// its destination is a wildcard.
     has_named_queue: bool,
@@ -87,6 +94,8 @@ impl Owner {
             selector: settings.selector.clone(),
             subscriber: settings.subscriber(),
             service: settings.subscribing_service(container.listener()),
+            can_change_topic: subscription.is_durable() && log_group.is_none(),
+            former: FormerTopics::default(),
             log_group,
             queues,
             has_named_queue: settings.dead_letter_queue.is_some(),
@@ -101,19 +110,25 @@ impl Owner {
         })
     }
 
-    /// Returns the queues that can have the letters on the broker of `connection`.
+    /// Returns the queues that can have the letters on the broker of `connection`. The queues of
+    /// former topics come first, because their letters are older.
     pub(super) fn queues_on(&self, connection: &Connection) -> Vec<Destination> {
         match connection.dead_letter_queue() {
             Some(queue) if !self.has_named_queue => vec![queue],
-            _ => self.queues.clone(),
+            _ => [&self.former.queues[..], &self.queues[..]].concat(),
         }
     }
 
     /// Returns the listener's key in a `LetterTable`. The key also differs between services whose
     /// listeners have the same id, unless only [`Self::service`] tells them apart.
     pub(super) fn key(&self) -> String {
+        self.key_for(&self.destination)
+    }
+
+    /// Returns the [`Self::key`] that this listener would have with `destination`.
+    pub(super) fn key_for(&self, destination: &Destination) -> String {
         let parts = self.subscriber.properties().map(|(_, value)| value);
-        let destination = self.destination.to_string();
+        let destination = destination.to_string();
         Vec::from_iter([self.id, &*destination].into_iter().chain(parts)).join(" ")
     }
 
@@ -121,6 +136,15 @@ impl Owner {
     pub(super) fn had_key(&self, key: &str) -> bool {
         let own = self.key();
         self.is_successor && key != own && key.ends_with(&own[self.id.len()..])
+    }
+
+    /// Returns whether `key` is the [`Self::key`] that this listener would have with another topic.
+    pub(super) fn is_key_of_other_topic(&self, key: &str) -> bool {
+        let topic = key
+            .strip_prefix(self.id)
+            .and_then(|rest| rest.split(' ').nth(1));
+        let topic = topic.and_then(|uri| Destination::topic(uri.strip_prefix("topic://")?).ok());
+        topic.is_some_and(|topic| topic != self.destination && key == self.key_for(&topic))
     }
 
     /// Returns whether a renamed listener also takes the broker's letters that carry one of its
@@ -155,7 +179,8 @@ impl Owner {
         let Some(origin) = letter.original_destination() else {
             return false;
         };
-        if !self.destination.includes(&origin) || !self.subscriber.is_named_by(letter) {
+        let is_current = self.destination.includes(&origin);
+        if !(is_current || self.former.includes(&origin)) || !self.subscriber.is_named_by(letter) {
             return false;
         }
 
@@ -164,7 +189,14 @@ impl Owner {
             .get(dead_letter::LISTENER)
             .and_then(Value::as_str)
         {
-            Some(listener) => listener == self.id || self.takes_former_letters(),
+            Some(listener) if listener == self.id => true,
+            // If both the id and the topic were different, another service may have used the
+            // subscription's name.
+            Some(_) => {
+                let queue = letter.headers().destination.as_ref();
+                let is_in_former_queue = queue.is_some_and(|it| self.former.queues.contains(it));
+                is_current && !is_in_former_queue && self.takes_former_letters()
+            }
             // A letter names no listener if its message expired, or if the broker dead-lettered the
             // message after repeated crashes. The letter then belongs to the listener that would
             // have received the message.

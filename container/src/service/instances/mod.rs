@@ -44,6 +44,7 @@ pub use self::summary::{Instance, ListenerSummary, RecentError, RunningMessage};
 use crate::controls::{Controls, EntryKind, ServiceStore, service_of};
 use crate::hold::Hold;
 use crate::internal::ListenerContainerInternals;
+use crate::listener::ListenerDef;
 use crate::listener_container::{ListenerContainer, WeakContainerSet};
 use crate::observability::HealthIndicator;
 
@@ -76,7 +77,7 @@ pub(super) trait RetryExecutor: Debug + Send + Sync {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct StoredPause {
     pub(super) key: String,
-    /// The id and the [service](service_of) of the listener that was paused.
+    /// The id and the crate of the listener that was paused.
     pub(super) listener: String,
     pub(super) service: String,
     #[serde(default)]
@@ -90,10 +91,15 @@ pub(super) struct StoredPause {
 }
 
 impl StoredPause {
-    /// Returns whether the pause applies to a listener of `service` that has these `controls`.
-    fn applies_to(&self, controls: &Controls, service: &str) -> bool {
+    /// Returns whether the pause applies to `listener`, which has these `controls`.
+    fn applies_to(&self, controls: &Controls, listener: &ListenerDef) -> bool {
         self.key == controls.key
-            || (controls.former_key.as_ref() == Some(&self.key) && self.service == service)
+            || (controls.former_keys.contains(&self.key) && self.is_from_service_of(listener))
+    }
+
+    fn is_from_service_of(&self, listener: &ListenerDef) -> bool {
+        // An earlier release has stored the file of a closure instead of its crate.
+        self.service == listener.crate_name() || self.service == service_of(listener)
     }
 
     pub(super) async fn save(&self, store: &dyn ServiceStore) -> Result<()> {
@@ -176,15 +182,15 @@ impl Member {
         Arc::clone(&self.stranded_retries) as _
     }
 
-    /// Returns the pause that applied to a listener of `service` when the pauses were last read.
-    pub(super) fn pause_of(&self, controls: &Controls, service: &str) -> Option<Hold> {
+    /// Returns the pause that applied to `listener` when the pauses were last read.
+    pub(super) fn pause_of(&self, controls: &Controls, listener: &ListenerDef) -> Option<Hold> {
         let pauses = self.pauses.lock();
-        let applying = pauses.iter().filter(|it| it.applies_to(controls, service));
+        let applying = pauses.iter().filter(|it| it.applies_to(controls, listener));
         let pause = applying.max_by_key(|pause| pause.since)?;
         Some(Hold::paused_by(&pause.author, pause.since))
     }
 
-    /// Deletes the pauses that apply to a listener of `service`. Returns whether there were any.
+    /// Deletes the pauses that apply to `listener`. Returns whether there were any.
     ///
     /// A pause under a former key can cover several listeners. The others each get a pause of their
     /// own first, so that they stay paused.
@@ -192,22 +198,23 @@ impl Member {
         &self,
         store: &dyn ServiceStore,
         controls: &Controls,
-        service: &str,
+        listener: &ListenerDef,
     ) -> Result<bool> {
         self.load_pauses().await?;
         let mut pauses = self.pauses.lock().clone();
-        pauses.retain(|pause| pause.applies_to(controls, service));
+        pauses.retain(|pause| pause.applies_to(controls, listener));
 
         for pause in &pauses {
             for other in self.listeners.all() {
                 if let Some(theirs) = &other.settings().controls
                     && theirs.key != controls.key
                     && theirs.key != pause.key
-                    && pause.applies_to(theirs, service_of(other.listener()))
+                    && pause.applies_to(theirs, other.listener())
                 {
                     let inherited = StoredPause {
                         key: theirs.key.clone(),
                         listener: other.listener().id.to_owned(),
+                        service: other.listener().crate_name().to_owned(),
                         database_queue: None,
                         ..pause.clone()
                     };
@@ -224,11 +231,10 @@ impl Member {
         for pause in &*self.pauses.lock() {
             let is_own = containers
                 .iter()
-                .any(|it| service_of(it.listener()) == pause.service);
+                .any(|it| pause.is_from_service_of(it.listener()));
             let is_matched = containers.iter().any(|it| {
                 let controls = it.settings().controls.as_ref();
-                controls
-                    .is_some_and(|controls| pause.applies_to(controls, service_of(it.listener())))
+                controls.is_some_and(|controls| pause.applies_to(controls, it.listener()))
             });
             if is_own && !is_matched {
                 tracing::warn!(
@@ -373,7 +379,7 @@ impl Member {
             let Some(controls) = &container.settings().controls else {
                 continue;
             };
-            let pause = self.pause_of(controls, service_of(container.listener()));
+            let pause = self.pause_of(controls, container.listener());
             if pause != container.service_pause() {
                 container.set_service_pause(pause);
                 self.state_changed.notify_one();

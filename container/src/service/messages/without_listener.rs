@@ -151,10 +151,12 @@ impl LocalBroker {
         let mut found = provider.embedded_backlogs().unwrap_or_default();
         let listeners = containers.iter().map(ListenerContainer::settings);
         let listeners = Vec::from_iter(listeners.filter(|settings| self.serves(settings)));
-        let dead_letter_queues: Vec<Destination> = listeners
-            .iter()
-            .flat_map(|settings| settings.dead_letter_queues(provider))
-            .collect();
+        let mut dead_letter_queues = Vec::new();
+        for settings in &listeners {
+            dead_letter_queues.extend(settings.dead_letter_queues(provider));
+            let topics = topics_of(settings, provider);
+            dead_letter_queues.extend(settings.former_dead_letter_queues(&topics));
+        }
 
         let backlogs = &mut found.backlogs;
         backlogs.retain(|backlog| {
@@ -240,7 +242,11 @@ impl<'a> Owner<'a> {
     fn new(id: &'a str, settings: &'a ContainerSettings, provider: &dyn Provider) -> Self {
         // An expired message goes to the broker's dead-letter queue, even if the listener names
         // another one.
-        let sources = settings.destination.members();
+        let topics = topics_of(settings, provider);
+        let sources = topics
+            .iter()
+            .chain([&settings.destination])
+            .flat_map(Destination::members);
         let of_broker = sources.flat_map(|source| provider.dead_letter_queues(&source));
         Self {
             id,
@@ -248,6 +254,7 @@ impl<'a> Owner<'a> {
             is_disabled: false,
             dead_letter_queues: of_broker
                 .chain(settings.dead_letter_queue.clone())
+                .chain(settings.former_dead_letter_queues(&topics))
                 .collect(),
         }
     }
@@ -275,6 +282,13 @@ impl<'a> Owner<'a> {
             )
         }
     }
+}
+
+/// Returns the topics that the durable subscription of `listener` has had.
+fn topics_of(listener: &ContainerSettings, provider: &dyn Provider) -> Vec<Destination> {
+    let client_id = listener.factory.client_id();
+    let queue = provider.embedded_queue(&listener.destination, &listener.subscription, client_id);
+    queue.map_or_default(|queue| queue.topics())
 }
 
 fn consumes(listener: &ContainerSettings, backlog: &EmbeddedBacklog) -> bool {

@@ -11,6 +11,7 @@ use super::{Access, AcknowledgeMode, CallId, Session, confirm_all};
 use crate::discard::DiscardReason;
 use crate::error::JmsError;
 use crate::id::SubscriptionId;
+use crate::identity;
 use crate::internal::MessageInternals;
 use crate::message::Message;
 use crate::provider::{AckKind, Capability, Cause, Dispatch};
@@ -44,6 +45,9 @@ use crate::provider::{AckKind, Capability, Cause, Dispatch};
 #[derive(Clone, Debug)]
 pub struct Delivery {
     message: Arc<Message>,
+    /// The original message, if `with_origin` has copied it. This reference makes `has_clones`
+    /// true on the original handle for as long as this handle exists.
+    _source: Option<Arc<Message>>,
     session: Session,
     subscription: SubscriptionId,
     number: u64,
@@ -112,6 +116,7 @@ impl Delivery {
 
         Self {
             message,
+            _source: None,
             session,
             subscription,
             number,
@@ -423,6 +428,19 @@ pub impl Delivery {
         Self {
             message: Arc::new(message),
             ..self
+        }
+    }
+
+    /// Returns a clone for a handler, whose message [names its origin](identity::with_origin).
+    #[inline]
+    fn with_origin(&self) -> Self {
+        let Some(message) = identity::with_origin(&self.message) else {
+            return self.clone();
+        };
+        Self {
+            message: Arc::new(message),
+            _source: Some(Arc::clone(&self.message)),
+            ..self.clone()
         }
     }
 

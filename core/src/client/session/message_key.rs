@@ -32,7 +32,7 @@ pub fn prepare_message_key(
 }
 
 fn prepare_own_key(message: &mut Message, target: &Destination) -> Result<(), MessageError> {
-    let Some(mut path) = KeyPath::of(message) else {
+    let Some(mut path) = KeyPath::take_from(message) else {
         return Ok(());
     };
     if Schedule::of(message).is_ok_and(|it| it.is_some_and(|it| it.is_recurring())) {

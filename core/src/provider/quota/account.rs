@@ -242,9 +242,7 @@ impl Account {
             Some(user) => format!("user `{}`", sanitize(user)),
             None => "the connection".to_owned(),
         };
-        let table = group
-            .map(|group| format!(".groups.{group}"))
-            .unwrap_or_default();
+        let table = group.map_or_default(|group| format!(".groups.{group}"));
         let noun = resource.plural_noun();
         let key = resource.key();
 

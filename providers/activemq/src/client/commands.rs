@@ -131,6 +131,11 @@ impl State {
                 Ok(self.unsubscribe(client_id, name))
             }
             Command::ListSubscriptions => Ok(self.list_subscriptions()),
+            Command::ListTopics {
+                name,
+                client_id,
+                topic,
+            } => Ok(self.list_topics(&name, client_id.as_deref(), &topic)),
             Command::SetPrefetch {
                 subscription,
                 prefetch,

@@ -62,6 +62,9 @@ pub(super) async fn connect(
         capabilities =
             capabilities.union(Capabilities::of(&[Capability::CommitsAcrossConnections]));
     }
+    if dialect.is_classic() {
+        capabilities = capabilities.union(Capabilities::of(&[Capability::GeneratedJobIds]));
+    }
 
     if let Some(urls) = welcome.brokers {
         sink.notify(Event::BrokersListed { urls });

@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
+use corriere_core::Destination;
 use corriere_core::provider::{
     Capability, Confirmation, ListedSubscription, ProviderError, Receipt, SHARED_CLIENT_ID,
 };
 
 use super::error::RequestContext;
 use super::state::{PendingAction, State};
-use crate::codec::structures::{BrokerInfo, BrokerSubscriptionInfo, RemoveSubscriptionInfo};
+use crate::codec::structures::{
+    BrokerInfo, BrokerSubscriptionInfo, ControlCommand, RemoveSubscriptionInfo,
+};
+use crate::topic_query;
 
 /// The settings with which a network connector asks ActiveMQ for all of its durable subscriptions.
 const SYNC_DURABLE_SUBSCRIPTIONS: &str =
@@ -59,6 +63,23 @@ impl State {
             destination: None,
         };
         self.request(info, context, PendingAction::Confirm(Confirmation::Done))
+    }
+
+    pub(super) fn list_topics(
+        &mut self,
+        name: &str,
+        client_id: Option<&str>,
+        topic: &Destination,
+    ) -> Receipt {
+        if !self.peer.dialect.has_subscription_queries() {
+            return Receipt::ready(Ok(Confirmation::Done));
+        }
+        let query = ControlCommand {
+            response_required: true,
+            command: Some(topic_query::encode(name, client_id, topic).into()),
+            ..ControlCommand::default()
+        };
+        self.request(query, RequestContext::Other, PendingAction::TopicsListed)
     }
 
     pub(super) fn list_subscriptions(&mut self) -> Receipt {

@@ -157,7 +157,7 @@ pub(super) fn to_provider_error(
 }
 
 fn to_text(value: Option<&impl ToString>) -> String {
-    value.map(ToString::to_string).unwrap_or_default()
+    value.map_or_default(ToString::to_string)
 }
 
 #[cfg(test)]

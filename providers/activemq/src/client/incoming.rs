@@ -27,17 +27,8 @@ impl State {
                 self.response(response.correlation_id, ResponseStatus::Done);
             }
             Structure::DataArrayResponse(response) => {
-                let branches =
-                    response
-                        .data
-                        .iter()
-                        .flatten()
-                        .filter_map(|structure| match structure {
-                            Structure::XaTransactionId(id) => Some(id.to_core()),
-                            _ => None,
-                        });
-                let recovered = Confirmation::Recovered(branches.collect());
-                self.response(response.correlation_id, ResponseStatus::Value(recovered));
+                let list = read_list(response.data.as_deref().unwrap_or_default());
+                self.response(response.correlation_id, ResponseStatus::Value(list));
             }
             Structure::IntegerResponse(response) => {
                 let vote = Confirmation::Prepared {
@@ -197,6 +188,24 @@ impl State {
                 exists,
             });
         }
+    }
+}
+
+/// Reads the content of a `DataArrayResponse`, which lists either XA branches or topics.
+fn read_list(structures: &[Structure]) -> Confirmation {
+    let mut branches = Vec::new();
+    let mut topics = Vec::new();
+    for structure in structures {
+        match structure {
+            Structure::XaTransactionId(id) => branches.push(id.to_core()),
+            Structure::Destination(topic) => topics.extend(topic.to_core()),
+            _ => {}
+        }
+    }
+    if topics.is_empty() {
+        Confirmation::Recovered(branches)
+    } else {
+        Confirmation::Topics(topics)
     }
 }
 

@@ -70,6 +70,11 @@ impl State {
                 result.unwrap_or(Confirmation::Done)
             }
             PendingAction::Recovered => result.unwrap_or(Confirmation::Done),
+            PendingAction::TopicsListed => match result {
+                // An empty array does not show what it is a list of.
+                Ok(Confirmation::Recovered(_)) => Confirmation::Topics(Vec::new()),
+                result => result.unwrap_or(Confirmation::Done),
+            },
             PendingAction::SubscriptionsListed => {
                 self.take_listed_subscriptions().unwrap_or_else(|error| {
                     if outcome.is_ok() {

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::id::resend_id;
-use corriere_core::internal::CapabilitiesInternals;
+use corriere_core::id::{is_resend_id, resend_id};
+use corriere_core::internal::{CapabilitiesInternals, MessageInternals, PropertiesInternals};
 use corriere_core::provider::{
     Capabilities, Capability, Confirmation, ProviderError, Receipt, SendMessage,
 };
+use corriere_core::schedule::{CRON, DELAY, JOB_ID, ORIGINAL_JOB_ID, PERIOD};
 use corriere_core::{Destination, Schedule};
 
 use super::commands::done;
@@ -36,6 +37,9 @@ impl State {
         } = send;
         if !self.peer.dialect.has_delivery_time() {
             convert_delivery_time(&mut message)?;
+        }
+        if self.peer.capabilities.has(Capability::GeneratedJobIds) {
+            record_send_id(&mut message);
         }
         if let Some(missing) = self.peer.capabilities.missing_for(&message) {
             return Err(ProviderError::Unsupported(missing));
@@ -160,6 +164,33 @@ impl State {
 
 fn asks_for_duplicate_detection(message: &corriere_core::Message) -> bool {
     Capabilities::default().missing_for(message) == Some(Capability::DuplicateIds)
+}
+
+/// Stores the id of a scheduled message in a property, by which a cancellation finds its job.
+///
+/// ActiveMQ builds a job's id from the producer in the message's id and a counter of its own. The
+/// message is therefore sent under another producer, so that no job has the id of another's send.
+fn record_send_id(message: &mut Arc<corriere_core::Message>) {
+    let has = |name| message.properties().get(name).is_some();
+    // ActiveMQ ignores the schedule of a message that already has a job id.
+    if ![DELAY, PERIOD, CRON].into_iter().any(has) || has(JOB_ID) {
+        return;
+    }
+    let Some(id) = message.headers().jms_message_id() else {
+        return;
+    };
+
+    let message = Arc::make_mut(message);
+    // An outbox has already stored the id that the application knows.
+    if message.properties().get(ORIGINAL_JOB_ID).is_none() {
+        let properties = message.properties_mut_unchecked();
+        properties.set_unchecked(ORIGINAL_JOB_ID, id.as_str().into());
+    }
+    let headers = message.headers_mut();
+    if let Some(sent) = headers.message_id.as_mut().filter(|it| !is_resend_id(it)) {
+        *sent = resend_id(sent, 0);
+        headers.preserved_id = Some(id.into());
+    }
 }
 
 /// Converts a future `JMSDeliveryTime` to `AMQ_SCHEDULED_DELAY`, because ActiveMQ Classic does not

@@ -184,6 +184,8 @@ pub(super) enum PendingAction {
     Recovered,
     /// Completes the caller's receipt with the subscriptions that preceded the response.
     SubscriptionsListed,
+    /// Completes the caller's receipt with the topics in the response.
+    TopicsListed,
     CreditRequestCompleted(SubscriptionId),
     /// Handles the broker's response to the request that opens the advisory consumer.
     WatchStarted,

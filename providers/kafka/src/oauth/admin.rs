@@ -1,7 +1,7 @@
-//! Creates and deletes topics and groups on a connection that logs in with a token.
+//! Administers topics and groups on a connection that logs in with a token.
 //!
 //! The admin client of `rdkafka` never calls `generate_oauth_token`, and has no safe way to take a
-//! token. This module therefore sends the three requests itself, in versions that Kafka has
+//! token. This module therefore sends the requests itself, in versions that Kafka has
 //! understood since 2.4.
 
 use std::io;
@@ -10,7 +10,7 @@ use std::path::Path;
 use bytes::{Buf, BufMut, Bytes};
 use corriere_core::provider::TlsFiles;
 use rdkafka::ClientConfig;
-use rdkafka::admin::NewTopic;
+use rdkafka::admin::{NewTopic, TopicReplication};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::types::RDKafkaRespErr;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -26,17 +26,24 @@ const SASL_HANDSHAKE: Api = (17, 1);
 const SASL_AUTHENTICATE: Api = (36, 1);
 const CREATE_TOPICS: Api = (19, 4);
 const DELETE_TOPICS: Api = (20, 3);
+const DESCRIBE_CONFIGS: Api = (32, 1);
 const DELETE_GROUPS: Api = (42, 1);
 
 /// The time that the controller gets for a change.
 const OPERATION_TIMEOUT_MILLIS: i32 = 5000;
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: u32 = 64 * 1024;
-const DEFAULT_REPLICATION: i16 = -1;
+const BROKER_RESOURCE: u8 = 4;
+
+pub(crate) struct Node {
+    pub(crate) id: i32,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+}
 
 #[derive(Clone, Copy)]
 pub(crate) enum AdminRequest<'a> {
-    /// Creates a topic with the cluster's default number of replicas.
+    /// Creates a topic whose replicas the cluster assigns.
     CreateTopic(&'a NewTopic<'a>),
     DeleteTopic(&'a str),
     DeleteGroup(&'a str),
@@ -60,21 +67,19 @@ pub(crate) fn check_tls_option(name: &str, value: &str) -> Result<(), &'static s
     }
 }
 
-/// Sends `request` to each of the hosts and ports in `nodes`, until one is responsible for it.
+/// Sends `request` to each of the `nodes`, until one is responsible for it.
 pub(crate) async fn administer(
     tokens: &Tokens,
     properties: &ClientConfig,
-    nodes: &[(String, u16)],
+    nodes: &[Node],
     request: AdminRequest<'_>,
 ) -> KafkaResult<()> {
+    let (api, body) = encode(request);
     let mut outcome = Code::BrokerTransportFailure;
-    for (host, port) in nodes {
-        let answer = timeout(
-            NODE_TIMEOUT,
-            ask_node(host, *port, properties, tokens, request),
-        )
-        .await;
-        match answer.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+    for node in nodes {
+        let Node { host, port, .. } = node;
+        let answer = ask_node(node, properties, tokens, api, &body).await;
+        match answer.and_then(|answer| answer.map_or_else(Ok, read_result)) {
             Ok(Code::NoError) => return Ok(()),
             Ok(code @ (Code::NotController | Code::NotCoordinator)) => outcome = code,
             Ok(code) => return Err(KafkaError::AdminOp(code)),
@@ -86,35 +91,70 @@ pub(crate) async fn administer(
     Err(KafkaError::AdminOp(outcome))
 }
 
+/// Returns a setting of `node`, or `None` if it cannot be read.
+pub(crate) async fn read_setting(
+    tokens: &Tokens,
+    properties: &ClientConfig,
+    node: &Node,
+    key: &str,
+) -> Option<String> {
+    let mut body = Vec::new();
+    // One resource, with one key and without synonyms.
+    body.put_i32(1);
+    body.put_u8(BROKER_RESOURCE);
+    put_string(&mut body, &node.id.to_string());
+    body.put_i32(1);
+    put_string(&mut body, key);
+    body.put_u8(0);
+    let answer = ask_node(node, properties, tokens, DESCRIBE_CONFIGS, &body).await;
+
+    // A refusal has no settings, so reading the first one fails.
+    let read = |mut response: Bytes| {
+        let _throttle_millis = response.try_get_i32()?;
+        let _results = response.try_get_i32()?;
+        let _code = read_code(&mut response)?;
+        let _error = read_string(&mut response)?;
+        let _resource_type = response.try_get_u8()?;
+        let _resource = read_string(&mut response)?;
+        let _settings = response.try_get_i32()?;
+        let _key = read_string(&mut response)?;
+        read_string(&mut response)
+    };
+    read(answer.ok()?.ok()?).ok()
+}
+
+/// The body of a response, or the code of a failed login.
+type Answer = Result<Bytes, Code>;
+
 async fn ask_node(
-    host: &str,
-    port: u16,
+    node: &Node,
     properties: &ClientConfig,
     tokens: &Tokens,
-    request: AdminRequest<'_>,
-) -> io::Result<Code> {
-    let socket = TcpStream::connect((host, port)).await?;
-    if properties.get("security.protocol") != Some("sasl_ssl") {
-        return converse(socket, tokens, request).await;
-    }
-    let files = TlsFiles {
-        ca: properties.get("ssl.ca.location").map(Into::into),
-        certificate: properties.get("ssl.certificate.location").map(Into::into),
-        private_key: properties.get("ssl.key.location").map(Into::into),
+    api: Api,
+    body: &[u8],
+) -> io::Result<Answer> {
+    let ask = async {
+        let socket = TcpStream::connect((node.host.as_str(), node.port)).await?;
+        if properties.get("security.protocol") != Some("sasl_ssl") {
+            return converse(socket, tokens, api, body).await;
+        }
+        let files = TlsFiles {
+            ca: properties.get("ssl.ca.location").map(Into::into),
+            certificate: properties.get("ssl.certificate.location").map(Into::into),
+            private_key: properties.get("ssl.key.location").map(Into::into),
+        };
+        let stream = Box::pin(corriere_tls::connect(socket, &node.host, files)).await?;
+        converse(stream, tokens, api, body).await
     };
-    converse(
-        Box::pin(corriere_tls::connect(socket, host, files)).await?,
-        tokens,
-        request,
-    )
-    .await
+    timeout(NODE_TIMEOUT, ask).await?
 }
 
 async fn converse(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     tokens: &Tokens,
-    request: AdminRequest<'_>,
-) -> io::Result<Code> {
+    api: Api,
+    body: &[u8],
+) -> io::Result<Answer> {
     let mut handshake = Vec::new();
     put_string(&mut handshake, MECHANISM);
     let greeting = format!("n,,\x01auth=Bearer {}\x01\x01", tokens.current());
@@ -126,18 +166,18 @@ async fn converse(
     for (api, body) in [(SASL_HANDSHAKE, handshake), (SASL_AUTHENTICATE, login)] {
         let code = read_code(&mut call(&mut stream, api, &body).await?)?;
         if code != Code::NoError {
-            return Ok(code);
+            return Ok(Err(code));
         }
     }
 
-    let (api, body) = encode(request);
-    let mut response = call(&mut stream, api, &body).await?;
-    // Each of the responses begins with the throttle time, the number of results, and the first
-    // one's name and code.
+    call(&mut stream, api, body).await.map(Ok)
+}
+
+/// Returns the code in the response to an [`AdminRequest`].
+fn read_result(mut response: Bytes) -> io::Result<Code> {
     let _throttle_millis = response.try_get_i32()?;
     let _results = response.try_get_i32()?;
-    let name_bytes = usize::from(response.try_get_u16()?);
-    response.advance(name_bytes.min(response.len()));
+    let _name = read_string(&mut response)?;
     read_code(&mut response)
 }
 
@@ -149,7 +189,10 @@ fn encode(request: AdminRequest<'_>) -> (Api, Vec<u8>) {
         AdminRequest::CreateTopic(topic) => {
             put_string(&mut body, topic.name);
             body.put_i32(topic.num_partitions);
-            body.put_i16(DEFAULT_REPLICATION);
+            body.put_i16(match topic.replication {
+                TopicReplication::Fixed(replicas) => replicas as i16,
+                TopicReplication::Variable(_) => unreachable!("the provider assigns no replicas"),
+            });
             // The number of manual assignments.
             body.put_i32(0);
             body.put_i32(topic.config.len() as i32);
@@ -207,6 +250,13 @@ async fn call(
 fn put_string(buffer: &mut Vec<u8>, text: &str) {
     buffer.put_i16(text.len() as i16);
     buffer.put_slice(text.as_bytes());
+}
+
+/// Reads a string. A null string has a negative length, and is read as empty.
+fn read_string(response: &mut Bytes) -> io::Result<String> {
+    let length = usize::try_from(response.try_get_i16()?).unwrap_or(0);
+    let text = response.split_to(length.min(response.len()));
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 fn read_code(response: &mut Bytes) -> io::Result<Code> {

@@ -19,7 +19,7 @@ use rdkafka::client::OAuthToken;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::admin::{AdminRequest, administer, check_tls_option};
+pub(crate) use self::admin::{AdminRequest, Node, administer, check_tls_option, read_setting};
 pub(crate) use self::endpoint::Endpoint;
 
 pub(crate) const MECHANISM: &str = "OAUTHBEARER";
@@ -218,8 +218,7 @@ impl Tokens {
             .lock()
             .token
             .as_ref()
-            .map(|token| String::from(&*token.0))
-            .unwrap_or_default()
+            .map_or_default(|token| String::from(&*token.0))
     }
 }
 

@@ -118,8 +118,7 @@ impl KafkaReceiver {
         let object = self.operation();
         let uncommitted_for = self
             .uncommitted_since
-            .map(|since| since.elapsed())
-            .unwrap_or_default();
+            .map_or_default(|since| since.elapsed());
         let commit_problem = (uncommitted_for > COMMIT_TIMEOUT).then(|| {
             format!(
                 "Kafka does not store the offsets of the {object}, so its deliveries have paused"

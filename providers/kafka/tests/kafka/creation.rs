@@ -1,14 +1,16 @@
-//! Which missing topics the provider leaves to their owners.
+//! Which missing topics the provider creates, and which it leaves to their owners.
 
 use corriere::prelude::*;
-use corriere_core::SendOptions;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, SendOptions};
 use parking_lot::Mutex;
-use rdkafka::admin::{AdminClient, AdminOptions};
+use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
+use crate::identity_provider::{listener_config, sign_token};
+use crate::support::fixture::Kafka;
 use crate::support::{
-    TIMEOUT, connect, create_topics, native_client, next_text, or_timeout, problem, queue, start,
-    url, wait_until,
+    TIMEOUT, connect, create_topics, native_client, next_text, or_timeout, problem, queue, send,
+    start, url, wait_until,
 };
 
 fn exists(topic: &str) -> bool {
@@ -92,4 +94,48 @@ async fn answer_creates_no_topic_even_through_the_outbox() {
     .await;
     or_timeout(app.stop()).await;
     assert!(!exists("asked.gone"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kafka; run `cargo xtask interop`"]
+async fn new_topic_has_three_replicas_on_three_nodes_that_default_to_one() {
+    let listeners = "PLAINTEXT://{address},CONTROLLER://{controller},OAUTH://{spare}";
+    let config = format!(
+        "listeners={listeners}\nadvertised.listeners={listeners}\n\
+         listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,OAUTH:SASL_PLAINTEXT\n\
+         default.replication.factor=1\nmin.insync.replicas=1\n{}",
+        listener_config()
+    );
+    let kafka = Kafka::start(3, &std::env::temp_dir(), &config);
+    let mut native = rdkafka::ClientConfig::new();
+    native.set("bootstrap.servers", kafka.servers());
+    let admin: AdminClient<_> = native.create().unwrap();
+    let metadata = || admin.inner().fetch_metadata(None, TIMEOUT).unwrap();
+    wait_until("all nodes have joined", || metadata().brokers().len() == 3).await;
+
+    // A login with a token has its own way to the cluster's settings.
+    let with_token = format!(
+        "kafka://{}?kafka.sasl.mechanism=OAUTHBEARER",
+        kafka.spare_addresses.join(",")
+    );
+    let token = || async { Ok::<_, String>(sign_token("kafka")) };
+    let factory = |url: &str| ConnectionFactory::from_url(url).unwrap();
+    for (topic, factory) in [
+        ("plain", factory(&kafka.url())),
+        ("token", factory(&with_token).with_password_source(token)),
+    ] {
+        let connection = or_timeout(factory.create_connection()).await.unwrap();
+        let session = connection.create_session(AcknowledgeMode::Auto);
+        send(&session.await.unwrap(), topic, "m").await.unwrap();
+
+        let metadata = metadata();
+        let created = metadata.topics().iter().find(|it| it.name() == topic);
+        assert_eq!(created.unwrap().partitions()[0].replicas().len(), 3);
+        let resource = ResourceSpecifier::Topic(topic);
+        let options = AdminOptions::new();
+        let described = admin.describe_configs([&resource], &options);
+        let settings = described.await.unwrap().remove(0).unwrap();
+        let minimum = settings.get("min.insync.replicas").unwrap();
+        assert_eq!(minimum.value.as_deref(), Some("2"));
+    }
 }

@@ -4,8 +4,8 @@ use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Destination, Message, Properties, Value};
 
 use super::{
-    BODY_TYPE, CORRELATION_ID, EXPIRATION, HEADER_TYPES, MESSAGE_ID, SYNONYMS, TIMESTAMP, decode,
-    decode_body, guess_body_type, set_jms_header,
+    BODY_TYPE, CORRELATION_ID, EXPIRATION, HEADER_TYPES, MESSAGE_ID, SYNONYMS, TIMESTAMP, body_of,
+    decode, set_jms_header,
 };
 
 /// The maximum number of headers in a message that serves as the model for later messages. The
@@ -21,9 +21,9 @@ const MAX_HEADERS: usize = 64;
 pub struct Decoder {
     /// The headers of the message in `model`.
     headers: Vec<Header>,
-    /// The last message that was decoded in full, without its body, and the declared or guessed
-    /// type of that body.
-    model: Option<(Message, String)>,
+    /// The last message that was decoded in full, without its body, and the declared type of that
+    /// body.
+    model: Option<(Message, Option<String>)>,
 }
 
 #[derive(Debug, Default)]
@@ -89,11 +89,10 @@ impl Decoder {
             };
         }
 
-        let body_type = find(BODY_TYPE).unwrap_or_else(|| guess_body_type(message.properties()));
         let mut model = Message::new(Body::Empty);
         *model.headers_mut() = message.headers().clone();
         *model.properties_mut_unchecked() = message.properties().clone();
-        self.model = Some((model, body_type.to_owned()));
+        self.model = Some((model, find(BODY_TYPE).map(str::to_owned)));
     }
 
     fn decode_similar(
@@ -127,8 +126,7 @@ impl Decoder {
             }
         }
 
-        *message.body_mut().ok()? =
-            decode_body(body_type, payload).unwrap_or_else(|| Body::bytes(payload.to_vec()));
+        *message.body_mut().ok()? = body_of(body_type.as_deref(), model.properties(), payload);
         Some(message)
     }
 }

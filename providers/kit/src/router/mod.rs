@@ -278,6 +278,25 @@ impl<L: Link> Router<L> {
                     Err(error) => Err(error),
                 }
             }
+            Command::ListTopics {
+                name,
+                client_id,
+                topic,
+            } => {
+                let kind = if client_id.is_some() {
+                    SubscriptionKind::Durable(name)
+                } else {
+                    SubscriptionKind::SharedDurable(name)
+                };
+                match self
+                    .link
+                    .list_topics(&kind, client_id.as_deref(), &topic)
+                    .await
+                {
+                    Ok(Some(topics)) => return confirmer.confirm(Ok(Confirmation::Topics(topics))),
+                    other => other.map(drop),
+                }
+            }
             Command::WatchEvents => Err(ProviderError::Unsupported(Capability::Events)),
             Command::Begin { .. } | Command::Recover => Err(ProviderError::Unsupported(
                 Capability::DistributedTransactions,

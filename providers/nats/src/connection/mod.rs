@@ -4,6 +4,7 @@ mod replies;
 mod servers;
 
 use std::fmt::Display;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -219,6 +220,23 @@ impl Connection {
         self.wait_for_echo(self.send_echo().await?).await
     }
 
+    /// Waits until the server has had time to answer what was sent so far, or until that is lost
+    /// with its socket. On a thin link, a large message can be on its way for any length of time.
+    pub(crate) async fn wait_for_transfer(&self) {
+        let epoch = self.epoch();
+        let reconnection = async {
+            while self.epoch() == epoch {
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        if self.can_echo()
+            && let Ok(echo) = self.send_echo().await
+        {
+            _ = echo.wait_longer(reconnection).await;
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// Waits until what was sent so far is safe from the end of the connection.
     pub(crate) async fn flush(&self) -> Result<(), Failure> {
         if self.can_echo() {
@@ -262,13 +280,13 @@ impl Connection {
         body: Option<serde_json::Value>,
     ) -> Result<T, Failure> {
         let subject = Subject::from(self.endpoint.api_subject(operation));
-        let body = Bytes::from(body.map(|body| body.to_string()).unwrap_or_default());
+        let body = Bytes::from(body.map_or_default(|body| body.to_string()));
         let deadline = Instant::now() + API_TIMEOUT;
         loop {
             let reply = self
                 .request(subject.clone(), HeaderMap::new(), body.clone())
                 .await?;
-            match reply.parse::<T>().await {
+            match reply.parse::<T>(ready(())).await {
                 Err(Failure::NoResponders)
                     if self.endpoint.domain.is_none() && !self.has_jetstream() =>
                 {

@@ -4,6 +4,7 @@
 //! failing when the server denies them.
 
 use std::collections::HashMap;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use futures_util::StreamExt;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use crate::error::{Failure, may_not_publish, rejected};
 
@@ -96,16 +97,33 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    pub(crate) async fn wait(mut self) -> Result<Bytes, Failure> {
-        match timeout_at(self.sent_at + REPLY_TIMEOUT, &mut self.receiver).await {
-            Ok(Ok(result)) => result,
-            _ => Err(Failure::TimedOut),
+    pub(crate) async fn wait(self) -> Result<Bytes, Failure> {
+        self.wait_longer(ready(())).await
+    }
+
+    /// Waits for [`REPLY_TIMEOUT`], and then for as long as `extension` takes.
+    pub(super) async fn wait_longer(
+        mut self,
+        extension: impl Future<Output = ()>,
+    ) -> Result<Bytes, Failure> {
+        let timeout = async {
+            sleep_until(self.sent_at + REPLY_TIMEOUT).await;
+            extension.await;
+        };
+        tokio::select! {
+            biased;
+            result = &mut self.receiver => result.unwrap_or(Err(Failure::TimedOut)),
+            () = timeout => Err(Failure::TimedOut),
         }
     }
 
-    /// Waits for a response of JetStream.
-    pub(crate) async fn parse<T: DeserializeOwned>(self) -> Result<T, Failure> {
-        match serde_json::from_slice::<Response<T>>(&self.wait().await?) {
+    /// Waits for a response of JetStream, for [`REPLY_TIMEOUT`] and then for as long as `extension`
+    /// takes.
+    pub(crate) async fn parse<T: DeserializeOwned>(
+        self,
+        extension: impl Future<Output = ()>,
+    ) -> Result<T, Failure> {
+        match serde_json::from_slice::<Response<T>>(&self.wait_longer(extension).await?) {
             Ok(Response::Ok(value)) => Ok(value),
             Ok(Response::Err { error }) => Err(Failure::JetStream(error)),
             Err(error) => {

@@ -105,7 +105,6 @@ impl Inbox {
         let tag = Tag {
             ack_subject: Subject::from_static(""),
             sequence: 0,
-            stored_at_nanos: 0,
             requeues: 0,
             original: None,
         };

@@ -5,7 +5,6 @@ mod inbox;
 mod metadata;
 mod monitor;
 mod pull;
-mod recent_acks;
 mod returns;
 mod unreadable;
 
@@ -27,8 +26,6 @@ pub(crate) struct Tag {
     ack_subject: Subject,
     /// The position in the stream.
     sequence: u64,
-    /// The time at which the stream stored the message.
-    stored_at_nanos: u64,
     /// The number of earlier deliveries.
     requeues: u32,
     pub(crate) original: Option<Original>,

@@ -1,6 +1,6 @@
 //! Pulls messages from a JetStream consumer, and settles them.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,6 @@ use tokio::time::{Instant, timeout_at};
 use super::Tag;
 use super::crashes::CrashCounts;
 use super::monitor::{Monitor, Pulls};
-use super::recent_acks::RecentAcks;
 use super::returns::Returns;
 use super::unreadable::{Search, Unreadable};
 use crate::connection::{Connection, REPLY_TIMEOUT, RETRY_DELAY, request_number};
@@ -68,8 +67,8 @@ pub(crate) struct PullReceiver {
     /// The redelivered messages whose [`Returns`] have yet to be read, and those that have arrived
     /// behind them.
     arrived: Vec<Incoming<Tag>>,
-    /// The stream positions of the unsettled messages.
-    held: HashSet<u64>,
+    /// The stream positions of the unsettled messages, with the times at which they were stored.
+    held: HashMap<u64, u64>,
     /// The earliest time at which the acknowledgement timeout of a held message can have begun.
     /// `None` while the receiver holds no message.
     extended_at: Option<Instant>,
@@ -82,7 +81,9 @@ pub(crate) struct PullReceiver {
     history: Option<TopicHistory>,
     /// The latest acknowledgement, unless the server is known to have processed it.
     unconfirmed_ack: Option<Subject>,
-    recent_acks: RecentAcks,
+    /// Whether NATS has redelivered a held message. It has then probably queued all of them for
+    /// redelivery, and a pull that overtook an acknowledgement would fetch a finished message.
+    is_redelivering: bool,
     tasks: JoinSet<()>,
 }
 
@@ -167,7 +168,7 @@ impl PullReceiver {
             deliveries,
             pull: Pull::new(0, BatchConfig::default(), 0),
             arrived: Vec::new(),
-            held: HashSet::new(),
+            held: HashMap::new(),
             extended_at: None,
             retries: BTreeSet::new(),
             wanted: is_unfiltered.then(|| {
@@ -177,7 +178,7 @@ impl PullReceiver {
                     .filters(&subscription.destination)
             }),
             unconfirmed_ack: None,
-            recent_acks: RecentAcks::new(info.created.into()),
+            is_redelivering: false,
             tasks: JoinSet::new(),
         };
 
@@ -211,7 +212,7 @@ impl PullReceiver {
             .retries
             .range((Instant::now(), 0)..)
             .map(|(_, position)| position);
-        self.held.iter().chain(waiting).copied().collect()
+        self.held.keys().chain(waiting).copied().collect()
     }
 
     async fn reclaim(&mut self, patience: Duration) {
@@ -312,7 +313,7 @@ impl PullReceiver {
             if let Some(original) = &mut incoming.tag.original {
                 original.encoded_headers = Some(encoded_headers);
             }
-            self.held.insert(sequence);
+            self.held.insert(sequence, stored_at_nanos);
             window.dead_letter(incoming, Cause::failure(cause));
             self.monitor.set_pulls(Pulls::Working);
             outcome = Break::CulpritRemoved;
@@ -341,11 +342,10 @@ impl PullReceiver {
         }
     }
 
-    async fn push_arrived(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
-        for message in self.take_arrived().await? {
+    async fn push_arrived(&mut self, window: &mut Window<Tag>) {
+        for message in self.take_arrived().await {
             self.push(message, window);
         }
-        Ok(())
     }
 
     fn push(&self, message: Incoming<Tag>, window: &mut Window<Tag>) {
@@ -366,34 +366,11 @@ impl PullReceiver {
     }
 
     /// Returns the messages that have arrived, after correcting their `requeues` by the recorded
-    /// [`Returns`]. A message that this receiver has already acknowledged is acknowledged again
-    /// instead.
-    async fn take_arrived(&mut self) -> Result<Vec<Incoming<Tag>>, ProviderError> {
-        let is_acknowledged = |message: &Incoming<Tag>| self.recent_acks.contains(&message.tag);
-        if self.arrived.iter().any(is_acknowledged) {
-            match Box::pin(self.consumer.info()).await {
-                Ok(Some(info)) => self.recent_acks.note_consumer(info.created.into()),
-                // This could be a replay, and a duplicate does less harm than a skipped retry.
-                Ok(None) | Err(_) => self.recent_acks.clear(),
-            }
-        }
-
-        let mut messages = Vec::new();
-        for message in take(&mut self.arrived) {
-            if self.recent_acks.contains(&message.tag) {
-                tracing::debug!(
-                    consumer = self.consumer.name,
-                    sequence = message.tag.sequence,
-                    "NATS has redelivered an acknowledged message; acknowledging it again"
-                );
-                self.acknowledge(vec![message.tag]).await?;
-            } else {
-                messages.push(message);
-            }
-        }
-
+    /// [`Returns`].
+    async fn take_arrived(&mut self) -> Vec<Incoming<Tag>> {
+        let mut messages = take(&mut self.arrived);
         if self.is_foreign() || messages.iter().all(|message| message.requeues == 0) {
-            return Ok(messages);
+            return messages;
         }
         match Box::pin(Returns::read(&self.consumer)).await {
             Ok(returns) => {
@@ -408,7 +385,7 @@ impl PullReceiver {
                 tracing::warn!(consumer = self.consumer.name, %failure, "cannot read the returns of messages; they count as attempts");
             }
         }
-        Ok(messages)
+        messages
     }
 
     /// Records how far the deliveries of `messages` differ from their attempts, for the next
@@ -442,7 +419,7 @@ impl PullReceiver {
     }
 
     pub(super) async fn adjust(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
-        self.push_arrived(window).await?;
+        self.push_arrived(window).await;
         self.monitor.note_window(window);
         if self.held.is_empty() {
             self.extended_at = None;
@@ -497,10 +474,10 @@ impl PullReceiver {
     }
 
     pub(super) async fn drain(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
-        self.push_arrived(window).await?;
+        self.push_arrived(window).await;
         while window.has_demand() && self.pull.remaining > 0 {
             self.receive(window).await?;
-            self.push_arrived(window).await?;
+            self.push_arrived(window).await;
         }
         while window.has_demand() {
             let request = self.batch(window.room(), None);
@@ -509,14 +486,13 @@ impl PullReceiver {
             if self.arrived.is_empty() {
                 break;
             }
-            self.push_arrived(window).await?;
+            self.push_arrived(window).await;
         }
         Ok(())
     }
 
     pub(super) async fn acknowledge(&mut self, tags: Vec<Tag>) -> Result<(), ProviderError> {
         for tag in tags {
-            self.recent_acks.add(&tag);
             if tag.requeues >= SUSPECT_REQUEUES {
                 self.acknowledge_durably(tag).await?;
             } else {
@@ -609,7 +585,7 @@ impl PullReceiver {
     ) -> Result<(), ProviderError> {
         // An open pull would fetch the released messages again.
         self.finish_pull().await?;
-        messages.extend(self.take_arrived().await?);
+        messages.extend(self.take_arrived().await);
         self.record_returns(&messages).await;
         let Some(last) = messages.pop() else {
             return Ok(());
@@ -704,6 +680,11 @@ impl PullReceiver {
         if self.pull.is_broken && !Box::pin(self.recover(window)).await {
             return Ok(());
         }
+        if self.is_redelivering
+            && let Some(subject) = self.unconfirmed_ack.take()
+        {
+            Box::pin(self.settle_and_wait(subject, AckKind::Ack)).await?;
+        }
         if self.monitor.expects_suspect() {
             // Otherwise it would take the messages behind it along each time.
             request.batch = 1;
@@ -789,7 +770,6 @@ impl PullReceiver {
         }
 
         self.search.note_arrival(metadata.sequence);
-        self.recent_acks.note_delivery(metadata.consumer_sequence);
         if let Some(wanted) = &self.wanted
             && !wanted
                 .iter()
@@ -803,11 +783,26 @@ impl PullReceiver {
             )));
         }
 
-        // After a pause or an election, NATS can redeliver a message that is still here. One
-        // settlement covers both.
-        if !self.held.insert(metadata.sequence) {
-            return Ok(None);
+        match self
+            .held
+            .insert(metadata.sequence, metadata.stored_at_nanos)
+        {
+            None => {}
+            // After a pause or an election, NATS can redeliver a message that is still here. One
+            // settlement covers both.
+            Some(stored_at) if stored_at == metadata.stored_at_nanos => {
+                self.is_redelivering = true;
+                return Ok(None);
+            }
+            // The settlement of any held message would now apply to a new one.
+            Some(_) => {
+                let reason = format!("stream `{}` has been recreated", self.consumer.stream);
+                self.consumer.connection.context.fail(&reason);
+                return Err(ProviderError::ConnectionLost);
+            }
         }
+        // NATS sends all redeliveries before any new message.
+        self.is_redelivering &= metadata.deliveries > 1;
 
         let headers = reply.headers.unwrap_or_default();
         Ok(Some(self.incoming(
@@ -841,7 +836,6 @@ impl PullReceiver {
         let tag = Tag {
             ack_subject,
             sequence: metadata.sequence,
-            stored_at_nanos: metadata.stored_at_nanos,
             requeues,
             original: None,
         };

@@ -82,7 +82,7 @@ async fn start_proxy_that_loses_first_ack(nats: &Nats) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs NATS; run `cargo xtask interop`"]
-async fn lost_ack_is_repeated_without_a_second_receive() {
+async fn lost_ack_causes_one_repeat() {
     let nats = Nats::start(1, "");
     let proxy = start_proxy_that_loses_first_ack(&nats).await;
     let session = connect(&format!("{proxy}?nats.ackWait=1000"))
@@ -105,7 +105,12 @@ async fn lost_ack_is_repeated_without_a_second_receive() {
             .await
             .unwrap();
     };
-    let receive = async { assert_eq!(next_text(&consumer).await, "second") };
+    let receive = async {
+        let repeat = next(&consumer).await;
+        assert_eq!(repeat.message().as_text().unwrap(), Some("first"));
+        repeat.acknowledge().await.unwrap();
+        assert_eq!(next_text(&consumer).await, "second");
+    };
     tokio::join!(send_when_empty, receive);
 }
 

@@ -11,6 +11,7 @@ mod delivery;
 mod health;
 mod neighbours;
 mod permissions;
+mod replays;
 mod security;
 #[allow(
     dead_code,
@@ -20,6 +21,9 @@ mod security;
 #[path = "../../../../tests/src/nats.rs"]
 mod server;
 mod support;
+#[allow(unreachable_pub, reason = "shared with the workspace's tests")]
+#[path = "../../../../tests/src/target_dir.rs"]
+mod target_dir;
 mod work_queues;
 
 use corriere_conformance::{Feature, Suite};

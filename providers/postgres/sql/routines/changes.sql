@@ -28,7 +28,8 @@ BEGIN
             UPDATE corriere.queue_subscriptions
             SET topic = p_destination, pattern = p_pattern, filter = p_filter,
                 change_ids = change_ids[v_spent + 1:] || nextval('corriere.queue_message_ids'),
-                change_filters = change_filters[v_spent + 1:] || v_old.filter
+                change_filters = change_filters[v_spent + 1:] || v_old.filter,
+                former_topics = array_remove(former_topics || v_old.topic, p_destination)
             WHERE name = p_name;
         END IF;
     END IF;

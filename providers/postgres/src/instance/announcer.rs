@@ -175,10 +175,7 @@ impl Instance {
         let mut notifications = Vec::new();
         let mut transactions = Vec::new();
         for ((destination, transaction), _) in &due {
-            let destination = destination
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default();
+            let destination = destination.as_ref().map_or_default(ToString::to_string);
             notifications.push(format!("{} {destination}", self.process));
             transactions.push(*transaction);
         }

@@ -36,7 +36,7 @@ const REQUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_PENDING_COMMANDS: usize = 32;
 
 /// How a message leaves its queue.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Disposition {
     Acknowledge,
     /// RabbitMQ passes the message to the queue's dead-letter exchange.

@@ -1,13 +1,22 @@
 //! Consumes one RabbitMQ queue, and adapts the AMQP consumers to what the local consumers need.
 //!
-//! AMQP cannot resize a consumer's prefetch window, so a window that has the wrong size ends and
-//! another one follows. That would give away the turn of a single active consumer, and delete an
-//! auto-delete queue. Unless its queue is known to be neither, a listener therefore has a *fixed*
-//! window, and fetches single messages from beyond it to pass waiting retries.
+//! AMQP cannot resize a consumer's prefetch window, and the [reader] must not cancel a consumer
+//! that holds messages. A listener's window therefore changes in these ways:
+//!
+//! - For several workers, it grows by another consumer.
+//! - For one worker, a second consumer would break the order after a crash. The acks are withheld
+//!   for a moment, so that the window runs empty and a larger one can replace it.
+//! - It shrinks when it runs empty, or by closing its channel once none of its messages is running.
+//!
+//! A replacement would give away the turn of a single active consumer, and delete an auto-delete
+//! queue. Unless its queue is known to be neither, a listener therefore has a *fixed* window, and
+//! fetches single messages from beyond it to pass waiting retries.
 
 mod channel;
+mod prefetch;
 mod reader;
 mod returns;
+mod surplus;
 
 use std::mem::take;
 use std::sync::Arc;
@@ -29,6 +38,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use self::channel::Disposition;
 use self::reader::{Fetched, QueueReader, TRANSIT_TIMEOUT, Tag};
 use self::returns::{FetchMode, Returns};
+use self::surplus::Surplus;
 use crate::connector::Connector;
 use crate::direct_reply::Replies;
 use crate::error::REPLY_SUCCESS;
@@ -39,15 +49,25 @@ use crate::{letter, message, names};
 
 /// The factor by which a listener may hold more than its workers ask for.
 const OVERSIZE_FACTOR: usize = 4;
+/// How long a listener keeps an oversized window if nobody else wants its messages. They must not
+/// reach RabbitMQ's `consumer_timeout`, which is 30 minutes by default.
+const MAX_OVERSIZE_TIME: Duration = Duration::from_secs(300);
 /// The number of extra messages for waiting retries in a fixed window, if the queue allows no
 /// fetching beyond the window.
 const RETRY_ROOM: u16 = 32;
-/// The time between two fetches beyond a fixed window while the queue is empty. The receiver polls
-/// because an additional consumer might never be served.
+/// The time between two fetches beyond the window while the queue is empty, if no additional
+/// consumer can wait for a message. Beside a fixed window, it might never be served.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between checks whether a window that may grow is what limits its listener. Each takes
 /// two round trips.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long acks are withheld so that one worker's window can grow. A window that is too small
+/// holds less than 100 ms of work.
+const GROWTH_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a quorum queue's window stays idle before it is replaced. If the queue is deleted and
+/// recreated at once, RabbitMQ 3 neither cancels nor serves its consumers, and no request shows it.
+/// A message that arrives during the replacement is returned, so this is no usual period of a job.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(23);
 /// How long a fixed window stays full before the first warning, and between further warnings.
 const STALL_WARNING_DELAY: Duration = Duration::from_secs(5);
 const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -58,6 +78,12 @@ pub(crate) struct Unacked {
     /// The delivery's tag, or `None` for a direct reply, which RabbitMQ does not track.
     tag: Option<Tag>,
     was_returned: bool,
+}
+
+impl Unacked {
+    fn is_prefetched(&self) -> bool {
+        self.tag.is_some_and(|tag| !tag.is_pulled)
+    }
 }
 
 /// What a request has revealed about the queue.
@@ -81,7 +107,7 @@ pub(crate) struct RabbitReceiver {
     /// The message that has shown the queue to have no single active consumer, until the window
     /// takes it.
     probed: Option<(Tag, Delivery)>,
-    /// The time before which a fixed window's listener does not ask the empty queue again.
+    /// The time before which the receiver does not ask the empty queue again.
     poll_at: Option<Instant>,
     /// Whether the listener has one worker, and the queue had no other consumer when it started.
     is_only_worker: bool,
@@ -90,6 +116,13 @@ pub(crate) struct RabbitReceiver {
     /// The source of messages in place of the reader, if the queue gets direct replies.
     replies: Option<Replies>,
     next_growth_check: Instant,
+    /// The time until which acks are withheld, so that a larger window can follow.
+    growth_deadline: Option<Instant>,
+    /// The time at which the window last settled a message or was renewed.
+    active_at: Instant,
+    /// The latest time at which the listener held no more than it may.
+    fitted_at: Instant,
+    surplus: Surplus,
     /// Whether a message has been settled since the listener last paused.
     is_advancing: bool,
     /// The number of the queue's consumers in all processes, as of the latest measurement of the
@@ -120,23 +153,30 @@ impl Receiver for RabbitReceiver {
         if !self.needs_request(window) {
             let wakeup = match self.returns.fetch_mode {
                 FetchMode::Isolating(until) => Some(until),
-                FetchMode::Single | FetchMode::Prefetching => self.warn_at.or(self.poll_at),
+                FetchMode::Single | FetchMode::Prefetching => {
+                    let times = [
+                        self.growth_deadline,
+                        self.surplus.deadline,
+                        self.warn_at,
+                        self.poll_at,
+                        self.renew_at(window),
+                    ];
+                    times.into_iter().flatten().min()
+                }
             };
             let delivery = tokio::select! {
-                delivery = self.reader.next() => delivery.map_err(|error| self.connector.report(&error))?,
+                delivery = self.reader.next() => delivery.map_err(|error| self.report(&error))?,
                 () = sleep_until(wakeup.unwrap_or_else(Instant::now)), if wakeup.is_some() => return Ok(()),
             };
             self.accept(delivery, window);
         }
         self.receive_buffered(window)
-            .map_err(|error| self.connector.report(&error))
+            .map_err(|error| self.report(&error))
     }
 
     async fn drain(&mut self, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
         self.restore_bindings(window).await?;
-        self.fill(window)
-            .await
-            .map_err(|error| self.connector.report(&error))
+        self.fill(window).await.map_err(|error| self.report(&error))
     }
 
     async fn acknowledge(
@@ -146,7 +186,7 @@ impl Receiver for RabbitReceiver {
     ) -> Result<(), ProviderError> {
         self.settle(tags, Disposition::Acknowledge, window)
             .await
-            .map_err(|error| self.connector.report(&error))
+            .map_err(|error| self.report(&error))
     }
 
     async fn reject(
@@ -156,7 +196,7 @@ impl Receiver for RabbitReceiver {
     ) -> Result<(), ProviderError> {
         self.settle(vec![tag], Disposition::Reject, window)
             .await
-            .map_err(|error| self.connector.report(&error))
+            .map_err(|error| self.report(&error))
     }
 
     async fn release(
@@ -171,33 +211,23 @@ impl Receiver for RabbitReceiver {
             self.reader
                 .stop_waiting()
                 .await
-                .map_err(|error| self.connector.report(&error))?;
-        }
-
-        let mut tags: Vec<_> = messages
-            .into_iter()
-            .filter_map(|incoming| incoming.tag.tag)
-            .collect();
-        if self.is_resizable(window) && window.prefetch() > 0 {
-            // The listener goes on, so the messages in transit need not return.
-            self.end_window(window)
-                .await
-                .map_err(|error| self.connector.report(&error))?;
-            return self
-                .reader
-                .requeue(&tags)
-                .await
-                .map_err(|error| self.connector.report(&error));
+                .map_err(|error| self.report(&error))?;
         }
 
         self.may_be_unbound = true;
+        if self.is_resizable(window) && window.prefetch() > 0 {
+            let shrunk = self.shrink(messages, window).await;
+            return shrunk.map_err(|error| self.report(&error));
+        }
+
+        let mut tags = tags_of(messages.into_iter().chain(self.surplus.take()));
         if !window.has_consumers() {
             tags.extend(self.collect_for_close().await?);
         }
         self.reader
             .release(tags)
             .await
-            .map_err(|error| self.connector.report(&error))
+            .map_err(|error| self.report(&error))
     }
 
     async fn adjust(&mut self, window: &mut Window<Unacked>) -> Result<(), ProviderError> {
@@ -208,7 +238,7 @@ impl Receiver for RabbitReceiver {
         self.restore_bindings(window).await?;
         self.match_demand(window)
             .await
-            .map_err(|error| self.connector.report(&error))?;
+            .map_err(|error| self.report(&error))?;
         self.warn_if_stalled(window);
         Ok(())
     }
@@ -235,27 +265,24 @@ impl Receiver for RabbitReceiver {
     async fn close(&mut self, unsettled: Vec<Incoming<Unacked>>) -> Result<(), ProviderError> {
         let collected = self.collect_for_close().await?;
         if self.subscription.is_ordered && self.reader.uses_both_channels() {
-            let tags = unsettled
-                .into_iter()
-                .filter_map(|incoming| incoming.tag.tag)
-                .chain(collected)
-                .collect();
+            let mut tags = tags_of(unsettled.into_iter().chain(self.surplus.take()));
+            tags.extend(collected);
             self.reader
                 .release(tags)
                 .await
-                .map_err(|error| self.connector.report(&error))?;
+                .map_err(|error| self.report(&error))?;
         }
 
         self.reader
             .close()
             .await
-            .map_err(|error| self.connector.report(&error))?;
+            .map_err(|error| self.report(&error))?;
         if self.subscription.is_private() {
             let deleted = self
                 .reader
                 .delete_queue(&self.subscription.destination)
                 .await;
-            deleted.map_err(|error| self.connector.report(&error))?;
+            deleted.map_err(|error| self.report(&error))?;
         }
         Ok(())
     }
@@ -329,12 +356,25 @@ impl RabbitReceiver {
             is_only_worker,
             replies,
             next_growth_check: Instant::now(),
+            growth_deadline: None,
+            active_at: Instant::now(),
+            fitted_at: Instant::now(),
+            surplus: Surplus::new(),
             is_advancing: false,
             queue_consumers,
             reader,
             warn_at: None,
             _lag_guard: stopped.drop_guard(),
         })
+    }
+
+    /// Converts `error`, and notes if the deletion of the queue may have caused it.
+    fn report(&self, error: &lapin::Error) -> ProviderError {
+        if reader::is_cancellation(error) {
+            let creation = &self.connector.context.options().creation;
+            creation.note_event(self.reader.queue().as_str(), std::time::SystemTime::now());
+        }
+        self.connector.report(error)
     }
 
     pub(crate) fn with_former_topics(mut self, topics: FormerTopics) -> Self {
@@ -416,6 +456,7 @@ impl RabbitReceiver {
         self.subscription.is_ordered
             && self.kind == Kind::Quorum
             && !self.is_fixed
+            && self.surplus.is_empty()
             && self.reader.may_collect(self.returns.affordable())
     }
 
@@ -429,7 +470,7 @@ impl RabbitReceiver {
             .reader
             .collect_returned(self.returns.affordable())
             .await;
-        let collected = collected.map_err(|error| self.connector.report(&error))?;
+        let collected = collected.map_err(|error| self.report(&error))?;
         Ok(collected.into_iter().map(|(tag, _)| tag).collect())
     }
 
@@ -446,7 +487,14 @@ impl RabbitReceiver {
             self.returns.fetch_mode = FetchMode::Single;
         }
 
-        if self.is_resizable(window) {
+        self.return_surplus(window).await?;
+        if self.growth_deadline.is_some_and(|it| it <= Instant::now()) {
+            self.growth_deadline = None;
+            self.next_growth_check = Instant::now() + GROWTH_CHECK_INTERVAL;
+            self.reader.send_withheld_acks().await?;
+        }
+
+        if self.is_resizable(window) && self.surplus.is_empty() {
             // A message that has failed did not crash the process, but the process can be killed
             // during its delay.
             if self.is_only_worker
@@ -463,6 +511,11 @@ impl RabbitReceiver {
             }
             self.follow_listener(window).await?;
         }
+        if self.renew_at(window).is_some_and(|it| it <= Instant::now()) {
+            self.active_at = Instant::now();
+            self.may_be_unbound = true;
+            self.close_idle_window(window).await?;
+        }
 
         let prefetch = self.prefetch(window);
         if prefetch == 0 && self.subscription.destination.is_temporary() {
@@ -474,6 +527,9 @@ impl RabbitReceiver {
         }
 
         self.is_advancing &= window.prefetch() > 0;
+        if window.len() <= OVERSIZE_FACTOR * window.prefetch() {
+            self.fitted_at = Instant::now();
+        }
         if !window.has_demand() {
             self.reader.stop_waiting().await?;
         }
@@ -488,11 +544,16 @@ impl RabbitReceiver {
         }
 
         if self.needs_request(window) && self.request(window).await? == Supply::Empty {
-            if self.is_fixed {
+            if self.is_fixed || !self.reader.may_wait() {
                 self.poll_at = Some(Instant::now() + POLL_INTERVAL);
             } else {
                 self.reader.wait_for_message().await?;
             }
+        }
+        if !self.surplus.is_empty() {
+            let mut retries = window.failed_and_waiting();
+            let has_retry = retries.any(|(unacked, _)| unacked.is_prefetched());
+            self.surplus.set_costly(window.has_demand() || has_retry);
         }
         Ok(())
     }
@@ -504,33 +565,102 @@ impl RabbitReceiver {
         is_listener && window.has_consumers() && !self.is_fixed && self.reader.prefetch() > 0
     }
 
-    /// Ends the window of a listener that has paused, and prepares the growth of one that has
+    /// Returns the end of the [`RENEWAL_INTERVAL`], if it applies.
+    fn renew_at(&self, window: &Window<Unacked>) -> Option<Instant> {
+        let is_idle = self.is_resizable(window) && self.reader.prefetched() == 0;
+        (is_idle && self.kind == Kind::Quorum).then(|| self.active_at + RENEWAL_INTERVAL)
+    }
+
+    /// Ends the idle window of a listener that has paused, and prepares the growth of one that has
     /// become faster.
     async fn follow_listener(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
         let prefetch = self.prefetch(window);
-        if prefetch == 0 && !self.reader.is_full() {
-            return self.end_window(window).await;
+        if prefetch == 0 {
+            self.close_idle_window(window).await?;
+            self.may_be_unbound |= self.reader.prefetch() == 0;
+            return Ok(());
         }
-        if prefetch > self.reader.prefetch()
-            && window.has_demand()
-            && self.next_growth_check <= Instant::now()
-        {
+        if prefetch <= self.reader.prefetch() || !window.has_demand() {
+            return Ok(());
+        }
+
+        let is_due = self.next_growth_check <= Instant::now();
+        if is_due && !self.reader.is_full() {
             // Only a full window grows, but one whose messages are acknowledged as they arrive
             // never looks full.
             self.await_transit(window, GROWTH_CHECK_INTERVAL).await?;
             self.next_growth_check = Instant::now() + GROWTH_CHECK_INTERVAL;
         }
+        if is_due && self.reader.is_full() && self.grows_by_replacement(window) {
+            self.growth_deadline
+                .get_or_insert_with(|| Instant::now() + GROWTH_TIMEOUT);
+        }
         Ok(())
     }
 
-    /// Cancels the window's consumers, and keeps their messages.
-    async fn end_window(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
-        self.may_be_unbound = true;
+    /// Returns whether the window must run empty before a larger one can take its place.
+    fn grows_by_replacement(&self, window: &Window<Unacked>) -> bool {
+        self.is_resizable(window) && self.reader.prefetch() > 1 && !self.may_add_consumer(window)
+    }
 
-        // A cancel would return the messages in transit.
-        self.await_transit(window, TRANSIT_TIMEOUT).await?;
-        for delivery in self.reader.cancel_window().await? {
-            self.accept(delivery, window);
+    /// Returns whether the listener has no order that a further AMQP consumer could break. RabbitMQ
+    /// requeues the messages of one consumer after those of the other.
+    fn may_add_consumer(&self, window: &Window<Unacked>) -> bool {
+        let passes_retries = || {
+            self.is_resizable(window)
+                && !self.subscription.is_ordered
+                && window.failed_and_waiting().next().is_some()
+        };
+        window.has_competing_consumers() || passes_retries()
+    }
+
+    /// Closes the window if it holds no message, and none is on its way.
+    async fn close_idle_window(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        if self.reader.prefetched() == 0 {
+            self.await_transit(window, TRANSIT_TIMEOUT).await?;
+        }
+        if self.reader.prefetched() == 0 {
+            self.reader.close_window().await?;
+        }
+        Ok(())
+    }
+
+    /// Sets aside the messages that a listener has prefetched beyond its needs. Until their window
+    /// is closed, the workers fetch single messages.
+    async fn shrink(
+        &mut self,
+        messages: Vec<Incoming<Unacked>>,
+        window: &mut Window<Unacked>,
+    ) -> lapin::Result<()> {
+        for incoming in messages {
+            // A return would reset the attempts of a retry.
+            let is_retry = incoming.failures > 0 || incoming.retry_at.is_some();
+            if incoming.tag.is_prefetched() && !is_retry {
+                self.surplus.push(incoming);
+            } else {
+                window.push(incoming);
+            }
+        }
+        self.close_idle_window(window).await
+    }
+
+    /// Closes a window that holds only surplus messages, or gives them back to the workers.
+    async fn return_surplus(&mut self, window: &mut Window<Unacked>) -> lapin::Result<()> {
+        if self.surplus.is_empty() {
+            return Ok(());
+        }
+        if self.reader.prefetched() == self.surplus.len() {
+            // The last acks can bring a message that has already been returned.
+            self.await_transit(window, TRANSIT_TIMEOUT).await?;
+        }
+
+        if self.surplus.must_be_kept() {
+            for incoming in self.surplus.keep() {
+                window.push(incoming);
+            }
+        } else if self.reader.prefetched() == self.surplus.len() {
+            self.surplus.take();
+            self.reader.close_window().await?;
         }
         Ok(())
     }
@@ -552,18 +682,21 @@ impl RabbitReceiver {
     /// have its messages. RabbitMQ counts that as a return, so it happens only once to each
     /// message.
     fn holds_too_many(&self, window: &Window<Unacked>) -> bool {
-        // RabbitMQ 3 can requeue at the back, which would change the order of a queue's only
-        // worker.
         let has_other_consumers =
             self.queue_consumers.load(Ordering::Relaxed) as usize > self.reader.consumers().max(1);
-        let may_reorder = !self.subscription.is_ordered || has_other_consumers;
+        // The only worker of a queue must keep its order.
+        let may_time_out =
+            !self.subscription.is_ordered && self.fitted_at.elapsed() > MAX_OVERSIZE_TIME;
+        let limit = OVERSIZE_FACTOR * window.prefetch();
         self.is_advancing
             && window.is_reserved()
             && !self.is_fixed
-            && may_reorder
-            && window.len() > OVERSIZE_FACTOR * window.prefetch()
-            && window.has_spare_messages()
-            && window.failed_and_waiting().next().is_none()
+            && (has_other_consumers || may_time_out)
+            && self.surplus.may_begin()
+            && limit > 0
+            && window.len() > limit
+            && window.len() > limit + window.failed_and_waiting().count()
+            && (!self.subscription.is_ordered || window.has_spare_messages())
             && !window.tags().any(|unacked| unacked.was_returned)
     }
 
@@ -575,29 +708,33 @@ impl RabbitReceiver {
     ) -> lapin::Result<()> {
         self.receive_buffered(window)?;
         self.warn_at = None;
+        self.active_at = Instant::now();
         self.is_advancing = window.prefetch() > 0;
-        if self.reader.consumers() > 1 {
-            // The measurement may include consumers that end now, which would then pass for another
+
+        let prefetch = match self.returns.fetch_mode {
+            _ if self.is_fixed => self.reader.prefetch(),
+            FetchMode::Prefetching => self.prefetch(window),
+            FetchMode::Single | FetchMode::Isolating(_) => 0,
+        };
+        let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
+        let consumers = self.reader.consumers();
+        self.reader.settle(&tags, disposition, prefetch).await?;
+        if self.reader.consumers() < consumers {
+            // The measurement includes consumers that have ended, which would pass for another
             // process's.
             self.queue_consumers.store(0, Ordering::Relaxed);
         }
 
-        let is_oversized = usize::from(self.reader.prefetch())
-            > OVERSIZE_FACTOR * usize::from(self.prefetch(window));
-        let may_refill = !is_oversized && self.returns.fetch_mode == FetchMode::Prefetching;
-        // Settling a pulled message makes no room in the window.
-        let tags: Vec<_> = tags.into_iter().filter_map(|unacked| unacked.tag).collect();
-        let makes_room = tags.iter().any(|tag| !tag.is_pulled);
-        if makes_room && !may_refill && self.reader.is_full() && self.is_resizable(window) {
-            self.reader.retire_window();
+        if self.reader.prefetch() == 0 {
+            self.growth_deadline = None;
+            self.next_growth_check = Instant::now();
+        } else if prefetch <= self.reader.prefetch() {
+            self.growth_deadline = None;
         }
-
-        let prefetch = if self.is_fixed {
-            self.reader.prefetch()
-        } else {
-            self.prefetch(window)
-        };
-        self.reader.settle(&tags, disposition, prefetch).await
+        if self.growth_deadline.is_none() {
+            self.reader.send_withheld_acks().await?;
+        }
+        Ok(())
     }
 
     /// Reports a single active consumer that cannot receive until it settles a message. This is not
@@ -635,7 +772,17 @@ impl RabbitReceiver {
             return false;
         }
         let size = usize::from(self.reader.prefetch());
-        if !self.is_fixed || size == 0 {
+        if size == 0 && (self.is_fixed || window.prefetch() > 0) {
+            return true;
+        }
+        if self.poll_at.is_some() || self.reader.withholds_acks() {
+            return false;
+        }
+        if self.grows_by_replacement(window) {
+            // The larger window will meet the demand that comes from the larger prefetch.
+            return window.room() > window.prefetch().saturating_sub(size);
+        }
+        if !self.is_fixed {
             return true;
         }
         // A listener fetches extra messages only for the part of its window that waiting retries
@@ -643,7 +790,7 @@ impl RabbitReceiver {
         let has_its_share = window.is_reserved()
             && window.has_runnable_messages()
             && window.len() >= size + window.failed_and_waiting().count();
-        !self.reader.refuses_get && self.poll_at.is_none() && !has_its_share
+        !self.reader.refuses_get && !has_its_share
     }
 
     /// Starts an AMQP consumer or, if the prefetch window is full, fetches one message from beyond
@@ -655,7 +802,11 @@ impl RabbitReceiver {
             return self.reader.add_consumer(1).await.map(|()| Supply::More);
         }
 
-        if prefetch > self.reader.prefetch()
+        let may_resize = self.surplus.is_empty();
+        // A window of one message has no ack to withhold.
+        if may_resize
+            && prefetch > 1
+            && self.reader.prefetch() == 1
             && !window.has_competing_consumers()
             && self.is_resizable(window)
         {
@@ -696,10 +847,9 @@ impl RabbitReceiver {
             }
         }
 
-        // Workers have been added. A single local consumer gets no second AMQP consumer, because
-        // the deliveries to the two would be out of order.
-        if prefetch > self.reader.prefetch()
-            && window.has_competing_consumers()
+        if may_resize
+            && prefetch > self.reader.prefetch()
+            && self.may_add_consumer(window)
             && window.has_demand()
         {
             // A new consumer covers at least half of the missing prefetch, so that the consumers
@@ -759,6 +909,7 @@ impl RabbitReceiver {
         }
         match self.returns.give_up(count) {
             Some(cause) => window.dead_letter(incoming, Cause::failure(cause)),
+            None if !self.surplus.is_empty() && !tag.is_pulled => self.surplus.push(incoming),
             None => window.push(incoming),
         }
     }
@@ -773,6 +924,10 @@ impl RabbitReceiver {
         incoming.is_redelivered = delivery.redelivered;
         incoming
     }
+}
+
+fn tags_of(messages: impl IntoIterator<Item = Incoming<Unacked>>) -> Vec<Tag> {
+    messages.into_iter().filter_map(|it| it.tag.tag).collect()
 }
 
 /// Converts a delivery, and takes its body.

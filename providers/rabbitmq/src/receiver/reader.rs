@@ -1,11 +1,12 @@
 //! Receives the messages of one queue, within a fixed prefetch window and beyond it.
 //!
 //! When a node fails, a quorum queue requeues the messages of that node's consumers, except for
-//! consumers that had been cancelled. Their messages stay unavailable until the node returns. The
-//! reader therefore avoids cancelling a consumer while its messages are being processed. It uses
-//! two channels:
+//! consumers that had been cancelled. Their messages stay unavailable until the node returns. Until
+//! the application stops consuming, the reader therefore cancels a consumer only together with the
+//! acks of all its messages. It uses two channels:
 //!
-//! - The *window* channel has consumers with a fixed prefetch count. Closing it stops them.
+//! - The *window* channel has consumers with a fixed prefetch count. Closing it stops them, and
+//!   requeues their messages in the same step.
 //! - The *pull* channel fetches single messages with `basic.get`, for pull consumers and when the
 //!   window is full of uncommitted or delayed messages. If the queue is empty, a consumer with a
 //!   prefetch count of 1 waits for the next message. That consumer is cancelled just before its
@@ -23,10 +24,11 @@ use corriere_core::Destination;
 use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery;
 use lapin::types::ShortString;
-use lapin::{Connection, Consumer, Result};
+use lapin::{Connection, Consumer, ErrorKind, Result};
 use tokio::time::{Instant, timeout};
 
 use super::channel::{Disposition, QueueChannel};
+use super::prefetch::PrefetchWindow;
 use crate::error::{RESOURCE_LOCKED, reply};
 use crate::message::requeue_count;
 
@@ -61,12 +63,9 @@ pub(super) enum Fetched {
 
 pub(super) struct QueueReader {
     window_channel: QueueChannel,
-    window: Window,
-    /// The consumers of earlier windows. They are full, and are cancelled just before one of their
-    /// messages is settled.
-    retired: Vec<Consumer>,
-    /// The last delivery tag that the `retired` consumers have had.
-    retired_until: u64,
+    window: PrefetchWindow,
+    /// The earlier windows, oldest first. Each stays full, and withholds its acks until it is done.
+    retired: Vec<PrefetchWindow>,
     pull_channel: QueueChannel,
     /// The consumer on the pull channel that waits for one message.
     waiting: Option<Consumer>,
@@ -79,18 +78,6 @@ pub(super) struct QueueReader {
     latest_returns: u32,
 }
 
-/// The consumers of the window channel.
-#[derive(Default)]
-struct Window {
-    consumers: Vec<Consumer>,
-    /// The sum of the consumers' prefetch counts.
-    prefetch: u16,
-    /// The number of messages that have been read from the consumers and not acknowledged.
-    unacked: usize,
-    /// The last delivery tag that belongs to an earlier, cancelled consumer.
-    start: u64,
-}
-
 impl QueueReader {
     pub(super) fn new(
         connection: &Arc<Connection>,
@@ -99,9 +86,8 @@ impl QueueReader {
     ) -> Self {
         Self {
             window_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
-            window: Window::default(),
+            window: PrefetchWindow::default(),
             retired: Vec::new(),
-            retired_until: 0,
             pull_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             waiting: None,
             served: HashMap::new(),
@@ -110,15 +96,34 @@ impl QueueReader {
         }
     }
 
+    pub(super) fn queue(&self) -> &ShortString {
+        &self.window_channel.queue
+    }
+
     /// Returns the size of the prefetch window, or 0 if there is none.
     pub(super) fn prefetch(&self) -> u16 {
-        self.window.prefetch
+        self.window.size()
     }
 
     /// Returns `true` if no consumer has room for a message, so that none can be on its way from
     /// RabbitMQ.
     pub(super) fn is_full(&self) -> bool {
-        self.waiting.is_none() && self.window.unacked >= self.window.prefetch.into()
+        self.waiting.is_none() && self.window.is_full()
+    }
+
+    /// Returns how many of the window channel's messages the receiver has not settled.
+    pub(super) fn prefetched(&self) -> usize {
+        let withheld: usize = self.windows().map(PrefetchWindow::withheld).sum();
+        self.window_channel.unacked() - withheld
+    }
+
+    fn windows(&self) -> impl Iterator<Item = &PrefetchWindow> {
+        self.retired.iter().chain([&self.window])
+    }
+
+    /// Returns `true` if [`Self::settle`] has kept acks of the current window back.
+    pub(super) fn withholds_acks(&self) -> bool {
+        self.window.withheld() > 0
     }
 
     /// Returns `true` if every message has been settled.
@@ -138,21 +143,16 @@ impl QueueReader {
             if let Some(consumer) = &mut self.waiting
                 && let Poll::Ready(delivery) = consumer.poll_next_unpin(context)
             {
-                return Poll::Ready((true, delivery));
+                return Poll::Ready((true, delivery.transpose()));
             }
-            for consumer in &mut self.window.consumers {
-                if let Poll::Ready(delivery) = consumer.poll_next_unpin(context) {
-                    return Poll::Ready((false, delivery));
-                }
-            }
-            Poll::Pending
+            let delivery = self.window.poll_next(context);
+            delivery.map(|delivery| (false, delivery))
         })
         .await;
-        let Some(delivery) = delivery.transpose()? else {
+        let Some(delivery) = delivery? else {
             let queue = &self.window_channel.queue;
-            return Err(
-                io::Error::other(format!("queue `{queue}` was deleted or is unavailable")).into(),
-            );
+            let reason = format!("queue `{queue}` was deleted or is unavailable");
+            return Err(io::Error::new(io::ErrorKind::NotFound, reason).into());
         };
 
         self.latest_returns = returns(&delivery);
@@ -165,7 +165,6 @@ impl QueueReader {
             );
         } else {
             self.window_channel.record(&delivery);
-            self.window.unacked += 1;
         }
         Ok(tagged(is_pulled, delivery))
     }
@@ -173,21 +172,17 @@ impl QueueReader {
     /// Enlarges the prefetch window by `prefetch` messages.
     pub(super) async fn add_consumer(&mut self, prefetch: u16) -> Result<()> {
         self.stop_waiting().await?;
-        if self.window.consumers.is_empty() {
-            self.window.start = self.window_channel.last_tag();
-        }
         self.window
-            .consumers
-            .push(self.window_channel.consume(prefetch).await?);
-        self.window.prefetch += prefetch;
-        Ok(())
+            .add_consumer(&mut self.window_channel, prefetch)
+            .await
     }
 
-    /// Ends a full window, so that another one can follow it. Nothing is in transit that the new
-    /// one could overtake.
+    /// Sets a full window aside, so that another one can follow it. Nothing is in transit that the
+    /// new one could overtake.
     pub(super) fn retire_window(&mut self) {
-        self.retired.extend(take(&mut self.window).consumers);
-        self.retired_until = self.window_channel.last_tag();
+        if self.window.size() > 0 {
+            self.retired.push(take(&mut self.window));
+        }
     }
 
     /// Returns `true` if the queue may have returned messages, and they have had fewer than
@@ -224,17 +219,9 @@ impl QueueReader {
 
     /// Returns how many of the queue's consumers belong to this reader.
     pub(super) fn consumers(&self) -> usize {
-        self.window.consumers.len()
-            + self.retired.len()
+        self.windows().map(PrefetchWindow::consumers).sum::<usize>()
             + self.served.len()
             + usize::from(self.waiting.is_some())
-    }
-
-    async fn cancel_retired(&mut self) -> Result<()> {
-        for consumer in take(&mut self.retired) {
-            cancel_and_requeue_unread(&mut self.window_channel, consumer).await?;
-        }
-        Ok(())
     }
 
     /// Returns `true` if both channels hold messages, whose order a close would not keep.
@@ -263,12 +250,13 @@ impl QueueReader {
         Ok(Fetched::SingleActiveConsumer)
     }
 
+    /// Returns whether the queue can bear another consumer for [`Self::wait_for_message`].
+    pub(super) fn may_wait(&self) -> bool {
+        self.served.len() < MAX_SERVED_CONSUMERS
+    }
+
     /// Asks RabbitMQ to send one message, regardless of the prefetch window, as soon as it has one.
     pub(super) async fn wait_for_message(&mut self) -> Result<()> {
-        if self.served.len() >= MAX_SERVED_CONSUMERS {
-            self.cancel_served(&self.served.keys().copied().collect::<Vec<_>>())
-                .await?;
-        }
         self.waiting = Some(self.pull_channel.consume(1).await?);
         Ok(())
     }
@@ -312,14 +300,15 @@ impl QueueReader {
     }
 
     /// Settles `tags`. If that empties a full window whose size is not `prefetch`, ends the window
-    /// instead of letting RabbitMQ refill it.
+    /// instead of letting RabbitMQ refill it. Otherwise, the window's acks are withheld until
+    /// [`Self::send_withheld_acks`].
     pub(super) async fn settle(
         &mut self,
         tags: &[Tag],
         disposition: Disposition,
         prefetch: u16,
     ) -> Result<()> {
-        let (pulled, prefetched) = split(tags);
+        let (pulled, mut prefetched) = split(tags);
         self.cancel_served(&pulled).await?;
         self.pull_channel.settle(pulled, disposition).await?;
         if prefetched.is_empty() {
@@ -329,34 +318,35 @@ impl QueueReader {
         // A waiting consumer would compete with the window, and their deliveries could be out of
         // order.
         self.stop_waiting().await?;
-        // A window with room can have messages in transit, which a cancel would requeue ahead of
-        // the unread ones.
-        let is_obsolete = prefetch != self.window.prefetch && self.is_full();
-        if is_obsolete && prefetched.len() == self.window_channel.unacked() {
+        self.window.withhold(&mut prefetched, disposition);
+        for window in self.retired.iter_mut().rev() {
+            window.withhold(&mut prefetched, disposition);
+        }
+        if prefetch != self.window.size() && self.window.is_done() {
             self.retire_window();
-        } else {
-            let freed = prefetched
-                .iter()
-                .filter(|tag| **tag > self.window.start)
-                .count();
-            // The count is 0 if the window has been cancelled and not replaced.
-            self.window.unacked = self.window.unacked.saturating_sub(freed);
         }
-
-        if prefetched.iter().any(|tag| *tag <= self.retired_until) {
-            self.cancel_retired().await?;
+        let done: Vec<_> = self.retired.extract_if(.., |it| it.is_done()).collect();
+        for window in done {
+            window.end(&mut self.window_channel).await?;
         }
+        // The rest is of windows that have been cancelled.
         self.window_channel.settle(prefetched, disposition).await
+    }
+
+    /// Sends the current window's acks, which lets RabbitMQ refill it.
+    pub(super) async fn send_withheld_acks(&mut self) -> Result<()> {
+        self.window.send_withheld(&mut self.window_channel).await
     }
 
     /// Ends the prefetch window, and requeues `tags` and the messages in transit in their order of
     /// arrival.
     pub(super) async fn release(&mut self, mut tags: Vec<Tag>) -> Result<()> {
         let deadline = Instant::now() + TRANSIT_TIMEOUT;
+        self.end_withholding().await?;
         let is_whole_window =
             tags.len() == self.window_channel.unacked() && !tags.iter().any(|tag| tag.is_pulled);
         if is_whole_window && !self.pull_channel.may_hold_acks() {
-            return self.close_window(deadline).await;
+            return self.close_window().await;
         }
 
         // Closing the channel would requeue messages that the application holds, or put them ahead
@@ -377,8 +367,8 @@ impl QueueReader {
         self.requeue(&tags).await
     }
 
-    /// Requeues `tags` in the given order. Their window must have ended.
-    pub(super) async fn requeue(&mut self, tags: &[Tag]) -> Result<()> {
+    /// Requeues `tags` in the given order. If they are prefetched, their window must have ended.
+    async fn requeue(&mut self, tags: &[Tag]) -> Result<()> {
         for run in tags.chunk_by(|one, other| one.is_pulled == other.is_pulled) {
             let (pulled, prefetched) = split(run);
             self.cancel_served(&pulled).await?;
@@ -388,21 +378,36 @@ impl QueueReader {
         Ok(())
     }
 
+    /// Sends every withheld ack, because the window channel's other messages are about to return.
+    async fn end_withholding(&mut self) -> Result<()> {
+        let withholding: Vec<_> = self
+            .retired
+            .extract_if(.., |it| it.withheld() > 0)
+            .collect();
+        for window in withholding {
+            window.end(&mut self.window_channel).await?;
+        }
+        self.send_withheld_acks().await
+    }
+
     /// Closes the window channel, which requeues its messages in order.
-    async fn close_window(&mut self, deadline: Instant) -> Result<()> {
-        if self.window_channel.may_hold_acks() && self.window.prefetch > 0 {
+    pub(super) async fn close_window(&mut self) -> Result<()> {
+        self.send_withheld_acks().await?;
+        if self.window_channel.may_hold_acks() && self.window.size() > 0 {
             // Let the acks refill the window first, so that flushing them cannot take a message out
             // of order.
             self.stop_waiting().await?;
+            let deadline = Instant::now() + TRANSIT_TIMEOUT;
             while self.next_in_transit(deadline).await?.is_some() {}
-            if self.is_full() && self.window.start == 0 {
+            if self.is_full() && self.window.is_first() {
                 // Only a processed ack makes room for a message, and the channel has had no other
                 // consumers.
                 self.window_channel.confirm_acks();
             }
         }
+        self.end_withholding().await?;
         self.window_channel.close().await?;
-        self.window = Window::default();
+        self.window = PrefetchWindow::default();
         self.retired.clear();
         Ok(())
     }
@@ -416,11 +421,11 @@ impl QueueReader {
     }
 
     /// Cancels the window's consumers and returns their unread deliveries.
-    pub(super) async fn cancel_window(&mut self) -> Result<Vec<(Tag, Delivery)>> {
-        self.cancel_retired().await?;
+    async fn cancel_window(&mut self) -> Result<Vec<(Tag, Delivery)>> {
+        self.retire_window();
         let mut unread = Vec::new();
-        for consumer in take(&mut self.window).consumers {
-            unread.extend(self.window_channel.cancel(consumer).await?);
+        for window in take(&mut self.retired) {
+            unread.extend(window.end(&mut self.window_channel).await?);
         }
         Ok(unread
             .into_iter()
@@ -441,6 +446,7 @@ impl QueueReader {
 
     /// Closes the channels, which requeues the unacknowledged messages.
     pub(super) async fn close(&mut self) -> Result<()> {
+        self.end_withholding().await?;
         // After the window's requeue, this would take the oldest message and put it last.
         self.pull_channel.flush_acks().await;
         self.window_channel.close().await?;
@@ -452,6 +458,11 @@ impl QueueReader {
         self.window_channel.delete_queue(topic).await?;
         self.window_channel.close().await
     }
+}
+
+/// Returns whether `error` means that RabbitMQ has cancelled a consumer.
+pub(super) fn is_cancellation(error: &lapin::Error) -> bool {
+    matches!(error.kind(), ErrorKind::IOError(error) if error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Returns how often RabbitMQ has taken `delivery` back.

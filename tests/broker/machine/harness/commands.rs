@@ -55,8 +55,7 @@ impl Harness {
         let browsed = self
             .machine
             .browse(&queue.clone().into(), cursor, usize::MAX)
-            .map(|(browsed, _)| browsed)
-            .unwrap_or_default();
+            .map_or_default(|(browsed, _)| browsed);
         let messages = browsed.into_iter().filter_map(|browsed| {
             let message = browsed
                 .body

@@ -36,8 +36,12 @@ public final class Broker {
         if (System.getenv("BROKER_SELECTOR_CACHE") != null) {
             filterVirtualTopics(broker, new File(System.getenv("BROKER_SELECTOR_CACHE")));
         }
+        PolicyEntry small = new PolicyEntry();
+        small.setQueue("small.>");
+        small.setMemoryLimit(100_000);
         PolicyMap policies = new PolicyMap();
         policies.setPolicyEntries(List.of(
+                small,
                 defaultPrefetch(new ActiveMQQueue("prefetch0.>"), 0),
                 defaultPrefetch(new ActiveMQTopic("prefetch0.>"), 0),
                 defaultPrefetch(new ActiveMQQueue("prefetch1.>"), 1),

@@ -157,7 +157,7 @@ impl Harness {
     pub(crate) fn guarantees(&self, is_process_crash: bool) -> Guarantees {
         let last_confirmed_step = |min| {
             let (before, after) = self.submitted.split_at(self.confirmed_len(min));
-            let last = before.last().map(|batch| batch.step).unwrap_or_default();
+            let last = before.last().map_or_default(|batch| batch.step);
             // A step counts only if all of its batches are confirmed.
             let is_complete = after.first().is_none_or(|next| next.step > last);
             if is_complete { last } else { last - 1 }

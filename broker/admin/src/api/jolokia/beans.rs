@@ -193,7 +193,7 @@ impl<'a> Beans<'a> {
         status: Option<&DestinationStatus>,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Attributes {
-        let stats = status.map(|it| it.stats).unwrap_or_default();
+        let stats = status.map_or_default(|it| it.stats);
         let memory_used = status.map_or(0, |it| it.memory_used);
         let mut attributes = vec![
             ("Name", json!(destination.name())),

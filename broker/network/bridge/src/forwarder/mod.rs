@@ -127,8 +127,15 @@ impl OpenRoute<'_> {
             return (Reason::DeadLettered, Some(AckKind::Poison { cause }));
         }
 
+        // The health checks need no login, and another broker's reason can quote the message.
+        let cause = match error {
+            ProviderError::Remote { exception, .. } => {
+                format!("the target answers with `{exception}`; see the log for the error")
+            }
+            _ => error.to_string(),
+        };
         self.problem = Some(format!(
-            "cannot forward messages from {destination}: {error}"
+            "cannot forward messages from {destination}: {cause}"
         ));
         (Reason::Retried, None)
     }
@@ -540,9 +547,8 @@ impl<'a> Forwarder<'a> {
                 return Err(error.into());
             }
             Completion::Sent(transfer, publication, outcome) => {
-                let waiting = publication
-                    .map(|it| self.overlaps.end(it, outcome.is_ok()))
-                    .unwrap_or_default();
+                let waiting =
+                    publication.map_or_default(|it| self.overlaps.end(it, outcome.is_ok()));
                 self.on_sent(transfer, &outcome);
                 for copy in waiting {
                     if outcome.is_ok() {

@@ -1,8 +1,8 @@
 //! Converts between AMQP body sections and the JMS body types.
 
 use bytes::Bytes;
-use corriere_core::Body;
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
+use corriere_core::{Body, encoding};
 
 use super::sections::{
     BodySections, DATA, MAX_ELEMENTS, SEQUENCE, Sections, TYPE_ANNOTATION, VALUE,
@@ -26,8 +26,10 @@ pub(super) fn decode(sections: &Sections<'_>, content_type: Option<&str>) -> Opt
     let declared = sections
         .annotation(TYPE_ANNOTATION)
         .and_then(Value::integer);
-    let from_bytes =
-        |bytes: &[u8]| decode_bytes(bytes, declared.or_else(|| content_type.map(implied_type)));
+    let from_bytes = |bytes: &[u8]| {
+        let body_type = declared.or_else(|| content_type.map(implied_type));
+        decode_bytes(bytes, body_type, content_type)
+    };
     let body = match sections.body {
         BodySections::None => Value::Null,
         BodySections::Data(body) | BodySections::Sequence(body) | BodySections::Value(body) => {
@@ -66,9 +68,9 @@ pub(super) fn decode(sections: &Sections<'_>, content_type: Option<&str>) -> Opt
     })
 }
 
-fn decode_bytes(bytes: &[u8], body_type: Option<i8>) -> Body {
+fn decode_bytes(bytes: &[u8], body_type: Option<i8>, content_type: Option<&str>) -> Body {
     if body_type == Some(TEXT)
-        && let Ok(text) = str::from_utf8(bytes)
+        && let Some(text) = encoding::text_body(bytes, content_type)
     {
         return Body::Text(Some(text.into()));
     }

@@ -114,7 +114,7 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
     headers.preserved_id = message_id;
     headers.correlation_id = correlation_id;
     headers.expiration = expiration.filter(|time| *time > 0).map(Timestamp);
-    headers.timestamp = creation_time.map(Timestamp).unwrap_or_default();
+    headers.timestamp = creation_time.map_or_default(Timestamp);
 
     let properties = message.properties_mut_unchecked();
     for (name, item) in sections.application_properties.clone().entries() {

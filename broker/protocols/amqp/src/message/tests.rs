@@ -347,3 +347,17 @@ fn schedule_that_the_broker_has_removed_is_not_delivered() {
         );
     }
 }
+
+#[test]
+fn text_that_needs_decoding_stays_bytes() {
+    let sent = build(|writer| {
+        writer.described(PROPERTIES).list(|fields| {
+            for _ in 0..6 {
+                fields.null();
+            }
+            fields.symbol("text/plain; charset=UTF-16LE");
+        });
+        writer.described(DATA).binary(b"h\0i\0");
+    });
+    assert_eq!(receive(&sent).body(), &Body::bytes("h\0i\0"));
+}

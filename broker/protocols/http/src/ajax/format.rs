@@ -148,7 +148,7 @@ fn encode_bytes(bytes: &[u8]) -> (&'static str, String) {
 /// Panics if a text makes its `response` element malformed, or gives it a sibling.
 pub fn fuzz_ajax(data: &[u8]) {
     let mut parameters = Parameters::default();
-    let Ok(()) = parameters.add_form(data) else {
+    let Ok(()) = parameters.add_form(data, None) else {
         return;
     };
     for Command {

@@ -183,11 +183,10 @@ async fn execute(
         registry,
         ..
     } = &*caller.context;
-    if !message::is_form(
-        headers
-            .get(header::CONTENT_TYPE)
-            .and_then(|value| value.to_str().ok()),
-    ) {
+    let content_type = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
+    if !message::is_form(content_type) {
         return Err(Error::bad_request(
             "expected the content type `application/x-www-form-urlencoded`",
         ));
@@ -213,7 +212,7 @@ async fn execute(
     }
     let mut meter = caller.meter();
     let form = body::read(body, max_bytes, &mut meter).await?;
-    parameters.add_form_up_to(&form, MAX_FORM_FIELDS)?;
+    parameters.add_form_up_to(&form, content_type, MAX_FORM_FIELDS)?;
     drop(form);
     let (id, client_id) = take_session(&mut parameters, &headers)?;
     let (is_new, id) = (id.is_none(), id.unwrap_or_else(random_id));

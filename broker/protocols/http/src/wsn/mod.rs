@@ -25,7 +25,7 @@ use corriere_broker_net::driver::Meter;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::provider::ProviderError;
 use corriere_core::soap::{Envelope, Fault, FaultCode, Version};
-use corriere_core::{Destination, Message, Properties, Timestamp, xml};
+use corriere_core::{Destination, Message, Properties, Timestamp, encoding, xml};
 
 use self::request::{LEVELS, Operation};
 use self::resources::{Resources, Sink};
@@ -96,10 +96,13 @@ async fn serve(
     meter.set_buffered(content.len());
     meter.release();
     let now = caller.context.broker.provider.clock().now();
-    let (version, message_id, operation) = decode(&content, now);
+    let charset = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| encoding::charset(value.to_str().ok()?));
+    let (version, message_id, operation) = decode(&content, charset, now);
     drop(content);
 
-    let id = id.map(|Path(id)| id).unwrap_or_default();
+    let id = id.map_or_default(|Path(id)| id);
     let call = Call {
         caller,
         resources,
@@ -132,8 +135,19 @@ async fn serve(
 }
 
 /// Returns the SOAP version of a request, its WS-Addressing message id and its operation.
-fn decode(content: &[u8], now: Timestamp) -> (Version, Option<String>, Result<Operation, Fault>) {
-    let envelope = match Envelope::parse(content, LEVELS) {
+fn decode(
+    content: &[u8],
+    charset: Option<&str>,
+    now: Timestamp,
+) -> (Version, Option<String>, Result<Operation, Fault>) {
+    let text = match encoding::decode_xml(content, charset) {
+        Ok(text) => text,
+        Err(error) => {
+            let fault = Fault::new(FaultCode::Sender, error);
+            return (Version::default(), None, Err(fault));
+        }
+    };
+    let envelope = match Envelope::parse(text.as_bytes(), LEVELS) {
         Ok(envelope) => envelope,
         Err(fault) => return (Version::default(), None, Err(fault)),
     };
@@ -153,7 +167,7 @@ fn decode(content: &[u8], now: Timestamp) -> (Version, Option<String>, Result<Op
 /// # Panics
 /// Panics if the output is not well-formed.
 pub fn fuzz(data: &[u8]) {
-    let (version, _, operation) = decode(data, Timestamp(1_700_000_000_000));
+    let (version, _, operation) = decode(data, None, Timestamp(1_700_000_000_000));
     match operation {
         Ok(Operation::Notify(notifications)) => {
             for (topic, payload) in notifications {

@@ -144,8 +144,7 @@ impl<P: Protocol> AcceptLoop<P> {
                     let admitted = self.admit(address).await;
                     let stranger = admitted
                         .as_ref()
-                        .map(|it| Arc::downgrade(&it.stranger()))
-                        .unwrap_or_default();
+                        .map_or_default(|it| Arc::downgrade(&it.stranger()));
                     links.insert(address, (Arc::downgrade(&link), stranger));
 
                     let peer = Peer {

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::str::FromStr;
 
 use corriere_core::message::{MapBody, ObjectBody, StreamBody};
-use corriere_core::{Body, Value};
+use corriere_core::{Body, Value, encoding};
 use serde::ser::{Serialize, Serializer};
 use serde_json::Value as Json;
 
@@ -76,33 +76,43 @@ impl FromStr for BodyType {
 }
 
 /// Converts the bytes that a client sent into a body. The bytes are copied, so that a queued
-/// message does not keep a read buffer alive. Text that is not UTF-8 becomes a bytes body, which
-/// preserves it.
+/// message does not keep a read buffer alive. Text that is not plain UTF-8 becomes a bytes body,
+/// which preserves it.
 ///
 /// # Errors
 /// Fails if the bytes are not a valid representation of `body_type`.
-pub fn decode_body(body_type: BodyType, bytes: &[u8]) -> Result<Body, MappingError> {
+pub fn decode_body(
+    body_type: BodyType,
+    content_type: Option<&str>,
+    bytes: &[u8],
+) -> Result<Body, MappingError> {
     let body = match body_type {
         BodyType::Empty if bytes.is_empty() => Ok(Body::Empty),
         BodyType::Empty => Err("the message has content".to_owned()),
-        BodyType::Text => match str::from_utf8(bytes) {
-            Ok(text) => Ok(Body::Text(Some(text.into()))),
-            Err(_) => Ok(Body::bytes(bytes.to_vec())),
+        BodyType::Text => match encoding::text_body(bytes, content_type) {
+            Some(text) => Ok(Body::Text(Some(text.into()))),
+            None => Ok(Body::bytes(bytes.to_vec())),
         },
         BodyType::Bytes => Ok(Body::bytes(bytes.to_vec())),
         BodyType::Object => Ok(Body::Object(ObjectBody::new(bytes.to_vec()))),
-        BodyType::Map | BodyType::Stream => decode_json(body_type, bytes),
+        BodyType::Map | BodyType::Stream => decode_json(body_type, content_type, bytes),
     };
     body.map_err(|reason| MappingError(format!("invalid {} body: {reason}", body_type.as_str())))
 }
 
-fn decode_json(body_type: BodyType, bytes: &[u8]) -> Result<Body, String> {
+fn decode_json(
+    body_type: BodyType,
+    content_type: Option<&str>,
+    bytes: &[u8],
+) -> Result<Body, String> {
     if bytes.len() > MAX_JSON_BYTES {
         return Err(format!(
             "the JSON exceeds {MAX_JSON_BYTES} bytes; send it as text instead"
         ));
     }
 
+    let text = encoding::decode(bytes, content_type.and_then(encoding::charset))
+        .map_err(|error| error.to_string())?;
     let value = |json| {
         from_json(json).ok_or(
             "each value must be null, a boolean, a signed 64-bit number, a string or an array of bytes",
@@ -110,7 +120,7 @@ fn decode_json(body_type: BodyType, bytes: &[u8]) -> Result<Body, String> {
     };
     match (
         body_type,
-        serde_json::from_slice(bytes).map_err(|error| error.to_string())?,
+        serde_json::from_str(&text).map_err(|error| error.to_string())?,
     ) {
         (BodyType::Map, Json::Object(entries)) => {
             let mut map = MapBody::new();
@@ -212,7 +222,7 @@ mod tests {
         ] {
             let body_type = name.parse().unwrap();
             assert_eq!(
-                encode_body(&decode_body(body_type, bytes).unwrap()),
+                encode_body(&decode_body(body_type, None, bytes).unwrap()),
                 (body_type, bytes.into())
             );
         }
@@ -227,7 +237,7 @@ mod tests {
             (BodyType::Stream, b"[[256]]"),
             (BodyType::Stream, b"[9223372036854775808]"),
         ] {
-            assert!(decode_body(body_type, bytes).is_err(), "{bytes:?}");
+            assert!(decode_body(body_type, None, bytes).is_err(), "{bytes:?}");
         }
     }
 }

@@ -1,18 +1,17 @@
 //! Verifies passwords against the current set of users.
 
 use std::collections::HashMap;
-use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use corriere_core::Destination;
 #[cfg(feature = "ldap")]
 use corriere_core::internal::ClockInternals;
 use corriere_core::provider::ProviderConnection;
 use corriere_core::virtual_topics::VirtualTopics;
+use corriere_core::{Destination, encoding};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -147,7 +146,7 @@ impl Security {
         let Some(path) = &self.users_file else {
             return Ok(false);
         };
-        let text = fs::read_to_string(path).map_err(|error| file_error(path, error))?;
+        let text = encoding::read_file(path).map_err(|error| file_error(path, error))?;
         // Editors truncate a file before they write it. That must not disconnect every client.
         if text.is_empty() {
             return Err(file_error(path, "the file is empty"));

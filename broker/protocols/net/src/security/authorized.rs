@@ -113,6 +113,7 @@ impl AuthorizedConnection {
                 })
             }
             Command::Browse { destination, .. } => check_read(&self.principal, destination),
+            Command::ListTopics { topic, .. } => check_read(&self.principal, topic),
             // The list names the subscriptions of other users, as these advisories do.
             Command::ListSubscriptions => match Destination::topic(CONSUMER_TOPICS) {
                 Ok(advisories) => check_read(&self.principal, &advisories),

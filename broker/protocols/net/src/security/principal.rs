@@ -17,7 +17,8 @@ use super::rules::{Rule, Rules};
 pub(crate) const ANONYMOUS: &str = "anonymous";
 /// The group whose members have every permission.
 pub(super) const ADMINS: &str = "admins";
-/// The group whose members may see the statistics of every destination.
+/// The group whose members may see the statistics of every destination. They get messages only
+/// through a rule, even on a broker without rules.
 pub(super) const MONITORS: &str = "monitors";
 /// The group that contains every authenticated user.
 const ALL_USERS: &str = "*";
@@ -114,7 +115,11 @@ impl Principal {
     /// in `monitors` or `admins`. Membership in `monitors` does not grant access to messages.
     #[must_use]
     pub fn is_monitor(&self) -> bool {
-        self.is_admin() || (!self.is_revoked() && self.groups.iter().any(|group| group == MONITORS))
+        self.is_admin() || (!self.is_revoked() && self.is_in_monitors())
+    }
+
+    fn is_in_monitors(&self) -> bool {
+        self.groups.iter().any(|group| group == MONITORS)
     }
 
     /// Returns whether the principal has `permission` on `destination`. Sending to a temporary
@@ -180,7 +185,7 @@ impl Principal {
         let is_granted_by_default = if destination.is_temporary() {
             permission == Permission::Write
         } else {
-            sorted.is_empty() && permission != Permission::Admin
+            sorted.is_empty() && permission != Permission::Admin && !self.is_in_monitors()
         };
         let decides = |rule: &&Rule| {
             let Some(pattern) = rule.pattern_for(self.user.as_deref()) else {
@@ -200,6 +205,7 @@ impl Principal {
             Some(rule) if grants(rule) => return Ok(()),
             Some(rule) => format!("rule `{}`", rule.name),
             None if is_granted_by_default => return Ok(()),
+            None if self.is_in_monitors() => format!("members of `{MONITORS}` need a rule"),
             None => "no rule matches".to_owned(),
         };
         Err(self.denial(format_args!(
@@ -220,7 +226,7 @@ impl Principal {
             self.is_in(&rule.read) || self.is_in(&rule.write) || self.is_in(&rule.admin)
         };
         let rules = self.rules.sorted();
-        self.is_admin() || rules.is_empty() || rules.iter().any(grants)
+        self.is_admin() || (rules.is_empty() && !self.is_in_monitors()) || rules.iter().any(grants)
     }
 
     pub(crate) fn is_in(&self, groups: &[String]) -> bool {

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use corriere_core::encoding;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -92,7 +93,7 @@ impl Users {
     pub fn load(path: &Path) -> Result<Self, UsersError> {
         Self::parse(
             path,
-            &fs::read_to_string(path).map_err(|error| file_error(path, error))?,
+            &encoding::read_file(path).map_err(|error| file_error(path, error))?,
         )
     }
 

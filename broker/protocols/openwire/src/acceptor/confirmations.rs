@@ -49,6 +49,8 @@ pub(super) enum PendingAction {
     },
     /// Sends the list of durable subscriptions, followed by the response.
     SubscriptionsListed(Responder),
+    /// Responds with the topics that a durable subscription has had.
+    TopicsListed(Responder),
     /// Notifies a new advisory consumer of the temporary destinations that already exist.
     WatchStarted {
         consumer: wire::ConsumerId,

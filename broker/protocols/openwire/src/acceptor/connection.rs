@@ -591,6 +591,10 @@ impl Connection {
                 }
                 self.respond(responder, outcome);
             }
+            PendingAction::TopicsListed(responder) => match confirmation {
+                Confirmation::Topics(topics) => self.respond_with_topics(responder, &topics),
+                _ => self.respond(responder, outcome),
+            },
             PendingAction::Drained { subscription } => self.on_drained(subscription),
             PendingAction::Closed(responder) => {
                 self.respond(responder, outcome);

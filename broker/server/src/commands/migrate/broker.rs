@@ -202,8 +202,7 @@ impl Translator {
 
         let password = self
             .password_placeholder(bean, "database")
-            .map(|it| format!(":{it}"))
-            .unwrap_or_default();
+            .map_or_default(|it| format!(":{it}"));
         Some(format!(
             "{scheme}://{}{password}@{address}{query}",
             encode(&user)

@@ -400,9 +400,9 @@ impl Translator {
     fn peers(&mut self, connector: &Element, uri: &str) -> Vec<(String, String)> {
         let Some((scheme @ ("static" | "masterslave"), rest)) = uri.split_once(':') else {
             let agent = self.multicast_url(connector, "uri", uri);
-            return agent
-                .map(|agent| vec![("discovered".to_owned(), format!("discovery:({agent})"))])
-                .unwrap_or_default();
+            return agent.map_or_default(|agent| {
+                vec![("discovered".to_owned(), format!("discovery:({agent})"))]
+            });
         };
 
         let (members, options) = split_composite(rest);

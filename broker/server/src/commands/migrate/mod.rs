@@ -21,6 +21,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use corriere_core::encoding;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -87,10 +88,10 @@ fn translate(file: &Path, options: &Options, terminal: Terminal) -> Result<()> {
             .overrides
             .insert(name.to_owned(), value.to_owned());
     }
-    let text = String::from_utf8(properties::read(file)?)
-        .unwrap_or_else(|it| properties::latin1(it.as_bytes()));
+    let bytes = properties::read(file)?;
     let name = printable(&file.to_string_lossy());
     let failed = || format!("cannot translate {name}");
+    let text = encoding::decode_xml(&bytes, None).with_context(failed)?;
     translator
         .translate(&xml::parse(&text).with_context(failed)?)
         .with_context(failed)?;

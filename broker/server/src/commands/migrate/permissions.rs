@@ -57,9 +57,7 @@ impl Translator {
         // Such a plugin may be the only thing that limits the users.
         let plugin = plugin.or(unknown);
         let map = plugin.and_then(|plugin| plugin.first("map/authorizationMap"));
-        let entries = map
-            .map(|map| self.authorization_entries(map))
-            .unwrap_or_default();
+        let entries = map.map_or_default(|map| self.authorization_entries(map));
 
         // These names have built-in rights in Corriere, which their members must not gain by
         // accident.

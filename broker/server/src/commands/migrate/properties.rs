@@ -107,12 +107,9 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).with_context(failed)
 }
 
-pub(super) fn latin1(bytes: &[u8]) -> String {
-    bytes.iter().copied().map(char::from).collect()
-}
-
 pub(super) fn read_properties(path: &Path) -> Result<BTreeMap<String, String>> {
-    let text = latin1(&read(path)?);
+    // The format prescribes ISO 8859-1, and a password must stay what ActiveMQ has read.
+    let text: String = read(path)?.into_iter().map(char::from).collect();
     let mut properties = BTreeMap::new();
     let mut lines = text.lines().map(str::trim_ascii_start);
     while let Some(line) = lines.next() {

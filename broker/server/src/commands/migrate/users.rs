@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_broker_net::security::{User, Users};
+use corriere_core::encoding;
 
-use super::properties::{latin1, read, read_properties};
+use super::properties::{read, read_properties};
 use super::translator::{Translator, split_list};
 use super::xml::Element;
 
@@ -93,7 +94,10 @@ impl Translator {
             .get("java.security.auth.login.config")
             .map_or("login.config", String::as_str);
         let path = self.source_directory.join(file);
-        let modules = login_modules(&latin1(&read(&path)?), &domain)
+        let bytes = read(&path)?;
+        let text = encoding::decode(&bytes, None)
+            .with_context(|| format!("cannot read {}", path.display()))?;
+        let modules = login_modules(&text, &domain)
             .with_context(|| format!("{} has no valid domain `{domain}`", path.display()))?;
         for LoginModule { class, options } in modules {
             if class != "org.apache.activemq.jaas.PropertiesLoginModule" {

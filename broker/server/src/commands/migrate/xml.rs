@@ -136,7 +136,6 @@ impl Element {
 
 /// Parses a document and returns a nameless element that contains its root.
 pub(super) fn parse(text: &str) -> Result<Element> {
-    let text = text.trim_start_matches('\u{feff}');
     let newlines: Vec<usize> = text.match_indices('\n').map(|(offset, _)| offset).collect();
     let line_at = |offset: usize| newlines.partition_point(|newline| *newline < offset) + 1;
     let mut reader = Reader::from_str(text);

@@ -1,9 +1,8 @@
 //! A redb storage backend on top of the file system abstraction.
 
-use std::io;
 use std::sync::Arc;
 
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::extent::Extent;
 
@@ -13,23 +12,23 @@ use super::extent::Extent;
 pub(super) struct Backend(pub(super) Arc<Extent>);
 
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.logical_len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.0.read(offset, out)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_logical_len(len)
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        Ok(self.0.set_logical_len(len)?)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.0.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.0.write(offset, data)?)
     }
 }

@@ -4,6 +4,12 @@ use std::io;
 
 use crate::error::CheckpointError;
 
+impl From<redb::BackendError> for CheckpointError {
+    fn from(error: redb::BackendError) -> Self {
+        Self::Io(error.into())
+    }
+}
+
 pub(super) fn unreadable(error: impl Into<redb::Error>) -> CheckpointError {
     match error.into() {
         redb::Error::Io(error) if !is_corruption(&error) => CheckpointError::Io(error),

@@ -185,10 +185,13 @@ impl Checkpoint {
         let Some(mut database) = self.database.take() else {
             return Err(io::Error::other("checkpoint is not open"));
         };
-        let compacted = database.compact().map_err(|error| match error {
-            redb::CompactionError::Storage(error) => io_error(error.into()),
-            other => io::Error::other(other.to_string()),
-        });
+        let compacted =
+            database
+                .compact(redb::CompactionMode::Balanced)
+                .map_err(|error| match error {
+                    redb::CompactionError::Storage(error) => io_error(error.into()),
+                    other => io::Error::other(other.to_string()),
+                });
         if compacted.is_ok() {
             self.database = Some(database);
         }

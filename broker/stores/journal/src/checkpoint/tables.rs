@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_broker_store::codec::fields::{DecodeError, FieldReader, put_u64};
-use corriere_broker_store::{Sequences, StoredId};
+use corriere_broker_store::{SUBSCRIPTION_PREFIX, Sequences, StoredId};
 use redb::{
     Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
     TableDefinition, WriteTransaction,
@@ -12,8 +12,8 @@ use redb::{
 use super::error::unreadable;
 use super::rows::{Digests, Table, stored_checksum};
 use super::{CheckpointError, CheckpointPosition, values};
-use crate::format::CHECKPOINT_VERSION;
 use crate::format::record::{put_fact_value, read_fact_value};
+use crate::format::{BASE_CHECKPOINT_VERSION, CHECKPOINT_VERSION};
 use crate::index::{
     Changes, Counters, Owner, Producer, Snapshot, TransactionChange, TransactionSnapshot,
 };
@@ -46,14 +46,19 @@ pub(super) fn write(
         let previous = positions
             .get(POSITION_KEY)?
             .map(|row| values::digests(row.value()));
-        if previous.is_none() {
-            transaction
-                .open_table(META)?
-                .insert("version", CHECKPOINT_VERSION)?;
-        }
         let mut writer = Writer::open(&transaction, previous.unwrap_or_default())?;
         for (changes, _) in unwritten {
             writer.write_changes(changes)?;
+        }
+        // The version never falls again, because a segment may still have a newer batch.
+        let needed = if writer.has_subscription_change()? {
+            CHECKPOINT_VERSION
+        } else {
+            BASE_CHECKPOINT_VERSION
+        };
+        let mut meta = transaction.open_table(META)?;
+        if meta.get("version")?.is_none_or(|it| it.value() < needed) {
+            meta.insert("version", needed)?;
         }
         let mut row = values::encode_position(&writer.digests, position, counters);
         Table::Position.seal(POSITION_KEY, &mut row);
@@ -90,6 +95,13 @@ impl<'a> Writer<'a> {
             digests,
             buffer: Vec::new(),
         })
+    }
+
+    fn has_subscription_change(&self) -> Result<bool, redb::Error> {
+        let prefix = SUBSCRIPTION_PREFIX.as_bytes();
+        let mut following = self.tables[Table::Facts as usize].range(prefix..)?;
+        let first = following.next().transpose()?;
+        Ok(first.is_some_and(|(key, _)| key.value().starts_with(prefix)))
     }
 
     fn put(
@@ -229,7 +241,7 @@ pub(super) fn read(
         .map_err(unreadable)?
         .map(|version| version.value())
     {
-        Some(CHECKPOINT_VERSION) => {}
+        Some(BASE_CHECKPOINT_VERSION..=CHECKPOINT_VERSION) => {}
         Some(found) => return Err(CheckpointError::UnsupportedFormat { found }),
         None => {
             return Err(CheckpointError::Unreadable(

@@ -3,18 +3,19 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use corriere_broker_simulation::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};
 use corriere_broker_store::{
-    Addressee, DeliveryState, EnqueueReason, Recovered, RemoveReason, StoreTransaction, StoredId,
-    SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, Fact, Recovered, RemoveReason, StoreTransaction,
+    StoredId, SubscriptionName,
 };
 use corriere_core::id::Xid;
 use corriere_core::internal::ConnectionIdInternals;
 use corriere_core::message::Priority;
 use corriere_core::{ConnectionId, Destination, Timestamp};
+use redb::ReadableTable;
 
 use super::tables::META;
 use super::*;
 use crate::format::change::{AppendMeta, Change, Entry, LargeFile};
-use crate::index::Index;
+use crate::index::{Counters, Index};
 use crate::tests::short_or_full;
 
 const PATH: &str = "broker/kr-store/state";
@@ -318,6 +319,28 @@ fn retrying_a_failed_checkpoint_write_persists_the_journal_position_and_id_count
 }
 
 #[test]
+fn only_a_changed_subscription_raises_the_version() {
+    let files = SimFileSystem::new();
+    let checkpoint = create(&files);
+    let database = checkpoint.database.as_ref().unwrap();
+    let version_after = |key: &str| {
+        let changes = Changes {
+            facts: vec![(key.into(), Some(Fact::new(key, Bytes::new())))],
+            ..Changes::default()
+        };
+        let unwritten = [(changes, position(1, 0))];
+        tables::write(database, &unwritten, Counters::default(), position(1, 0)).unwrap();
+        let meta = database.begin_read().unwrap().open_table(META).unwrap();
+        meta.get("version").unwrap().unwrap().value()
+    };
+
+    assert_eq!(version_after("will 1"), 6);
+    assert_eq!(version_after("subscription 1 cd"), 7);
+    drop(checkpoint);
+    assert_eq!(open(&files).unwrap().1.facts.len(), 2);
+}
+
+#[test]
 fn opening_a_checkpoint_with_a_newer_format_version_fails() {
     let files = SimFileSystem::new();
     let checkpoint = create(&files);
@@ -336,7 +359,7 @@ fn opening_a_checkpoint_with_a_newer_format_version_fails() {
     );
     assert_eq!(
         error.to_string(),
-        "checkpoint format 7 is not supported (supported: 6); use the release of Corriere that wrote it"
+        "checkpoint format 8 is not supported (newest supported: 7); use the release of Corriere that wrote it"
     );
 }
 

@@ -14,7 +14,11 @@ pub(crate) const HEADER_BYTES: usize = 64;
 pub(crate) const MAX_SEGMENT_BYTES: u64 = 1 << 30;
 pub(crate) const MIN_SEGMENT_BYTES: u64 = 8 * SECTOR_BYTES;
 const MAGIC: [u8; 4] = *b"CRJB";
-pub(crate) const VERSION: u8 = 2;
+/// The version of most batches.
+pub(crate) const BASE_VERSION: u8 = 2;
+/// The version of a batch that changes a subscription. See
+/// [`SUBSCRIPTION_PREFIX`](corriere_broker_store::SUBSCRIPTION_PREFIX).
+pub(crate) const VERSION: u8 = 3;
 const FLAG_CONTINUES: u8 = 1;
 const CHECKSUM_OFFSET: usize = 56;
 const CHECKSUM_END: usize = 60;
@@ -22,6 +26,7 @@ const CHECKSUM_END: usize = 60;
 /// The decoded header of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
+    pub(crate) version: u8,
     pub(crate) epoch: u64,
     pub(crate) lsn: Lsn,
     /// End LSN of the previous batch.
@@ -66,7 +71,7 @@ impl BatchHeader {
     pub(crate) fn seal(&self, bytes: &mut Vec<u8>) {
         let mut header = [0; HEADER_BYTES];
         header[..4].copy_from_slice(&MAGIC);
-        header[4] = VERSION;
+        header[4] = self.version;
         header[5] = if self.continues { FLAG_CONTINUES } else { 0 };
         header[8..16].copy_from_slice(&self.epoch.to_le_bytes());
         header[24..32].copy_from_slice(&self.lsn.0.to_le_bytes());
@@ -115,11 +120,12 @@ pub(crate) fn probe(bytes: &[u8], lsn: Lsn) -> BatchProbe {
     if complete.is_none() {
         return BatchProbe::Torn { epoch, length };
     }
-    if header[4] != VERSION {
+    if !(BASE_VERSION..=VERSION).contains(&header[4]) {
         return BatchProbe::UnsupportedFormat(header[4]);
     }
 
     BatchProbe::Valid(BatchHeader {
+        version: header[4],
         epoch,
         lsn,
         previous: Lsn(read_u64(header, 32)),

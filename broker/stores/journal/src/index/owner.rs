@@ -297,8 +297,7 @@ impl Index {
         let ids = self
             .queues
             .get(&queue)
-            .map(|queue| queue.messages.range(sequences))
-            .unwrap_or_default();
+            .map_or_default(|queue| queue.messages.range(sequences));
         ids.filter_map(|(_, stored)| Some((*stored, *self.references.get(stored)?)))
     }
 

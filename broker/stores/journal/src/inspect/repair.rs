@@ -532,8 +532,7 @@ fn last_large_id(segments: &Segments) -> StoredId {
     segments
         .large_files()
         .last()
-        .map(|(stored, _)| *stored)
-        .unwrap_or_default()
+        .map_or_default(|(stored, _)| *stored)
 }
 
 /// Treats the sends of `transaction` as committed, because its commit record may have been lost to

@@ -77,8 +77,7 @@ impl DirectoryView {
         self.segments
             .live()
             .first()
-            .map(|segment| segment.base)
-            .unwrap_or_default()
+            .map_or_default(|segment| segment.base)
     }
 
     /// Returns the path of the segment file that contains `lsn`, and the offset within that file.

@@ -333,7 +333,7 @@ impl<'a> Walk<'a> {
         }
         let is_empty = range.entries.is_empty() && range.lost.is_empty();
         let is_used = matches!(probe, BatchProbe::Torn { .. }) || !is_empty;
-        Ok(Some(range).filter(|_| is_used || !may_be_unused))
+        Ok((is_used || !may_be_unused).then_some(range))
     }
 }
 

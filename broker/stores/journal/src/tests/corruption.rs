@@ -296,7 +296,7 @@ fn batch_with_a_newer_format_version_is_not_reported_as_corrupt() {
     journal.write(&[vec![append(1, 10)]]).unwrap();
     let mut bytes = journal.files.contents(segment(0));
     let length = u32::from_le_bytes(bytes[48..52].try_into().unwrap()) as usize;
-    bytes[4] = 3;
+    bytes[4] = 4;
     let file = journal.files.open(&segment(0), OpenMode::Existing).unwrap();
     file.write_all_at(&bytes, 0).unwrap();
     let (entries, scanned) = journal.read(Tail::default()).unwrap();
@@ -309,7 +309,7 @@ fn batch_with_a_newer_format_version_is_not_reported_as_corrupt() {
     file.write_all_at(&bytes, 0).unwrap();
     let error = journal.read(Tail::default()).unwrap_err().to_string();
     assert!(
-        error.contains("journal format 3 is not supported (supported: 2)"),
+        error.contains("journal format 4 is not supported (newest supported: 3)"),
         "{error}"
     );
 }

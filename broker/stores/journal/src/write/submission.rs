@@ -89,10 +89,7 @@ impl Submission {
         self.size_estimate += max_change_size(&change);
         let transaction = change.opened_transaction();
         if transaction.is_some() && transaction != *last_transaction {
-            self.size_estimate += transaction
-                .as_ref()
-                .map(max_transaction_size)
-                .unwrap_or_default();
+            self.size_estimate += transaction.as_ref().map_or_default(max_transaction_size);
             *last_transaction = transaction;
         }
 

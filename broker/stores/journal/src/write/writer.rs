@@ -15,7 +15,7 @@ use corriere_broker_store::fs::{DataFile, is_full, is_out_of_handles, rewrite};
 use super::submission::Submission;
 use crate::error::io_hint;
 use crate::format::batch::{self, BatchHeader, SECTOR_BYTES};
-use crate::format::change::Entry;
+use crate::format::change::{Change, Entry};
 use crate::format::lsn::Lsn;
 use crate::segments::{Segment, Segments, Spare};
 
@@ -409,7 +409,15 @@ impl Writer {
             parts[*part].write_records(records.clone(), lsn, &mut self.buffer, entries);
         }
 
+        let changes_subscription = entries[first..].iter().any(
+            |entry| matches!(&entry.change, Change::PutFact(fact) if fact.is_subscription_change()),
+        );
         let batch = BatchHeader {
+            version: if changes_subscription {
+                batch::VERSION
+            } else {
+                batch::BASE_VERSION
+            },
             epoch: self.epoch,
             lsn,
             previous,

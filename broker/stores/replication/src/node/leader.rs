@@ -248,7 +248,7 @@ async fn release_failed_reads(running: &Running, session: &Arc<Session>) -> Infa
 async fn enforce_limit(running: &Running, session: &Session) -> Infallible {
     let machine = &running.storage.machine;
     let (Some(limit), journal) = (machine.options().store_limit, machine.journal()) else {
-        return pending().await;
+        pending().await
     };
     // The active segment is never reclaimed, so sends that are consumed need two segments to
     // alternate between.

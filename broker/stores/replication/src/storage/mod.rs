@@ -263,9 +263,8 @@ impl Storage {
         let membership = Membership::new(vec![voters], nodes).map_err(io::Error::other)?;
         let begun = self.log.update(|state| {
             let previous = state.cluster.take();
-            let predecessors = previous
-                .map(|it| [it.predecessors, vec![it.id]].concat())
-                .unwrap_or_default();
+            let predecessors =
+                previous.map_or_default(|it| [it.predecessors, vec![it.id]].concat());
             state.cluster = Some(Lineage {
                 id: random_id(),
                 predecessors,

@@ -281,8 +281,7 @@ impl Cluster {
         self.machines[index]
             .process
             .as_ref()
-            .map(|process| process.node.status())
-            .unwrap_or_default()
+            .map_or_default(|process| process.node.status())
     }
 
     pub(crate) fn broker_urls(&self) -> Vec<String> {

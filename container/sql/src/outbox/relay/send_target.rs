@@ -52,15 +52,9 @@ impl SendTarget {
                 factory
                     .profile()
                     .capabilities
-                    .map(refused_arguments)
-                    .unwrap_or_default(),
+                    .map_or_default(refused_arguments),
             )
-            .bind(
-                provider
-                    .as_deref()
-                    .map(refused_characters)
-                    .unwrap_or_default(),
-            );
+            .bind(provider.as_deref().map_or_default(refused_characters));
         tables.database.execute(upsert).await?;
 
         if queue_schema.is_none() {

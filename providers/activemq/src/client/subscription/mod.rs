@@ -530,12 +530,17 @@ impl Subscription {
     }
 
     pub(super) fn log_dead_letter(&self, message: &Message, cause: &str) {
+        let action = if message.headers().is_persistent() {
+            "dead-lettering a message"
+        } else {
+            "rejecting a message; the broker may drop it, because it is non-persistent"
+        };
         tracing::warn!(
             listener = self.listener(),
             destination = &*self.destination.physical_name,
             message_id = message.headers().jms_message_id(),
             cause,
-            "dead-lettering a message"
+            "{action}"
         );
     }
 

@@ -136,7 +136,7 @@ impl XaTransactionId {
     #[must_use]
     pub fn to_core(&self) -> Xid {
         // A branch can be in doubt for a long time, so its id must not keep the read buffer alive.
-        let copy = |part: Option<&bytes::Bytes>| part.map(super::copy_if_small).unwrap_or_default();
+        let copy = |part: Option<&bytes::Bytes>| part.map_or_default(super::copy_if_small);
         Xid {
             format: self.format_id,
             global: copy(self.global_transaction_id.as_ref()),

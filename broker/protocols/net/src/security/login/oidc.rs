@@ -12,8 +12,10 @@ use super::AuthenticationError::{self, Rejected};
 use super::keys::KeyCache;
 use super::{ExternalUser, LoginSettingError, OIDC_PREFIX, Validity, signature};
 
-const MALFORMED: AuthenticationError =
-    Rejected("the access token is not a JSON Web Token with an RSA, ECDSA or EdDSA signature");
+const MALFORMED: AuthenticationError = Rejected(
+    "the access token is not a JSON Web Token that is signed with RS256, RS384, RS512, PS256, \
+     PS384, PS512, ES256, ES384 or EdDSA",
+);
 const EXPIRED: &str = "the access token has expired";
 
 /// The settings of [`Oidc`].

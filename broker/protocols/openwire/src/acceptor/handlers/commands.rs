@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use corriere_activemq::Structure;
 use corriere_activemq::structures::{self as wire, ConnectionInfo, JavaException, KeepAliveInfo};
-use corriere_core::SessionId;
+use corriere_activemq::{Structure, topic_query};
 use corriere_core::provider::{AcknowledgeMode, Command, ConnectOptions};
+use corriere_core::{Destination, SessionId};
 
 use super::{PendingAction, Rejection, Responder};
 use crate::acceptor::close_reason::CloseReason;
@@ -83,6 +83,7 @@ impl Connection {
                     "ActiveMQ network connectors",
                 )));
             }
+            Structure::ControlCommand(control) => self.handle_control(&control, responder),
             // Ignored: irrelevant to a standalone broker, or unsafe to accept from a client.
             // ActiveMQ's failover transport sends a `Response` when it reconnects during a commit
             // or a rollback.
@@ -90,7 +91,6 @@ impl Connection {
             | Structure::BrokerSubscriptionInfo(_)
             | Structure::ConnectionControl(_)
             | Structure::ConnectionError(_)
-            | Structure::ControlCommand(_)
             | Structure::DiscoveryEvent(_)
             | Structure::FlushCommand(_)
             | Structure::LastPartialCommand(_)
@@ -112,6 +112,34 @@ impl Connection {
             self.respond_error(responder, rejection);
         }
         Ok(())
+    }
+
+    /// Handles a query for a subscription's topics. Ignores any other `ControlCommand`.
+    fn handle_control(
+        &mut self,
+        control: &wire::ControlCommand,
+        responder: Responder,
+    ) -> Result<(), Rejection> {
+        match control.command.as_deref().and_then(topic_query::decode) {
+            Some(query) if responder.is_required => {
+                self.submit(query, PendingAction::TopicsListed(responder))
+            }
+            _ => {
+                self.respond_ok(responder);
+                Ok(())
+            }
+        }
+    }
+
+    pub(crate) fn respond_with_topics(&self, responder: Responder, topics: &[Destination]) {
+        let data = topics
+            .iter()
+            .map(|topic| wire::Destination::from(topic).into());
+        self.deliveries.send_response(wire::DataArrayResponse {
+            correlation_id: responder.command_id,
+            data: Some(data.collect()),
+            ..Default::default()
+        });
     }
 
     /// Logs a rejected command. Warns only once per command type, because some clients retry

@@ -221,9 +221,7 @@ impl Model {
                 .producers
                 .iter()
                 .position(|(known, _)| **known == *name);
-            let mut stored = index
-                .map(|index| self.producers.remove(index).1)
-                .unwrap_or_default();
+            let mut stored = index.map_or_default(|index| self.producers.remove(index).1);
             stored.insert(sequence);
             self.producers.push((name.to_string(), stored));
         }
