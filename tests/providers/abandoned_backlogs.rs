@@ -199,10 +199,13 @@ async fn clean_up_emails(release: Release) {
     assert!(emails.is_unconsumed && !emails.is_dead_letter_queue);
     assert!(letters.is_dead_letter_queue && !letters.is_unconsumed);
     release.expect_unconsumed("queue://emails", "", 3).await;
-    assert_eq!(
-        release.app.health().readiness().await.status,
-        HealthStatus::Up
-    );
+    // On a remote broker, startup does not wait for a queue's listener to subscribe.
+    with_timeout("the release to be ready despite the backlog", async {
+        while release.app.health().readiness().await.status != HealthStatus::Up {
+            tokio::time::sleep(secs(1) / 10).await;
+        }
+    })
+    .await;
 
     for (state, text) in STATES.into_iter().zip(["4711", "reminder", "retry"]) {
         release.find_and_delete(&emails, state, text).await;

@@ -275,7 +275,7 @@ async fn messages_of_a_crashed_process_come_first() {
         ..pull::Config::default()
     };
     let crashed = or_timeout(stream.create_consumer(config)).await.unwrap();
-    let abandoned = crashed.fetch().max_messages(2).messages().await.unwrap();
+    let abandoned = crashed.batch().max_messages(2).messages().await.unwrap();
     assert_eq!(or_timeout(abandoned.count()).await, 2);
 
     let consumer = consume(&session, "q").await.unwrap();
@@ -304,7 +304,7 @@ async fn often_requeued_message_is_dead_lettered_only_if_a_process_crashes_while
     let restarting = or_timeout(stream.create_consumer(config)).await.unwrap();
     let client = native(&nats).await.client();
     for _ in 0..30 {
-        let batch = restarting.fetch().max_messages(3).messages().await.unwrap();
+        let batch = restarting.batch().max_messages(3).messages().await.unwrap();
         for message in or_timeout(batch.collect::<Vec<_>>()).await {
             client
                 .request(message.unwrap().reply.clone().unwrap(), "-NAK".into())

@@ -113,7 +113,7 @@ async fn consumer_is_taken_over_without_changing_it_or_taking_a_native_workers_m
             .unwrap();
     }
     let taken = native_worker
-        .fetch()
+        .batch()
         .max_messages(1)
         .messages()
         .await
