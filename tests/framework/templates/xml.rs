@@ -293,6 +293,38 @@ fn prefixed_fields_arrive_inside_tagged_and_untagged_enums() {
 }
 
 #[test]
+fn prefixed_fields_arrive_in_buffered_types_although_all_are_optional() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Optional {
+        #[serde(rename = "@xmlns:x")]
+        namespace: String,
+        #[serde(rename = "@x:size")]
+        size: Option<u8>,
+        #[serde(rename = "x:note")]
+        note: Option<String>,
+    }
+    /// Its second variant hides every error of the first.
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Lax {
+        Known(Optional),
+        Other(serde_json::Value),
+    }
+
+    let optional = || Optional {
+        namespace: "urn:x".into(),
+        size: Some(7),
+        note: Some("fragile".into()),
+    };
+    round_trip(&Internal::Only(optional()));
+    round_trip(&One {
+        field: Lax::Known(optional()),
+    });
+    let inner = One { field: optional() };
+    round_trip(&Flat { inner });
+}
+
+#[test]
 fn attributes_text_and_content_arrive_equal() {
     for text in [None, Some(""), Some(" "), Some("\r\n\t'\""), Some("7")] {
         let text = || text.map(str::to_owned);

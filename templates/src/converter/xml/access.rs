@@ -21,6 +21,8 @@ pub(super) struct Fields<'a> {
     next: usize,
     /// The fields to add at the end, unless the element turns out to have them.
     extra: Vec<(&'static str, Cursor<'a>)>,
+    /// The last field's name, if it is to come a second time.
+    repeated: Option<Cow<'a, str>>,
     value: Cursor<'a>,
 }
 
@@ -52,11 +54,16 @@ impl<'a> Fields<'a> {
             has_content,
             next: element.index + 1,
             extra,
+            repeated: None,
             value: element,
         }
     }
 
     fn advance(&mut self) -> Option<Cow<'a, str>> {
+        if let Some(key) = self.repeated.take() {
+            self.value = self.value.word("", true);
+            return Some(key);
+        }
         let document = self.element.document();
         while let Some(index) = document.skip_blanks(self.next..self.element.node().end()) {
             self.next = document.after(index);
@@ -69,6 +76,14 @@ impl<'a> Fields<'a> {
             if self.has_content && self.value.is_content(self.names) {
                 self.value.place = Place::Value(self.names);
                 key = VALUE.into();
+            }
+            if self.names.is_empty()
+                && self.element.context.attempts.repeats_prefixed_names()
+                && !self.value.node().has(Hint::Key)
+                && key.contains(':')
+                && !key.starts_with("@xml")
+            {
+                self.repeated = Some(key.clone());
             }
             self.extra.retain(|(name, _)| *name != key);
             return Some(key);

@@ -5,7 +5,6 @@
 //! field is needed only from the error, and supplies that field in the next attempt.
 
 use std::cell::{Cell, RefCell};
-use std::mem::take;
 
 use super::error::Error;
 
@@ -24,6 +23,18 @@ pub(super) enum Untyped {
     Maps,
 }
 
+/// How a type that does not tell its fields sees a name with a prefix.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Prefixes {
+    /// Types that were written for quick-xml expect this.
+    #[default]
+    Removed,
+    Kept,
+    /// The name keeps its prefix, and comes twice. A struct with such a field then reports a
+    /// duplicate, whereas it would take an absent field for `None` without a word.
+    Repeated,
+}
+
 /// What the earlier attempts have shown.
 #[derive(Default)]
 pub(super) struct Attempts {
@@ -34,8 +45,7 @@ pub(super) struct Attempts {
     never_empty: RefCell<Vec<[String; 2]>>,
     untyped: Cell<Untyped>,
     has_guessed: Cell<bool>,
-    /// Whether a type that does not tell its fields gets their names with the prefixes.
-    keeps_prefixes: Cell<bool>,
+    prefixes: Cell<Prefixes>,
     has_met_prefix: Cell<bool>,
     /// Whether the root element has another name than its type. The document may then be another
     /// one, which must not pass for a struct of empty lists.
@@ -61,16 +71,33 @@ impl Attempts {
             .into_iter()
             .filter(|it| *it != first);
         let mut alternatives = ways.chain([Untyped::Scalars]);
-        let mut may_keep_prefixes = is_marked;
+        let mut other_prefixes = Vec::new();
+        if is_marked {
+            self.prefixes.set(Prefixes::Repeated);
+            let (result, knows_prefix) = Error::watch_prefixed_duplicates(&mut *attempt);
+            match (self.has_met_prefix.get(), knows_prefix) {
+                (false, _) if result.is_ok() => return Ok(()),
+                (false, _) => self.prefixes.set(Prefixes::Removed),
+                (true, true) => {
+                    self.prefixes.set(Prefixes::Kept);
+                    other_prefixes.push(Prefixes::Removed);
+                }
+                (true, false) => {
+                    self.prefixes.set(Prefixes::Removed);
+                    other_prefixes.extend([Prefixes::Removed, Prefixes::Kept]);
+                }
+            }
+        }
         for _ in 1..MAX_ATTEMPTS {
             let known = self.known();
             let Err(error) = attempt() else {
                 return Ok(());
             };
-            // Local names come first, because types that were written for quick-xml expect them.
-            self.keeps_prefixes
-                .set(self.has_met_prefix.get() && take(&mut may_keep_prefixes));
-            if self.keeps_prefixes.get() || self.known() > known {
+            if let Some(prefixes) = other_prefixes.pop() {
+                self.prefixes.set(prefixes);
+                continue;
+            }
+            if self.known() > known {
                 continue;
             }
             match alternatives.next() {
@@ -93,7 +120,11 @@ impl Attempts {
 
     pub(super) fn keeps_prefix(&self) -> bool {
         self.has_met_prefix.set(true);
-        self.keeps_prefixes.get()
+        self.prefixes.get() != Prefixes::Removed
+    }
+
+    pub(super) fn repeats_prefixed_names(&self) -> bool {
+        self.prefixes.get() == Prefixes::Repeated
     }
 
     pub(super) fn require(&self, names: [&str; 2], field: &'static str) {

@@ -1,8 +1,14 @@
 //! The error of the XML reader and writer.
 
+use std::cell::Cell;
 use std::fmt::{self, Display};
 
 use serde::{de, ser};
+
+thread_local! {
+    /// An untagged enum drops the errors of its variants, so only their creation shows them.
+    static HAS_PREFIXED_DUPLICATE: Cell<bool> = const { Cell::new(false) };
+}
 
 /// It is boxed, because every call for every field returns a `Result`.
 #[derive(Debug)]
@@ -23,6 +29,12 @@ impl Error {
             offset: None,
             missing_field: None,
         }))
+    }
+
+    /// Runs `read`, and also returns whether a struct has met a field with a prefix twice.
+    pub(super) fn watch_prefixed_duplicates<T>(read: impl FnOnce() -> T) -> (T, bool) {
+        HAS_PREFIXED_DUPLICATE.set(false);
+        (read(), HAS_PREFIXED_DUPLICATE.get())
     }
 
     /// Places the error at a byte offset in the document, unless it already has one.
@@ -64,6 +76,13 @@ impl ser::Error for Error {
 impl de::Error for Error {
     fn custom<T: Display>(reason: T) -> Self {
         Self::new(reason)
+    }
+
+    fn duplicate_field(field: &'static str) -> Self {
+        if field.contains(':') {
+            HAS_PREFIXED_DUPLICATE.set(true);
+        }
+        Self::new(format_args!("duplicate field `{field}`"))
     }
 
     fn missing_field(field: &'static str) -> Self {
