@@ -64,6 +64,21 @@ async fn large_header(#[header("pin")] _pin: u8) {}
 #[jms_listener(queue = "wrong_payload", redelivery(maximum_redeliveries = 0))]
 async fn wrong_payload(_: u32) {}
 
+#[derive(serde::Deserialize)]
+#[expect(dead_code, reason = "the payload is never readable")]
+struct Statement {
+    accounts: Vec<Account>,
+}
+
+#[derive(serde::Deserialize)]
+#[expect(dead_code, reason = "the payload is never readable")]
+struct Account {
+    balances: Option<std::collections::HashMap<String, u32>>,
+}
+
+#[jms_listener(queue = "wrong_entry")]
+async fn wrong_entry(_: Statement) {}
+
 #[jms_listener(
     queue = "wrong_type",
     message_converter = "strict",
@@ -147,6 +162,7 @@ async fn secrets_reach_nothing_that_needs_no_login() {
         wrong_header::DEF,
         large_header::DEF,
         wrong_payload::DEF,
+        wrong_entry::DEF,
         wrong_type::DEF,
         Dispatcher::DEF,
     ])
@@ -179,6 +195,12 @@ async fn secrets_reach_nothing_that_needs_no_login() {
         let parts = [&format!("listener=\"{id}\"")[..], "dead-lettered"];
         wait_until(id, || !log.lines_containing(&parts).is_empty()).await;
     }
+    let statement = serde_json::json!({ "accounts": [{}, { "balances": { DATA: -1 } }] });
+    let template = app.template().unwrap();
+    let sent = template.convert_and_send_to("wrong_entry", &statement);
+    sent.await.unwrap();
+    let parts = ["wrong_entry", "at `accounts[1].balances."];
+    wait_until("wrong_entry", || !log.lines_containing(&parts).is_empty()).await;
     for _ in 0..3 {
         send_secrets(&app, "forgets", true).await;
     }

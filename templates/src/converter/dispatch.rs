@@ -11,6 +11,7 @@ use corriere_core::Message;
 use serde::{Deserializer, Serialize, Serializer};
 use serde_path_to_error::Track;
 
+use super::field_path::without_keys;
 use super::format::{Format, Target};
 use super::type_name::{deserialized_name, serialized_name};
 use super::{CompositeConverter, ConversionError, MessageConverter, TypeIdConverter, Visit};
@@ -176,7 +177,7 @@ fn path_of_read_error(format: AnyFormat<'_>, message: &Message, visit: Visit<'_>
 
     let mut tracked = Tracked(visit, Track::new());
     _ = format.parse(message, &mut tracked);
-    tracked.1.path().to_string()
+    without_keys(&tracked.1.path(), tracked.0)
 }
 
 /// Defines the two required methods of [`MessageConverter`] for a converter that [`Kind`] knows.

@@ -27,6 +27,7 @@ mod composite;
 mod content_type;
 mod dispatch;
 mod error;
+mod field_path;
 mod format;
 mod json;
 mod json_body;
