@@ -129,11 +129,9 @@ impl Consumer {
         stream: String,
         queue: &Destination,
     ) -> Result<(), Failure> {
-        // An account that does not import this request never gets an answer.
-        let retention = match timeout(REPLY_TIMEOUT / 2, streams::info(connection, &stream)).await {
-            Ok(Ok(info)) => info.config.retention,
-            Ok(Err(failure)) if !failure.is_denied() => return Err(failure),
-            Ok(Err(_)) | Err(_) => return Ok(()),
+        let retention = match streams::info(connection, &stream).await {
+            Err(failure) if failure.is_denied() => return Ok(()),
+            info => info?.config.retention,
         };
         if retention != RetentionPolicy::Interest {
             return Ok(());

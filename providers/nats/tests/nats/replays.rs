@@ -184,3 +184,35 @@ async fn stream_with_interest_retention_keeps_the_first_job_and_its_dead_letter(
     wait_until(async || state().await.messages == 0).await;
     or_timeout(app.stop()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs NATS; run `cargo xtask interop`"]
+async fn stream_with_interest_retention_keeps_a_dead_letter_although_it_is_slow_to_answer() {
+    let nats = Nats::start(1, r#"mappings { "$JS.API.STREAM.INFO.TEAM": "slow" }"#);
+    let jetstream = native(&nats).await;
+    let client = jetstream.client();
+    let config = serde_json::to_vec(&team(RetentionPolicy::Interest)).unwrap();
+    let info = client.request("$JS.API.STREAM.CREATE.TEAM", config.into());
+    let info = info.await.unwrap().payload;
+    let mut requests = client.subscribe("slow").await.unwrap();
+    client.flush().await.unwrap();
+    tokio::spawn(async move {
+        while let Some(request) = requests.next().await {
+            tokio::time::sleep(secs(3)).await;
+            let reply = request.reply.unwrap();
+            client.publish(reply, info.clone()).await.unwrap();
+        }
+    });
+
+    let rejects = async |_: u32| Err::<(), _>(ListenerError::dead_letter("no"));
+    let listener = ListenerDef::new("jobs", rejects)
+        .queue("team.jobs")
+        .set("dead_letter_queue", "team.failed");
+    let app = start(&nats.url(), [listener]).await;
+    let template = app.template().unwrap();
+    template.convert_and_send_to("team.jobs", &1).await.unwrap();
+    let state = async || jetstream.streams().next().await.unwrap().unwrap().state;
+    wait_until(async || state().await.first_sequence >= 2).await;
+    assert_eq!(state().await.messages, 1);
+    or_timeout(app.stop()).await;
+}
