@@ -1,6 +1,7 @@
 //! Tests that a listener creates no queue that its owner has deleted, or that would lose messages.
 
 use corriere::observability::HealthStatus;
+use corriere::prelude::ListenerDef;
 use corriere_tests::application_helpers::application_builder;
 use lapin::BasicProperties;
 use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
@@ -61,13 +62,20 @@ async fn listener_does_not_bring_back_a_queue_that_is_being_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn listener_receives_from_a_queue_that_is_recreated_at_once() {
+    tokio::join!(
+        receive_from_a_recreated_queue("reborn", double()),
+        receive_from_a_recreated_queue("reborn_pulled", double().set("prefetch", 0)),
+    );
+}
+
+async fn receive_from_a_recreated_queue(name: &str, listener: ListenerDef) {
     let peer = Peer::rabbitmq();
-    let queue = peer.queue("reborn");
+    let queue = peer.queue(name);
     let mut arguments = FieldTable::default();
     let kind = AMQPValue::LongString("quorum".into());
     arguments.insert("x-queue-type".into(), kind);
     declare_quorum_queue(&peer, &queue, FieldTable::default()).await;
-    let listener = double()
+    let listener = listener
         .queue(queue.name())
         .set("maximum_recovery_interval", "1s");
     let app = start(peer.url(), "", [listener]).await;

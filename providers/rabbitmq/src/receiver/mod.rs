@@ -515,6 +515,9 @@ impl RabbitReceiver {
             self.active_at = Instant::now();
             self.may_be_unbound = true;
             self.close_idle_window(window).await?;
+            if self.reader.waits_idly() {
+                self.reader.close_pull_channel().await?;
+            }
         }
 
         let prefetch = self.prefetch(window);
@@ -567,7 +570,9 @@ impl RabbitReceiver {
 
     /// Returns the end of the [`RENEWAL_INTERVAL`], if it applies.
     fn renew_at(&self, window: &Window<Unacked>) -> Option<Instant> {
-        let is_idle = self.is_resizable(window) && self.reader.prefetched() == 0;
+        let is_listener = self.subscription.redelivery.listener.is_some();
+        let is_idle = (self.is_resizable(window) && self.reader.prefetched() == 0)
+            || (is_listener && !self.is_fixed && self.reader.waits_idly());
         (is_idle && self.kind == Kind::Quorum).then(|| self.active_at + RENEWAL_INTERVAL)
     }
 

@@ -131,6 +131,19 @@ impl QueueReader {
         self.window_channel.unacked() + self.pull_channel.unacked() == 0
     }
 
+    /// Returns `true` if the pull channel holds no message, and waits for one.
+    pub(super) fn waits_idly(&self) -> bool {
+        self.waiting.is_some() && self.pull_channel.unacked() == 0
+    }
+
+    /// Closes a pull channel that [waits idly](Self::waits_idly). Unlike [`Self::stop_waiting`],
+    /// this also requeues a message that RabbitMQ has assigned to the consumer without sending it.
+    pub(super) async fn close_pull_channel(&mut self) -> Result<()> {
+        self.pull_channel.close().await?;
+        self.waiting = None;
+        Ok(())
+    }
+
     /// Returns `true` if RabbitMQ may be holding acks back. [`Self::release`] and [`Self::close`]
     /// make it send them.
     pub(super) fn may_hold_acks(&self) -> bool {
