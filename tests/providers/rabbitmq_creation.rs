@@ -83,6 +83,13 @@ async fn receive_from_a_recreated_queue(name: &str, listener: ListenerDef) {
     let channel = raw_channel(&peer).await;
     for round in 1..=3 {
         let name = || queue.name().into();
+        let passive = QueueDeclareOptions {
+            passive: true,
+            ..QueueDeclareOptions::default()
+        };
+        let state = || channel.queue_declare(name(), passive, FieldTable::default());
+        or_timeout(async { while state().await.unwrap().consumer_count() == 0 {} }).await;
+
         let deleted = channel.queue_delete(name(), QueueDeleteOptions::default());
         deleted.await.unwrap();
         let options = QueueDeclareOptions::durable();

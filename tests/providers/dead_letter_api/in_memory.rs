@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corriere::service::{QueuedMessage, Selection, State};
+use corriere::service::{Progress, QueuedMessage, Selection, ServiceError, State};
 use corriere_tests::client_helpers::{or_timeout, wait_until, with_timeout};
 
 use super::support::{Handler, Setup, outage, sorted, tally, wait_for_count};
@@ -25,6 +25,25 @@ async fn wait_for_retry(retries: &Selection, number: u64, attempts: u32) -> Queu
         Box::pin(wait),
     )
     .await
+}
+
+/// Repeats `action` until it finds a message, and returns its tally.
+///
+/// The web process asks only the workers that have reported retries. A report from the moment
+/// between two retries can arrive after the listing that has shown the second.
+async fn first_effect<F>(action: impl Fn() -> F) -> [u64; 2]
+where
+    F: IntoFuture<Output = Result<Progress, ServiceError>>,
+{
+    let wait = async {
+        loop {
+            match tally(action().await.unwrap()) {
+                [0, 0] => tokio::time::sleep(Duration::from_millis(200)).await,
+                tally => return tally,
+            }
+        }
+    };
+    with_timeout("the action finds the retry", Box::pin(wait)).await
 }
 
 /// With one worker, a retry holds back its listener or its group. Either way it is not stored.
@@ -57,24 +76,13 @@ pub(super) async fn stuck_message_is_run_dead_lettered_and_deleted(setup: Setup)
     );
     assert_eq!(tally(retries.clone().run_now().await.unwrap()), [1, 0]);
     wait_for_retry(&retries, 0, 2).await;
-    assert_eq!(
-        tally(
-            retries
-                .clone()
-                .ids([&stuck.id])
-                .dead_letter()
-                .await
-                .unwrap()
-        ),
-        [1, 0]
-    );
+    let by_id = || retries.clone().ids([&stuck.id]).dead_letter();
+    assert_eq!(first_effect(by_id).await, [1, 0]);
     wait_for_count(&web.service(), "orders", 1).await;
 
     wait_for_retry(&retries, 3, 1).await;
-    assert_eq!(
-        tally(retries.clone().search("3").delete().await.unwrap()),
-        [1, 0]
-    );
+    let by_text = || retries.clone().search("3").delete();
+    assert_eq!(first_effect(by_text).await, [1, 0]);
     wait_until("the message behind them is handled", || {
         handler.handled() == [6]
     })
