@@ -9,7 +9,7 @@ use corriere_core::codec::message::{decode_message, encode_message};
 use corriere_core::identity::MESSAGE_KEY;
 use corriere_core::internal::{MessageInternals, PropertiesInternals};
 use corriere_core::{Body, Message, Timestamp};
-use corriere_templates::send_middleware::SentMessage;
+use corriere_templates::send_middleware::{Certainty, SentMessage};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
@@ -64,13 +64,17 @@ pub(crate) struct Details {
 pub(crate) struct Output {
     pub(crate) destination: String,
     pub(crate) key: String,
+    /// Whether the send belongs to a part of the call that has failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_doubtful: bool,
 }
 
 impl From<&SentMessage> for Output {
     fn from(sent: &SentMessage) -> Self {
         Self {
             destination: sent.destination.to_string(),
-            key: sent.id.to_string(),
+            key: sent.kept_key.clone().unwrap_or_else(|| sent.id.to_string()),
+            is_doubtful: sent.certainty == Certainty::Doubtful,
         }
     }
 }

@@ -10,6 +10,7 @@ use corriere_core::client::CallToken;
 use corriere_core::internal::SessionCallInternals;
 use corriere_core::panic::catch_panic;
 use corriere_core::{DiscardReason, Message, Timestamp};
+use corriere_templates::send_middleware::{Inputs, SendsGuard};
 
 use crate::beans::Upcast;
 use crate::hold::HoldReason;
@@ -204,6 +205,8 @@ struct CallGuard<'a> {
     /// The number of `on_success` actions that the enclosing calls have registered.
     earlier_actions: usize,
     held_key_locks: bool,
+    /// Watches the sends of an inner call, whose failure the enclosing middleware can hide.
+    sends: Option<SendsGuard>,
     has_succeeded: bool,
 }
 
@@ -213,6 +216,7 @@ impl<'a> CallGuard<'a> {
         let token = invocation.session().begin_call(is_middleware);
         invocation.bind_to(token.id);
         Self {
+            sends: token.enclosing.and_then(|_| Inputs::guard_sends()),
             token,
             earlier_actions: invocation.success_actions().len(),
             held_key_locks: invocation.holds_key_locks,
@@ -237,6 +241,8 @@ impl Drop for CallGuard<'_> {
             invocation.success_actions().truncate(self.earlier_actions);
             // The locks belong to the action that would have stored the keys.
             invocation.holds_key_locks = self.held_key_locks;
+        } else if let Some(sends) = self.sends.take() {
+            sends.confirm();
         }
     }
 }

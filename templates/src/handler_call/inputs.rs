@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use corriere_core::{Delivery, Destination, Message};
 
-use super::outputs::{Outputs, PendingOutput};
+use super::outputs::{Outputs, PendingOutput, SendsGuard};
 
 tokio::task_local! {
     static CURRENT: Inputs;
@@ -38,13 +38,24 @@ impl Inputs {
 
     /// Begins to add a send to the outputs of the enclosing scope, if that scope collects them.
     #[inline]
-    pub(crate) fn begin_output(destination: &Destination) -> Option<Box<PendingOutput>> {
-        let outputs = CURRENT.try_with(|inputs| inputs.outputs.clone()).ok()??;
-        let destination = destination.clone();
-        Some(Box::new(PendingOutput {
-            outputs,
-            destination,
-        }))
+    pub(crate) fn begin_output(
+        destination: &Destination,
+        message: &Message,
+    ) -> Option<Box<PendingOutput>> {
+        let outputs = Self::current_outputs()?;
+        Some(Box::new(PendingOutput::new(outputs, destination, message)))
+    }
+
+    /// Begins to watch the further sends of the enclosing scope, if that scope collects them.
+    #[must_use]
+    #[inline]
+    pub fn guard_sends() -> Option<SendsGuard> {
+        Self::current_outputs().map(SendsGuard::begin)
+    }
+
+    #[inline]
+    fn current_outputs() -> Option<Outputs> {
+        CURRENT.try_with(|inputs| inputs.outputs.clone()).ok()?
     }
 
     /// Returns the inputs of the enclosing scope. Outside a scope, the result is empty.

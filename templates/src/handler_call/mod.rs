@@ -5,4 +5,4 @@ mod outputs;
 
 pub use self::inputs::{Inputs, with_current_input};
 pub(crate) use self::outputs::PendingOutput;
-pub use self::outputs::{Outputs, SentMessage, SentMessages};
+pub use self::outputs::{Certainty, Outputs, SendsGuard, SentMessage, SentMessages};

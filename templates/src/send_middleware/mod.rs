@@ -10,7 +10,9 @@ use tracing::Span;
 
 pub use self::chain::{SendChain, SendLayer, SendObserver};
 pub use self::propagate_headers::PropagateHeaders;
-pub use crate::handler_call::{Inputs, Outputs, SentMessage, SentMessages, with_current_input};
+pub use crate::handler_call::{
+    Certainty, Inputs, Outputs, SendsGuard, SentMessage, SentMessages, with_current_input,
+};
 
 /// The reason why a [`SendMiddleware`] rejects a message. Any error or string converts into it.
 pub type SendRejection = Box<dyn StdError + Send + Sync>;

@@ -6,13 +6,14 @@ pub mod metrics;
 #[cfg(feature = "opentelemetry")]
 pub mod propagation;
 
+use corriere_core::internal::SessionCaptureInternals;
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, JmsError, Message, MessageId};
+use corriere_core::{Destination, JmsError, Message, MessageId, Session};
 use tracing::field::{Empty, display};
 use tracing::level_filters::LevelFilter;
 use tracing::{Span, info_span};
 
-use crate::handler_call::{Inputs, PendingOutput};
+use crate::handler_call::{Certainty, Inputs, PendingOutput};
 
 /// The `tracing` target of the spans for sending and processing messages.
 pub const SPAN_TARGET: &str = "corriere::messaging";
@@ -69,9 +70,20 @@ impl SendObservation {
 
         Self {
             span,
-            output: Inputs::begin_output(destination),
+            output: Inputs::begin_output(destination, message),
             #[cfg(feature = "metrics")]
             timer: metrics::SendTimer::start(destination),
+        }
+    }
+
+    /// Notes that the send uses `session`, which shows whether it can be rolled back.
+    #[inline]
+    pub(crate) fn note_session(&mut self, session: &Session) {
+        if let Some(output) = &mut self.output
+            && !session.is_transacted()
+            && !session.is_capturing()
+        {
+            output.certainty = Certainty::Sent;
         }
     }
 

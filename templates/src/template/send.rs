@@ -267,7 +267,8 @@ pub(super) async fn transmit(
     options: &SendOptions,
 ) -> Result<MessageId, JmsError> {
     let Prepared { message, span } = prepared;
-    let observation = SendObservation::start(span, destination, &message);
+    let mut observation = SendObservation::start(span, destination, &message);
+    observation.note_session(session);
     let result = session.send_owned(destination, message, options).await;
     observation.finish(&result);
     result

@@ -18,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::error::TemplateError;
 use super::{Propagation, execution};
+use crate::handler_call::{Inputs, SendsGuard};
 
 /// The maximum number of sends that may await the broker's confirmation. The limit applies
 /// separately to each batch and to a template's asynchronous sends as a whole.
@@ -106,6 +107,8 @@ pub(super) enum Purpose<'a> {
 pub(super) struct Lease<'a> {
     session: Session,
     slot: Option<PoolSlot<'a>>,
+    /// Watches the sends of a transaction that the lease commits itself.
+    sends: Option<SendsGuard>,
 }
 
 /// Determines when the sends and receives of a template call take effect.
@@ -174,6 +177,7 @@ impl SessionPool {
             return Ok(Lease {
                 session,
                 slot: None,
+                sends: None,
             });
         }
 
@@ -236,10 +240,7 @@ impl SessionPool {
             lent_out: false,
             _permit: permit,
         };
-        Some(Lease {
-            session,
-            slot: Some(slot),
-        })
+        Some(Lease::pooled(session, slot))
     }
 
     pub(super) async fn close(&self) -> Result<(), JmsError> {
@@ -400,10 +401,7 @@ impl SessionPool {
             lent_out: false,
             _permit: permit,
         };
-        Ok(Lease {
-            session,
-            slot: Some(slot),
-        })
+        Ok(Lease::pooled(session, slot))
     }
 
     /// Returns whether the session of the running message handler can be used for a non-transacted
@@ -538,7 +536,20 @@ impl SessionPool {
     }
 }
 
-impl Lease<'_> {
+impl<'a> Lease<'a> {
+    #[inline]
+    fn pooled(session: Session, slot: PoolSlot<'a>) -> Self {
+        let sends = match slot.mode {
+            AcknowledgeMode::Transacted => Inputs::guard_sends(),
+            _ => None,
+        };
+        Self {
+            session,
+            slot: Some(slot),
+            sends,
+        }
+    }
+
     pub(super) fn session(&self) -> &Session {
         &self.session
     }
@@ -577,6 +588,11 @@ impl Lease<'_> {
             outcome => outcome,
         };
 
+        if let Some(sends) = self.sends
+            && outcome.is_ok()
+        {
+            sends.confirm();
+        }
         let Some(slot) = self.slot else {
             return outcome;
         };

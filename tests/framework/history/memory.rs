@@ -1,5 +1,11 @@
 //! Tests what the history records and links, without a data source and with a manual clock.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use corriere::ApplicationBuilder;
+use corriere::listener::Outcome;
+use corriere::middleware::{Middleware, Next, async_trait};
 use corriere::prelude::*;
 use corriere::service::{ServiceError, State, Timeline};
 use corriere::testing::{RunningTestApp, TestApp};
@@ -99,6 +105,73 @@ async fn outputs_of_a_failed_attempt_appear_if_one_of_them_ran(app: TestApp) {
 
     let expected = ["0 take_order dead_lettered", "1 audit handled"];
     assert_eq!(outline(&timeline(&app, &id).await), expected);
+}
+
+/// Calls the handler a second time, if the first call fails.
+struct TryAgain;
+
+#[async_trait]
+impl Middleware for TryAgain {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        match next.run(invocation).await {
+            Outcome::Failed(_) => next.run(invocation).await,
+            outcome => outcome,
+        }
+    }
+}
+
+#[tokio::test]
+async fn send_of_a_call_that_middleware_repeats_appears_only_if_it_was_not_discarded() {
+    for (ack, sends) in [("transacted", 1), ("auto", 2)] {
+        let has_failed = Arc::new(AtomicBool::new(false));
+        let fails_once = move |_: u32, template: Bean<JmsTemplate>| {
+            let is_first_call = !has_failed.swap(true, Ordering::Relaxed);
+            async move {
+                template.convert_and_send_to("audit", &1).await?;
+                anyhow::ensure!(!is_first_call, "the first call fails");
+                Ok(())
+            }
+        };
+        let listener = ListenerDef::new("twice", fails_once).queue("orders");
+        let app = application_builder("")
+            .listeners([recording(listener).set("ack", ack)])
+            .middleware(TryAgain);
+        let mut expected = vec!["0 twice handled"];
+        expected.extend(vec!["1 sent queue://audit"; sends]);
+        assert_eq!(outline_of_an_order(app, "twice").await, expected, "{ack}");
+    }
+}
+
+#[tokio::test]
+async fn send_of_a_failed_execute_does_not_appear() {
+    let handler = async |_: u32, template: Bean<JmsTemplate>| {
+        for (queue, fails) in [("discarded", true), ("committed", false)] {
+            let template = &template;
+            let work = async move |_| {
+                template.convert_and_send_to(queue, &1).await?;
+                if fails {
+                    return Err(TemplateError::callback("out of stock"));
+                }
+                Ok(())
+            };
+            assert_eq!(template.execute(work).await.is_err(), fails);
+        }
+    };
+    let listener = ListenerDef::new("executes", handler).queue("orders");
+    let app =
+        application_builder("templates.shop.transacted = true").listeners([recording(listener)]);
+    let expected = ["0 executes handled", "1 sent queue://committed"];
+    assert_eq!(outline_of_an_order(app, "executes").await, expected);
+}
+
+async fn outline_of_an_order(app: ApplicationBuilder, listener: &str) -> Vec<String> {
+    let app = app.start().await.unwrap();
+    let template = app.template().unwrap();
+    let id = template.convert_and_send_to("orders", &1).await.unwrap();
+    wait_for_attempts(&history(&app, listener), 1).await;
+    let timeline = app.service().timeline(&id.to_string()).await.unwrap();
+    app.stop().await;
+    outline(&timeline)
 }
 
 /// A full queue rejects the replies of several calls. Each reply then gets a new id to be sent

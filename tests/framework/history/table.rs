@@ -22,6 +22,7 @@ on_each_database! {
     locked_table_causes_only_a_gap,
     dropped_table_causes_only_a_gap,
     timeline_continues_through_the_copies_that_a_saga_stores,
+    dead_letter_that_a_handler_sends_back_continues_its_timeline,
     closure_listeners_of_two_services_keep_their_own_records,
 }
 
@@ -312,6 +313,39 @@ async fn timeline_continues_through_the_copies_that_a_saga_stores(database: &str
 }
 
 /// Two services can have their listeners in files with the same path, such as `src/main.rs`.
+async fn dead_letter_that_a_handler_sends_back_continues_its_timeline(database: &str) {
+    let mails = async |_: Value, message: Message| match message.properties().get("isRepaired") {
+        Some(_) => Ok(()),
+        None => Err(ListenerError::dead_letter("no address")),
+    };
+    let repairs = async |letter: Message, template: Bean<JmsTemplate>| {
+        let back = template.to("emails").property("isRepaired", true);
+        anyhow::Ok(back.send(&letter).await.map(drop)?)
+    };
+    let builder = shop_builder(database, "1h").listeners([
+        ListenerDef::new("on_order", on_order).queue("orders"),
+        ListenerDef::new("on_email", mails).queue("emails"),
+        ListenerDef::new("on_letter", repairs).queue("DLQ.emails"),
+    ]);
+    let app = builder.start().await.unwrap();
+    let key = place_order(&app, 7).await;
+    for (listener, attempts) in [("on_order", 1), ("on_email", 2), ("on_letter", 1)] {
+        wait_for_attempts(&history(&app, listener), attempts).await;
+    }
+
+    let mut entries = outline(&app.service().timeline(&key).await.unwrap());
+    // The attempts can end in the same millisecond.
+    entries.sort();
+    let expected = [
+        "0 on_order handled",
+        "1 on_email dead_lettered",
+        "1 on_email handled",
+        "1 on_letter handled",
+    ];
+    assert_eq!(entries, expected);
+    app.stop().await;
+}
+
 async fn closure_listeners_of_two_services_keep_their_own_records(database: &str) {
     let app = shop(database, "1h").await;
     send(&app, "emails", &[json!("secret")]).await;

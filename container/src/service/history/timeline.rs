@@ -103,10 +103,11 @@ impl Walk<'_> {
                 self.is_truncated = true;
                 break;
             }
-            entries.extend(
-                self.entries_of(&output.key, Some(&output.destination), depth)
-                    .await?,
-            );
+            let destination = Some(output.destination.as_str());
+            let found = self.entries_of(&output.key, destination, depth).await?;
+            if !output.is_doubtful || found.iter().any(|it| it.attempt.is_some()) {
+                entries.extend(found);
+            }
         }
 
         if sender.may_have_rolled_back() && entries.iter().all(|it| it.attempt.is_none()) {
