@@ -64,6 +64,16 @@ impl AdminClient {
         }
     }
 
+    /// Creates a client for a console in another process, from the link that signs in.
+    #[must_use]
+    pub fn from_link(link: &str) -> Self {
+        let (url, token) = link.split_once("#token=").unwrap();
+        Self {
+            url: url.trim_end_matches('/').to_owned(),
+            token: Some(token.to_owned()),
+        }
+    }
+
     /// Creates a client for the console at `url`.
     #[must_use]
     pub fn at(url: String) -> Self {

@@ -51,7 +51,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub repeat: u32,
     /// Abort after this many seconds without progress. Should exceed the maximum e-mail retry delay
-    /// of 30 s.
+    /// of 30 s. Does not apply with `--console`, where you can pause the listeners.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stall_timeout: u64,
     /// Serve the console, and stay up after the last order. Needs `--features console`.
@@ -79,6 +79,9 @@ impl Arguments {
     }
 
     pub(crate) fn stall_timeout(&self) -> Duration {
+        if self.console.is_some() {
+            return Duration::MAX;
+        }
         Duration::from_secs(self.stall_timeout)
     }
 

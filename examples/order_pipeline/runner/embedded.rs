@@ -1,6 +1,8 @@
 //! Runs the pipeline on the embedded broker, whose statistics show the progress.
 
+use std::cell::Cell;
 use std::fmt::Write;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use corriere::broker::{DestinationStats, LifetimeStats};
@@ -21,17 +23,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) async fn run(
     app: &Application,
     input: Input,
+    data: &Path,
     stall_timeout: Duration,
 ) -> Result<(), RunError> {
     let mailer: Bean<Mailer> = app.bean("mailer")?;
     let broker = app.broker()?;
 
     let work = async {
-        let reader = Reader::open(app, input).await?;
+        let reader = Reader::open(app, input, data).await?;
         let expected = reader.orders();
+        // The number of orders cannot tell, because an operator can send further orders.
+        let is_published = Cell::new(false);
         tokio::try_join!(
-            reader.publish(),
-            wait_until_drained(app, expected, stall_timeout)
+            async { reader.publish().await.map(|()| is_published.set(true)) },
+            wait_until_drained(app, expected, &is_published, stall_timeout)
         )
     };
     tokio::select! {
@@ -46,11 +51,20 @@ pub(crate) async fn summary(app: &Application, elapsed: Duration) -> Result<Summ
     let mailer: Bean<Mailer> = app.bean("mailer")?;
     let PipelineStats { orders, emails } = PipelineStats::now(app)?;
     let seconds = elapsed.as_secs_f64();
+    let dead_letters = dead_letters(app).await?;
+
+    // A dead letter that an operator has repaired has left its queue too, but counts as an e-mail.
+    let repaired = emails
+        .totals
+        .enqueued
+        .saturating_sub(orders.totals.acknowledged);
+    let ever_dead = orders.totals.dead_lettered + emails.totals.dead_lettered;
 
     Ok(Summary {
         orders: orders.totals.enqueued,
         emails: emails.totals.acknowledged,
-        dead_letters: dead_letters(app).await?,
+        removed_letters: ever_dead.saturating_sub(dead_letters.count() + repaired),
+        dead_letters,
         redeliveries: orders.counts.redelivered + emails.counts.redelivered,
         seconds,
         orders_per_s: orders.counts.enqueued as f64 / seconds,
@@ -95,10 +109,11 @@ impl QueueStats {
     }
 }
 
-/// Shows a progress bar until all expected orders have been published and both queues are empty.
+/// Shows a progress bar until the `expected` orders have been published and both queues are empty.
 async fn wait_until_drained(
     app: &Application,
     expected: u64,
+    is_published: &Cell<bool>,
     stall_timeout: Duration,
 ) -> Result<(), RunError> {
     let progress = ProgressBar::new(expected)
@@ -115,7 +130,7 @@ async fn wait_until_drained(
         progress.set_position(completed);
 
         let is_empty = orders.counts.pending == 0 && emails.counts.pending == 0;
-        if orders.totals.enqueued == expected && is_empty {
+        if is_published.get() && is_empty {
             return Ok(());
         }
 

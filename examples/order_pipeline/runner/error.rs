@@ -40,9 +40,12 @@ pub(crate) enum RunError {
     InputMismatch { found: String, expected: String },
     #[error(
         "cannot resume: the data directory contains orders, but the cursor message that records the \
-         input position is missing"
+         input position is missing, and `input.json` cannot be read; choose another `--data` \
+         directory"
     )]
     MissingCursor,
+    #[error("cannot write {file:?}: {source}")]
+    InputFile { file: PathBuf, source: io::Error },
     #[error(transparent)]
     Outbox(Arc<OutboxError>),
     #[error(transparent)]

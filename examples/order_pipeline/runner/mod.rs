@@ -56,10 +56,11 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<(), RunError> {
         )
         .start()
         .await?;
+    announce_console(&app);
 
     let started_at = Instant::now();
     let result = tokio::select! {
-        result = embedded::run(&app, input, arguments.stall_timeout()) => result,
+        result = embedded::run(&app, input, data.path(), arguments.stall_timeout()) => result,
         signal = &mut signal => Err(RunError::Interrupted(signal)),
     };
     if matches!(&result, Err(error) if error.is_resume_error()) {
@@ -120,8 +121,8 @@ async fn run_remote(
     let is_worker = arguments.role == Role::Worker;
     if is_worker {
         eprintln!("Processing orders until Ctrl-C or SIGTERM.");
-        announce_console(&app);
     }
+    announce_console(&app);
 
     let mut summary = Summary {
         outbox: mailer.outbox_path(),

@@ -1,8 +1,8 @@
 //! Publishes each input order exactly once. The position in the input is stored as a message on the
 //! `cursor` queue, so that a run can resume after a crash.
 
-use std::fmt;
 use std::path::Path;
+use std::{fmt, fs};
 
 use corriere::core::{AcknowledgeMode, with_session};
 use corriere::prelude::*;
@@ -13,6 +13,8 @@ use crate::input::{Notation, RawOrder};
 
 /// Orders per transaction. Batching spreads the cost of an fsync over many orders.
 const BATCH_SIZE: u64 = 64;
+/// The file in the data directory that has a copy of the cursor's [`InputId`].
+const INPUT_FILE: &str = "input.json";
 
 /// The orders to publish, repeated for the requested number of rounds.
 #[derive(Debug)]
@@ -133,7 +135,11 @@ impl fmt::Display for InputId {
 
 impl Reader {
     /// Resumes from the previous run's cursor, or starts from the beginning if there is none.
-    pub(crate) async fn open(app: &Application, input: Input) -> Result<Self, RunError> {
+    pub(crate) async fn open(
+        app: &Application,
+        input: Input,
+        data: &Path,
+    ) -> Result<Self, RunError> {
         let orders: JmsTemplate = app.bean("order_template")?;
         let cursor: JmsTemplate = app.bean("cursor_template")?;
 
@@ -150,13 +156,8 @@ impl Reader {
             cursor,
         };
 
-        let is_new = QueueStats::now(app, "cursor")?.counts.pending == 0;
-        if is_new && QueueStats::now(app, "orders")?.totals.enqueued > 0 {
-            return Err(RunError::MissingCursor);
-        }
-
-        if !is_new {
-            let Cursor { input, sent } = reader.receive_cursor().await?;
+        let file = data.join(INPUT_FILE);
+        if let Some(Cursor { input, sent }) = reader.stored_cursor(app, &file).await? {
             let expected = reader.input.id.to_string();
             if !input.matches(&reader.input.id) {
                 // Earlier versions published empty rows as orders, so their cursors count them.
@@ -168,10 +169,40 @@ impl Reader {
                     expected,
                 });
             }
-            reader.sent = sent;
+            reader.sent = sent.min(reader.input.orders());
         }
 
+        serde_json::to_vec(&reader.input.id)
+            .map_err(Into::into)
+            .and_then(|id| fs::write(&file, id))
+            .map_err(|source| RunError::InputFile { file, source })?;
         Ok(reader)
+    }
+
+    /// Returns the position of the previous run, or `None` if no run has published anything.
+    async fn stored_cursor(
+        &self,
+        app: &Application,
+        file: &Path,
+    ) -> Result<Option<Cursor>, RunError> {
+        let cursors = QueueStats::now(app, "cursor")?;
+        if cursors.counts.pending > 0 {
+            return self
+                .receive_cursor()
+                .await?
+                .ok_or(RunError::MissingCursor)
+                .map(Some);
+        }
+        if cursors.totals.enqueued == 0 {
+            return Ok(None);
+        }
+
+        // An operator has deleted the cursor. The broker still knows that each batch has sent one.
+        let input = fs::read(file).map_err(|_| RunError::MissingCursor)?;
+        Ok(Some(Cursor {
+            input: serde_json::from_slice(&input).map_err(|_| RunError::MissingCursor)?,
+            sent: cursors.totals.enqueued * BATCH_SIZE,
+        }))
     }
 
     /// Returns the number of orders that all runs publish together.
@@ -192,7 +223,7 @@ impl Reader {
             if self.sent == self.input.orders() {
                 return Ok(());
             }
-            self.sent = self.receive_cursor().await?.sent;
+            self.receive_cursor().await?;
         }
     }
 
@@ -214,9 +245,8 @@ impl Reader {
         Ok(())
     }
 
-    async fn receive_cursor(&self) -> Result<Cursor, RunError> {
-        let cursor = with_session(self.session.clone(), self.cursor.receive_and_convert()).await?;
-        cursor.ok_or(RunError::MissingCursor)
+    async fn receive_cursor(&self) -> Result<Option<Cursor>, RunError> {
+        Ok(with_session(self.session.clone(), self.cursor.receive_and_convert()).await?)
     }
 }
 

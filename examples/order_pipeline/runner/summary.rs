@@ -19,6 +19,9 @@ pub(crate) struct Summary {
     pub emails: u64,
     /// Messages currently in the dead-letter queues.
     pub dead_letters: DeadLetters,
+    /// Dead letters that an operator has deleted, or has sent as e-mails with a retry.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub removed_letters: u64,
     /// Redeliveries during this run.
     pub redeliveries: u64,
     /// Duration of this run.
@@ -29,15 +32,19 @@ pub(crate) struct Summary {
     pub outbox: Option<PathBuf>,
 }
 
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
 /// The number of dead letters in each error category. The JSON output contains only their sum.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct DeadLetters(BTreeMap<String, u64>);
 
 impl Summary {
     /// Returns whether the number of orders equals the number of e-mails plus the number of dead
-    /// letters.
+    /// letters, including the removed letters.
     pub(crate) fn is_balanced(&self) -> bool {
-        self.orders == self.emails + self.dead_letters.count()
+        self.orders == self.emails + self.dead_letters.count() + self.removed_letters
     }
 
     /// Prints the summary to stdout as a table or as JSON. `data` describes where the messages are
@@ -86,6 +93,9 @@ impl fmt::Display for Summary {
         for (category, count) in &self.dead_letters.0 {
             writeln!(f, "  {category:<26}{count:>8}")?;
         }
+        if self.removed_letters > 0 {
+            writeln!(f, "{:<28}{:>8}", "removed letters", self.removed_letters)?;
+        }
         writeln!(f, "{:<28}{:>8}", "redeliveries", self.redeliveries)?;
         writeln!(f, "{:<28}{:>8.2}", "seconds", self.seconds)?;
         write!(f, "{:<28}{:>8.0}", "orders per second", self.orders_per_s)
@@ -110,6 +120,7 @@ mod tests {
             orders: 10,
             emails,
             dead_letters,
+            removed_letters: 0,
             redeliveries: 1,
             seconds: 0.5,
             orders_per_s: 20.0,

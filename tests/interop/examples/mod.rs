@@ -13,6 +13,7 @@ pub(crate) mod program;
 mod chat;
 mod checkout;
 mod network;
+mod operator;
 mod other_brokers;
 mod rabbitmq;
 mod replication;
