@@ -14,6 +14,8 @@ export function signIn(authorization) {
   sessionStorage.setItem(AUTHORIZATION, authorization);
 }
 
+export const hasCredentials = () => sessionStorage.getItem(AUTHORIZATION) != null;
+
 export function signOut() {
   sessionStorage.removeItem(AUTHORIZATION);
 }
@@ -25,15 +27,15 @@ export function path(...segments) {
 
 /**
  * Sends a request and returns its response. A failure throws an `Error` with the server's reason
- * and a `status`.
+ * and a `status`. The optional `signal` aborts the request.
  */
-export async function exchange(method, url, body) {
+export async function exchange(method, url, body, signal) {
   // The second header shows that the request is not from another site, even if a proxy replaces
   // `Host`.
   const headers = { "Content-Type": "application/json", "X-Corriere-Console": "1" };
   const authorization = sessionStorage.getItem(AUTHORIZATION);
   if (authorization) headers.Authorization = authorization;
-  const options = { method, headers, body: JSON.stringify(body), credentials: server.credentials };
+  const options = { method, headers, body: JSON.stringify(body), credentials: server.credentials, signal };
   const response = await fetch(API + url, options).catch(() => {
     throw new Error(`Cannot reach the ${server.name}. The displayed values may be out of date.`);
   });
@@ -43,8 +45,8 @@ export async function exchange(method, url, body) {
 }
 
 /** Sends a request and returns its JSON result. */
-export async function request(method, url, body) {
-  const response = await exchange(method, url, body);
+export async function request(method, url, body, signal) {
+  const response = await exchange(method, url, body, signal);
   return response.status === 204 ? null : response.json();
 }
 

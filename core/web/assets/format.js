@@ -61,25 +61,36 @@ export function hexDump(binary) {
 }
 
 /**
- * Indents and highlights JSON. Other text is returned unchanged.
- * The function formats the tokens instead of the parsed value, because parsing rounds 64-bit
- * numbers.
+ * Splits JSON into its tokens. Returns null for other text, and for very long text.
+ * Formatting works on tokens instead of the parsed value, because parsing rounds 64-bit numbers.
  */
-export function highlight(text) {
-  if (text.length > MAX_HIGHLIGHTED_CHARS) return `${text.slice(0, MAX_HIGHLIGHTED_CHARS)}… (truncated)`;
+export function jsonTokens(text) {
+  if (text.length > MAX_HIGHLIGHTED_CHARS) return null;
   try {
     JSON.parse(text);
   } catch {
-    return text;
+    return null;
   }
+  return text.match(/"(?:[^"\\]|\\.)*"|\{\}|\[\]|[{}[\],:]|[^\s{}[\],:]+/g);
+}
+
+/** Adds line breaks and indentation to `tokens`. `render` gets each key and each scalar. */
+export function indent(tokens, render = (token) => token) {
   let depth = 0;
   const newline = (change) => "\n" + "  ".repeat(Math.min((depth += change), MAX_INDENT));
-  return text.match(/"(?:[^"\\]|\\.)*"|\{\}|\[\]|[{}[\],:]|[^\s{}[\],:]+/g).map((token, index, tokens) => {
+  return tokens.map((token, index) => {
     if (token === "{" || token === "[") return token + newline(1);
     if (token === "}" || token === "]") return newline(-1) + token;
     if (token === ",") return token + newline(0);
     if (token === ":") return ": ";
-    if (tokens[index + 1] === ":") return h("span.json-key", token);
-    return h(token.startsWith('"') ? "span.json-string" : "span.json-literal", token);
+    return render(token, tokens[index + 1] === ":");
   });
+}
+
+/** Indents and highlights JSON. Other text is returned unchanged. */
+export function highlight(text) {
+  if (text.length > MAX_HIGHLIGHTED_CHARS) return `${text.slice(0, MAX_HIGHLIGHTED_CHARS)}… (truncated)`;
+  const tokens = jsonTokens(text);
+  const render = (token, isKey) => h(isKey ? "span.json-key" : token.startsWith('"') ? "span.json-string" : "span.json-literal", token);
+  return tokens ? indent(tokens, render) : text;
 }

@@ -1,7 +1,7 @@
 // Displays and edits a message in the JSON form that both APIs use.
 
 import { h } from "./dom.js";
-import { bytes, dateTime, decodeBody, hexDump, highlight, typedValue } from "./format.js";
+import { bytes, dateTime, decodeBody, hexDump, highlight, indent, jsonTokens, typedValue } from "./format.js";
 import { ask, badge, closeDialogs, code, facts, field, openDialog } from "./widgets.js";
 
 /**
@@ -50,7 +50,20 @@ export function parseJson(text, subject) {
   }
 }
 
-export const parseProperties = (text) => parseJson(text || "{}", "The properties are");
+export function parseProperties(text) {
+  const json = text.trim() || "{}";
+  if (!json.startsWith("{")) throw new Error('The properties must be a JSON object, such as `{"region": "eu"}`.');
+  return parseJson(json, "The properties are");
+}
+
+/** Returns whether `text` is a JSON object or array. A scalar may as well be plain text. */
+function isJsonDocument(text) {
+  try {
+    return JSON.parse(text) instanceof Object;
+  } catch {
+    return false;
+  }
+}
 
 /** Returns the body of the same type as `original` that has `text`. */
 function withText(original, text) {
@@ -60,20 +73,32 @@ function withText(original, text) {
 
 /**
  * Asks for changes to a message, and passes them to `submit`. `advice` is shown if the body cannot
- * be edited here.
+ * be edited here. The optional `lead` comes before the fields.
  */
-export function askForEdit(message, advice, submit) {
+export function askForEdit(message, advice, submit, lead) {
   // Other bodies cannot pass through a text area without being changed. Brokers without a text type
   // hold JSON as bytes.
   const { type, text: original } = decodeBody(message.body);
   const body = ["text", "bytes"].includes(type) && original != null && field("Body", "text", { rows: 12 }, "textarea");
   const input = body && body.querySelector("textarea");
-  if (input) input.value = original;
+  const isJson = input && isJsonDocument(original);
+  const tokens = isJson && jsonTokens(original);
+  if (input) input.value = tokens ? indent(tokens).join("") : original;
   // A text area normalises line breaks, so an edit is detected by comparing with what it shows.
   const shown = input && input.value;
+
+  function editedBody() {
+    if (!input || input.value === shown) return null;
+    if (isJson) parseJson(input.value, "The body is");
+    // The indentation is only for the editor. A consumer may rely on a body of one line.
+    const compact = isJson && !original.includes("\n") && jsonTokens(input.value)?.join("");
+    return withText(message.body, compact || input.value);
+  }
+
   ask({
     title: "Edit and retry",
     content: [
+      lead,
       body || h("p", "This body cannot be edited as text. ", advice),
       field("Properties to set (JSON object)", "properties", { rows: 2, placeholder: '{"region": "eu"}' }, "textarea"),
       field("Properties to remove (comma-separated)", "removed"),
@@ -81,7 +106,7 @@ export function askForEdit(message, advice, submit) {
     confirm: "Retry with changes",
     submit: ({ properties, removed }) =>
       submit({
-        body: input && input.value !== shown ? withText(message.body, input.value) : null,
+        body: editedBody(),
         set_properties: parseProperties(properties),
         remove_properties: removed.split(",").map((name) => name.trim()).filter(Boolean),
       }),

@@ -1,10 +1,10 @@
 // Navigation, sign-in and the refresh timer.
 //
-// A page is a function that returns its `content` and two optional functions. The timer calls
-// `refresh`, which must be cheap for the server. `reload` may read messages, and runs only on
-// opening and after a user's action.
+// A page is a function that returns, or resolves to, its `content` and two optional functions. The
+// timer calls `refresh`, which must be cheap for the server. `reload` may read messages, and runs
+// only on opening and after a user's action.
 
-import { get, signIn, signOut } from "./api.js";
+import { get, hasCredentials, signIn, signOut } from "./api.js";
 import { h, patch } from "./dom.js";
 import { compact } from "./format.js";
 import { closeDialogs, form, heading, link, notice, withCode } from "./widgets.js";
@@ -39,7 +39,11 @@ function renderSidebar(overview, current) {
 
 export function showSignIn() {
   visit.abort();
-  signOut();
+  if (hasCredentials()) {
+    signOut();
+    // A new document has none of the user's results, and no request that can still add one.
+    return location.reload();
+  }
   closeDialogs();
   for (const id of ["navigation", "identity", "problems"]) element(id).replaceChildren();
   async function submit(values) {
@@ -50,6 +54,28 @@ export function showSignIn() {
   const fields = [h("h1", "Sign in"), site.signInFields()];
   element("page").replaceChildren(h("section.card.sign-in", form(fields, h("button.primary", "Sign in"), submit)));
   element("page").querySelector("input").focus();
+}
+
+/** Runs `update`. If that removes the focused element, the focus moves to its card or the page. */
+async function keepingFocus(update) {
+  const focused = document.activeElement;
+  const card = focused.closest(".card");
+  await update();
+  if (focused.isConnected || document.activeElement !== document.body) return;
+  const heir = card?.isConnected ? card : element("page");
+  heir.tabIndex = -1;
+  heir.focus({ preventScroll: true });
+}
+
+/**
+ * Lets a double click or a held key press a button only once. The first press can change what the
+ * button does, or move another button under the pointer.
+ */
+function ignoreRepeatedPress(event) {
+  const isRepeated = event.type === "click" ? event.detail > 1 : event.repeat && event.key === "Enter";
+  if (!isRepeated || !event.target.closest("button:not(.pager *, th *)")) return;
+  event.preventDefault();
+  event.stopPropagation();
 }
 
 async function openPage() {
@@ -69,7 +95,8 @@ async function openPage() {
       site.onOverview?.(overview);
       renderSidebar(overview, section);
       if (!page) {
-        page = createPage({ names, signal, overview });
+        page = await createPage({ names, signal, overview });
+        if (signal.aborted) return;
         element("page").replaceChildren(h("div.stack", page.content));
         document.title = `${names[0] ?? section?.title ?? "Not found"} · ${site.name(overview)} · Corriere`;
         scrollTo(0, 0);
@@ -83,7 +110,7 @@ async function openPage() {
     if (!signal.aborted) patch(element("problems"), problems.map((problem) => notice("danger", null, withCode(problem))));
   }
 
-  addEventListener("datachange", () => update(true), { signal });
+  addEventListener("datachange", () => keepingFocus(() => update(true)), { signal });
   while (!signal.aborted) {
     if (!page || !document.hidden) await update(!page);
     await new Promise((resolve) => setTimeout(resolve, REFRESH_MILLIS));
@@ -99,6 +126,7 @@ async function openPage() {
  */
 export function startConsole(description) {
   site = description;
+  for (const type of ["click", "keydown"]) addEventListener(type, ignoreRepeatedPress, { capture: true });
   addEventListener("hashchange", openPage);
   openPage();
 }

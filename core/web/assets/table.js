@@ -58,7 +58,7 @@ export function liveTable(title, columns, emptyText, tools, pageRows = PAGE_ROWS
     );
   }
 
-  const oninput = ({ target }) => render({ filter: target.value.toLowerCase(), page: 0 });
+  const oninput = ({ target }) => render({ filter: target.value.trim().toLowerCase(), page: 0 });
   const search = h("input", { type: "search", placeholder: "Filter", "aria-label": `Filter ${title}`, oninput });
   return { element: card(title, tools ?? search, content), update: (rows) => render({ rows }) };
 }
@@ -68,5 +68,5 @@ export function liveTable(title, columns, emptyText, tools, pageRows = PAGE_ROWS
  */
 export function pager(label, previous, next) {
   const control = (text, action) => (action ? button(text, action) : h("button", { disabled: true }, text));
-  return h("footer", label, h("div.actions", control("Previous", previous), control("Next", next)));
+  return h("footer.pager", label, h("div.actions", control("Previous", previous), control("Next", next)));
 }

@@ -27,7 +27,12 @@ export function facts(pairs) {
 
 export function toast(text, tone = "success") {
   const element = notice(tone, null, text);
-  document.getElementById("toasts").append(element);
+  const toasts = document.getElementById("toasts");
+  // Only a popover that is shown after an open dialog appears in front of it.
+  toasts.popover = "manual";
+  toasts.hidePopover();
+  toasts.showPopover();
+  toasts.append(element);
   setTimeout(() => element.remove(), TOAST_MILLIS);
 }
 
@@ -37,20 +42,27 @@ export function announceChange() {
 }
 
 /**
+ * Runs `action` unless `control` is still busy with an earlier one. The attribute `disabled` would
+ * take away the keyboard's focus.
+ */
+async function runOnce(control, action) {
+  if (control.ariaDisabled) return;
+  control.ariaDisabled = "true";
+  try {
+    await action();
+  } finally {
+    control.ariaDisabled = null;
+  }
+}
+
+const reportFailure = (error) => toast(withCode(error.message), "danger");
+
+/**
  * Creates a button that is disabled while its `action` runs, and that reports a failure of the
  * action.
  */
 export function button(label, action, style = "plain") {
-  async function onclick({ currentTarget }) {
-    try {
-      const result = action();
-      currentTarget.disabled = result instanceof Promise;
-      await result;
-    } catch (error) {
-      toast(withCode(error.message), "danger");
-    }
-    currentTarget.disabled = false;
-  }
+  const onclick = ({ currentTarget }) => runOnce(currentTarget, action).catch(reportFailure);
   return h(`button.${style}`, { type: "button", onclick }, label);
 }
 
@@ -62,15 +74,10 @@ export function field(label, name, attributes = {}, tag = "input") {
 /** Creates a form that passes its values to `submit` and displays the error if `submit` fails. */
 export function form(content, buttons, submit) {
   const failure = h("div", { role: "alert" });
-  async function onsubmit(event) {
+  const showFailure = (error) => failure.replaceChildren(notice("danger", null, withCode(error.message)));
+  function onsubmit(event) {
     event.preventDefault();
-    event.submitter.disabled = true;
-    try {
-      await submit(Object.fromEntries(new FormData(event.target)));
-    } catch (error) {
-      failure.replaceChildren(notice("danger", null, withCode(error.message)));
-    }
-    event.submitter.disabled = false;
+    runOnce(event.submitter, () => submit(Object.fromEntries(new FormData(event.target)))).catch(showFailure);
   }
   return h("form.fields", { onsubmit }, content, failure, h("div.actions", buttons));
 }
@@ -79,21 +86,46 @@ export function openDialog(style, title, ...content) {
   const dialog = h(`dialog.${style}`, { "aria-label": title, onclose: () => dialog.remove() }, content);
   document.body.append(dialog);
   dialog.showModal();
+  return dialog;
 }
 
+/** Closes the newest dialog first, so that each one can return the focus to what opened it. */
 export function closeDialogs() {
-  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+  for (const dialog of [...document.querySelectorAll("dialog")].reverse()) dialog.close();
 }
 
 /**
  * Opens a dialog that asks for input or a confirmation, and then calls `submit` to make the change.
+ *
+ * The user can close the dialog while `submit` runs. A change that can be stopped supplies the text
+ * `cancelled`, and obeys the signal that is the second argument of `submit`. Any other change
+ * continues, and the page says so.
  */
-export function ask({ title, content, confirm, style = "primary", submit }) {
-  const cancel = h("button", { type: "button", onclick: ({ target }) => target.closest("dialog").close() }, "Cancel");
-  const body = form(content, [cancel, h(`button.${style}`, confirm)], async (values) => {
-    await submit(values);
-    closeDialogs();
+export function ask({ title, content, confirm, style = "primary", cancelled, submit }) {
+  const cancellation = new AbortController();
+  const cancel = h("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
+  let isRunning = false;
+
+  async function run(values) {
+    isRunning = true;
+    if (!cancelled) cancel.textContent = "Close";
+    try {
+      await submit(values, cancellation.signal);
+      if (dialog.open) closeDialogs();
+    } catch (error) {
+      if (dialog.open) throw error;
+      if (!cancellation.signal.aborted) reportFailure(error);
+    } finally {
+      isRunning = false;
+      cancel.textContent = "Cancel";
+    }
     announceChange();
+  }
+
+  const dialog = openDialog("prompt", title, h("h2", title), form(content, [cancel, h(`button.${style}`, confirm)], run));
+  dialog.addEventListener("close", () => {
+    if (!isRunning) return;
+    if (cancelled) cancellation.abort();
+    toast(cancelled ?? `“${title}” has already started, and continues.`, "warning");
   });
-  openDialog("prompt", title, h("h2", title), body);
 }

@@ -23,6 +23,7 @@ const SHARED: &[Asset] = embed!(
         "api.js",
         "charts.js",
         "dom.js",
+        "download.js",
         "format.js",
         "icon.svg",
         "message.js",

@@ -172,7 +172,7 @@ async fn unclear_request_changes_nothing_and_says_why() {
             400,
             "JSON body",
         ),
-        ("POST messages/dead/delete", "", 400, "EOF"),
+        ("POST messages/dead/delete", "", 400, "ends too early"),
         (
             "POST messages/dead/retry-edited",
             r#"{"listener": "charge", "id": "x", "body": {"bytes": "!"}}"#,

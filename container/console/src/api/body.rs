@@ -4,7 +4,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
-use corriere_web::{MAX_VALUES, count_values};
+use corriere_web::{MAX_VALUES, count_values, explain_rejection};
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
@@ -25,10 +25,9 @@ impl<T: DeserializeOwned, S: Send + Sync, const MAX: usize> FromRequest<S> for L
 
         match Json::<T>::from_request(Request::from_parts(parts, bytes.into()), state).await {
             Ok(Json(value)) => Ok(Self(value)),
-            // The error can quote a name or a string of any length.
             Err(error) => Err(ApiError::new(
                 error.status(),
-                format!("{:.2000}", error.body_text()),
+                explain_rejection(&error.body_text()),
             )),
         }
     }
@@ -37,7 +36,8 @@ impl<T: DeserializeOwned, S: Send + Sync, const MAX: usize> FromRequest<S> for L
 /// Parses a part of a body that has been kept as text.
 pub(super) fn parse<T: DeserializeOwned>(json: &RawValue) -> ApiResult<T> {
     check_values(json.get().as_bytes(), MAX_VALUES)?;
-    serde_json::from_str(json.get()).map_err(ApiError::bad_request)
+    serde_json::from_str(json.get())
+        .map_err(|error| ApiError::bad_request(explain_rejection(&error.to_string())))
 }
 
 fn check_values(json: &[u8], limit: usize) -> ApiResult<()> {
