@@ -21,6 +21,7 @@ use crate::admin::{QueueAdmin, QueueCursor, QueueError, job_senders, retained};
 use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
+use crate::status::problem::Problem;
 use crate::status::stats::DestinationStats;
 use crate::status::subscriptions::DurableSubscription;
 use crate::status::traffic::{FilterStatus, MessageCounter, RetainedStatus, Sender};
@@ -521,6 +522,16 @@ where
             let store = machine.describe_full_store();
             store.or_else(|| machine.describe_full_memory())
         })
+    }
+
+    /// Returns what is wrong with the broker as a whole.
+    fn problems(&self) -> Vec<Problem> {
+        let failure = self.0.failure().borrow().clone();
+        Problem::list(
+            failure,
+            self.describe_lack_of_space(),
+            self.0.scrub_status(),
+        )
     }
 }
 

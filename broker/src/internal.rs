@@ -4,4 +4,5 @@
 pub use crate::admin::browse::QueueCursorInternals;
 pub use crate::admin::queue_admin::QueueAdminInternals;
 pub use crate::broker::BrokerInternals;
+pub use crate::status::problem::Problem;
 pub use crate::status::stats::DestinationStatsInternals;

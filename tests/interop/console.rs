@@ -119,6 +119,21 @@ async fn operator_can_retry_a_dead_letter_and_open_every_console_page() {
     app.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium, Node.js and playwright-core"]
+async fn each_action_does_what_the_page_says_and_no_more() {
+    let config = "
+        users.operator = { password = 'sécret', groups = ['admins'] }
+        users.viewer = { password = 'secret', groups = ['monitors', 'readers'] }
+        permissions.queues = { queue = '>', read = ['readers'] }
+        policies.narrow = { queue = 'narrow', max_messages = 1 }
+        send_timeout = '10m'
+    ";
+    let app = admin_application(config).start().await.unwrap();
+    run_script(&app, "actions");
+    app.stop().await;
+}
+
 /// A leader with a follower that lags and a learner that has never answered.
 #[derive(Debug)]
 struct FakeCluster;

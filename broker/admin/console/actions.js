@@ -1,8 +1,9 @@
 // The actions that change messages and destinations. `source` is the API path of a queue, topic or
 // subscription.
 
-import { request } from "./shared/api.js";
+import { request, withQuery } from "./shared/api.js";
 import { h } from "./shared/dom.js";
+import { download } from "./shared/download.js";
 import { number, plural } from "./shared/format.js";
 import { askForEdit, parseProperties } from "./shared/message.js";
 import { announceChange, ask, closeDialogs, field, toast } from "./shared/widgets.js";
@@ -15,21 +16,26 @@ const SKIP_REASONS = {
   unreadable: "unreadable",
 };
 
-function report(verb, result) {
+const stopped = (verb) => `Cancelled. The broker stops after its current batch. What it has ${verb} until then stays ${verb}.`;
+
+function report(verb, result, filter) {
+  if (filter.entries && result.matched + result.unreadable === 0) {
+    return toast("Nothing was changed. The message is gone, or the broker has restarted since the list was loaded.", "warning");
+  }
   const reasons = Object.entries(SKIP_REASONS).filter(([key]) => result[key] > 0);
   const skipped = reasons.map(([key, reason]) => `${number(result[key])} ${reason}`).join(", ");
   const text = `${verb} ${plural(result.done, "message")}.${skipped && ` Skipped: ${skipped}.`}`;
   toast(text, skipped || result.done === 0 ? "warning" : "success");
 }
 
-function describe({ ids, cause, selector }) {
-  if (ids) return "this message";
+function describe({ entries, cause, selector }) {
+  if (entries) return "this message";
   const conditions = [cause != null && [" with the cause ", h("code", cause)], selector && [" that match ", h("code", selector)]];
   return [h("strong", "all messages"), conditions];
 }
 
 export async function retry(source, filter) {
-  report("Retried", await request("POST", `${source}/retry`, filter));
+  report("Retried", await request("POST", `${source}/retry`, filter), filter);
   closeDialogs();
   announceChange();
 }
@@ -40,23 +46,33 @@ export function purge(source, name, filter) {
     content: h("p", "The broker permanently deletes ", describe(filter), ". Messages in flight are skipped."),
     confirm: "Delete permanently",
     style: "destructive",
-    submit: async () => report("Deleted", await request("POST", `${source}/purge`, filter)),
+    cancelled: stopped("deleted"),
+    submit: async (_, signal) => report("Deleted", await request("POST", `${source}/purge`, filter, signal), filter),
   });
 }
 
-export function move(source, name, filter) {
+function transfer(source, name, filter, copy) {
+  const [verb, done] = copy ? ["Copy", "Copied"] : ["Move", "Moved"];
   ask({
-    title: `Move messages from ${name}`,
+    title: `${verb} messages from ${name}`,
     content: [
-      h("p", "The broker appends ", describe(filter), " to the target."),
+      h("p", "The broker appends ", describe(filter), " to the target, and ", copy ? "keeps" : "removes", " the originals."),
       field("Target", "to", { required: true, placeholder: "orders.review or topic://prices" }),
-      field("Keep the originals (copy)", "copy", { type: "checkbox" }),
     ],
-    confirm: "Move messages",
-    async submit({ to, copy }) {
-      report(copy ? "Copied" : "Moved", await request("POST", `${source}/move`, { to, copy: Boolean(copy), filter }));
+    confirm: `${verb} messages`,
+    cancelled: stopped(done.toLowerCase()),
+    async submit({ to }, signal) {
+      report(done, await request("POST", `${source}/move`, { to: to.trim(), copy, filter }, signal), filter);
     },
   });
+}
+
+export const move = (source, name, filter) => transfer(source, name, filter, false);
+export const copy = (source, name, filter) => transfer(source, name, filter, true);
+
+/** Saves the selected messages of a queue in one file, which `corriere import` accepts. */
+export function save(source, name, { entries, selector, cause }) {
+  return download(withQuery(`${source}/export`, { entry: entries?.[0], selector, cause }), name, "jsonl");
 }
 
 /** Deletes a queue, topic or subscription after a confirmation, and returns to the list. */
@@ -74,11 +90,17 @@ export function remove(source, name, consequence) {
   });
 }
 
-export function editAndRetry(source, message) {
+export function editAndRetry(source, message, filter) {
   const advice = ["Replace it with ", h("code", "corriere retry --file"), "."];
-  askForEdit(message, advice, async (edit) => {
-    report("Retried", await request("POST", `${source}/retry-edited`, { id: message.send_id ?? message.id, ...edit }));
-  });
+  const lead = h("p", "The edited message replaces this dead letter, even if its consumer fails again. To keep the original, download or copy it first.");
+  async function submit(edit) {
+    const result = await request("POST", `${source}/retry-edited`, { entry: filter.entries[0], id: message.id, ...edit });
+    const reason = Object.keys(SKIP_REASONS).find((key) => result[key] > 0);
+    // An error keeps the dialog open, and with it the user's edit.
+    if (reason) throw new Error(`Nothing was changed. The message is ${SKIP_REASONS[reason]}.`);
+    report("Retried", result, filter);
+  }
+  askForEdit(message, advice, submit, lead);
 }
 
 export function send(source, name) {
@@ -97,16 +119,17 @@ export function send(source, name) {
       field("Persistent", "persistent", { type: "checkbox", checked: true }),
     ],
     confirm: "Send",
-    async submit({ text, properties, correlation, replyTo, priority, seconds, persistent }) {
+    cancelled: "Cancelled. The message is not sent, unless the broker had already accepted it.",
+    async submit({ text, properties, correlation, replyTo, priority, seconds, persistent }, signal) {
       const message = {
         body: { text },
         properties: parseProperties(properties),
         correlation_id: correlation || null,
-        reply_to: replyTo || null,
+        reply_to: replyTo.trim() || null,
         priority: Number(priority),
         persistent: Boolean(persistent),
       };
-      await request("POST", `${source}/messages`, { messages: [message], time_to_live_ms: seconds * 1000 || null });
+      await request("POST", `${source}/messages`, { messages: [message], time_to_live_ms: seconds * 1000 || null }, signal);
       toast("Sent 1 message.");
     },
   });

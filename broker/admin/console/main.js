@@ -9,6 +9,7 @@ import { overviewPage } from "./pages/overview.js";
 import { scheduledListPage, scheduledPage } from "./pages/scheduled.js";
 import { subscriptionListPage, subscriptionPage } from "./pages/subscriptions.js";
 import { transactionListPage } from "./pages/transactions.js";
+import { user as currentUser } from "./permissions.js";
 import { server } from "./shared/api.js";
 import { h } from "./shared/dom.js";
 import { showSignIn, startConsole } from "./shared/shell.js";
@@ -36,6 +37,7 @@ Object.assign(server, { name: "broker", credentials: "omit" });
 startConsole({
   sections: SECTIONS,
   name: (overview) => overview.broker,
+  onOverview: ({ is_admin, may_create }) => Object.assign(currentUser, { isAdmin: is_admin, mayCreate: may_create }),
   identity: ({ user, is_monitor, version }) => [
     user && h("div", user, " · ", h("button", { onclick: showSignIn }, "Sign out")),
     !user && !is_monitor && h("div", h("button", { onclick: showSignIn }, "Sign in")),

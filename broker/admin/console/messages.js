@@ -1,12 +1,12 @@
 // The message browser. It reads messages only on request, never on the refresh timer.
 
-import { editAndRetry, move, purge, retry } from "./actions.js";
+import { copy, editAndRetry, move, purge, retry, save } from "./actions.js";
 import { get } from "./shared/api.js";
 import { h } from "./shared/dom.js";
 import { bytes, dateTime, decodeBody, plural, typedValue } from "./shared/format.js";
 import { showMessage } from "./shared/message.js";
 import { column, numberColumn, pager, table } from "./shared/table.js";
-import { badge, button, card, empty, notice } from "./shared/widgets.js";
+import { badge, button, card, code, empty, notice } from "./shared/widgets.js";
 
 const PAGE_MESSAGES = 20;
 const STATES = {
@@ -18,6 +18,12 @@ const STATES = {
 
 const isQueue = (source) => source.startsWith("queues/");
 const property = ({ message }, name) => typedValue(message.properties[name] ?? "")[1];
+
+/** Names the subscription in which a dead letter has failed. */
+function subscription(entry) {
+  const [name, client] = [property(entry, "dlqSubscription"), property(entry, "dlqClientId")];
+  return name ? [name, client && h("span.muted", ` (${client})`)] : null;
+}
 
 function recurrence(entry) {
   const [cron, repeats, period] = ["CRON", "REPEAT", "PERIOD"].map((name) => property(entry, `AMQ_SCHEDULED_${name}`));
@@ -33,29 +39,45 @@ const SCHEDULE_COLUMNS = [
   numberColumn("Deliveries", (it) => Number(property(it, "scheduledDeliveries"))),
 ];
 
-function inspect(source, name, { message, state, size, failed_deliveries }) {
-  const filter = { ids: [message.send_id ?? message.id] };
+/** Creates the buttons for the messages that the function `filter` selects. */
+function selectionButtons(source, name, may, filter, deletionLabel) {
+  const canRead = isQueue(source) && may.read;
+  return [
+    canRead && may.admin && [button("Move", () => move(source, name, filter())), button("Copy", () => copy(source, name, filter()))],
+    canRead && button("Download", () => save(source, name, filter())),
+    may.admin && button(deletionLabel, () => purge(source, name, filter()), "caution"),
+  ];
+}
+
+function inspect(source, name, may, browsed) {
+  const { entry, message, state, size, failed_deliveries } = browsed;
+  // The entry selects the message. The id is for the audit log.
+  const filter = { entries: [entry], ids: [message.id] };
   const cause = message.properties.dlqDeliveryFailureCause;
-  const canRetry = isQueue(source) && (cause != null || state === "parked");
+  const canRetry = may.admin && isQueue(source) && (cause != null || state === "parked");
   showMessage(message, {
     title: ["Message ", badge(...STATES[state])],
     actions: [
       canRetry && button("Retry", () => retry(source, filter), "primary"),
-      canRetry && button("Edit", () => editAndRetry(source, message)),
-      isQueue(source) && button("Move", () => move(source, name, filter)),
-      button("Delete", () => purge(source, name, filter), "caution"),
+      canRetry && button("Edit", () => editAndRetry(source, message, filter)),
+      selectionButtons(source, name, may, () => filter, "Delete"),
     ],
     lead: cause != null && notice("danger", "Failure cause", typedValue(cause)[1]),
     size,
-    details: [["Failed deliveries", failed_deliveries || null]],
+    details: [["Subscription", subscription(browsed)], ["Failed deliveries", failed_deliveries || null], ["Entry", code(entry)]],
   });
 }
 
 /**
- * Creates the browser for the queue or subscription at the API path `source`. `cause` selects a
- * dead-letter group.
+ * Creates the browser for the queue or subscription at the API path `source`. `may` holds the
+ * user's permissions, and `cause` selects a dead-letter group.
  */
-export function messageBrowser(source, name, cause) {
+export function messageBrowser(source, name, may, cause) {
+  if (!may.read) {
+    const tools = selectionButtons(source, name, may, () => ({ cause }), "Purge");
+    return { element: card("Messages", tools, empty("You have no permission to read these messages.")) };
+  }
+
   const content = h("div", empty("Loading…"));
   const input = h("input.selector", {
     "aria-label": "Selector",
@@ -64,8 +86,9 @@ export function messageBrowser(source, name, cause) {
   });
   const filter = () => ({ selector: input.value.trim() || undefined, cause });
   const preview = ({ message }) => decodeBody(message.body).text?.slice(0, 200) ?? "(binary)";
-  const columns = [
-    column("Body", (it) => button(preview(it).trim() || "(empty)", () => inspect(source, name, it), "preview")),
+  const columns = (messages) => [
+    column("Body", (it) => button(preview(it).trim() || "(empty)", () => inspect(source, name, may, it), "preview")),
+    ...(messages.some(subscription) ? [column("Subscription", subscription)] : []),
     ...(source.startsWith("scheduled/") ? SCHEDULE_COLUMNS : [column("State", (it) => badge(...STATES[it.state]))]),
     column("Sent", (it) => h("time", dateTime(it.message.timestamp))),
     numberColumn("Priority", (it) => it.message.priority),
@@ -93,7 +116,7 @@ export function messageBrowser(source, name, cause) {
     return h(
       "div",
       unreadable > 0 && notice("danger", null, `The store could not read ${plural(unreadable, "message")}.`),
-      messages.length > 0 ? table(columns, messages) : empty(emptyText),
+      messages.length > 0 ? table(columns(messages), messages) : empty(emptyText),
       (back || forward) && pager(`Page ${cursors.length + 1}`, back, forward),
     );
   }
@@ -108,8 +131,7 @@ export function messageBrowser(source, name, cause) {
     { onsubmit },
     input,
     h("button", "Browse"),
-    isQueue(source) && button("Move", () => move(source, name, filter())),
-    button("Purge", () => purge(source, name, filter()), "caution"),
+    selectionButtons(source, name, may, filter, "Purge"),
   );
   return { element: card("Messages", tools, content), reload: () => load([]) };
 }

@@ -62,7 +62,7 @@ impl<T: DeserializeOwned> JsonBody<T> {
 
         match axum::Json::<T>::from_request(Request::from_parts(parts, bytes.into()), &()).await {
             Ok(json) => Ok((json.0, turn)),
-            Err(error) => Err(ApiError::new(error.status(), error.body_text())),
+            Err(error) => Err(ApiError::rejection(error.status(), &error.body_text())),
         }
     }
 }

@@ -23,6 +23,7 @@ const FILES: &[Asset] = embed!(
         "pages/scheduled.js",
         "pages/subscriptions.js",
         "pages/transactions.js",
+        "permissions.js",
         "states.js",
     ]
 );

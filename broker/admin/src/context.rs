@@ -7,7 +7,7 @@ use std::time::Instant;
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use corriere_broker::internal::BrokerInternals;
+use corriere_broker::internal::{BrokerInternals, Problem};
 use corriere_broker::{Broker, BrokerStatus, DurableSubscription, QueueAdmin};
 use corriere_broker_net::security::{AccessDenied, Permission, Principal};
 use corriere_broker_net::{Client, Network};
@@ -16,7 +16,6 @@ use corriere_core::provider::{Provider, RemotePeer};
 use corriere_core::quota::Account;
 use corriere_core::time::Moment;
 use corriere_core::{ConnectionFactory, Destination, DestinationKind, Timestamp};
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 
 use crate::address::AdminAddress;
@@ -56,6 +55,31 @@ impl Context {
 
     pub(crate) fn moment(&self) -> Moment {
         self.broker.clock().moment()
+    }
+
+    /// Returns the problems of the broker, and those of its cluster and its bridges.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let mut problems = self.broker.problems();
+        let Some(application) = &self.application else {
+            return problems;
+        };
+        for member in application.members() {
+            let condition = if !member.is_up {
+                "does not respond"
+            } else if member.is_damaged {
+                "is damaged"
+            } else {
+                continue;
+            };
+            let detail = format!("member `{}` of the cluster {condition}", member.name);
+            let summary = "a member of the cluster does not respond or is damaged";
+            problems.push(Problem::warning(summary, detail));
+        }
+        for bridge in application.bridges().iter().filter(|it| !it.is_up) {
+            let detail = format!("bridge `{}` is down; see the broker's log", bridge.name);
+            problems.push(Problem::warning("a bridge is down", detail));
+        }
+        problems
     }
 
     /// Returns a factory for in-process connections. These connections bypass authorisation, so
@@ -237,35 +261,16 @@ impl Caller {
         }
     }
 
-    /// Describes what is wrong with the broker as a whole.
-    pub(crate) fn problems(&self, status: &BrokerStatus) -> Vec<String> {
-        let mut problems = Vec::from_iter(
-            self.broker()
-                .failed()
-                .now_or_never()
-                .map(|error| error.to_string()),
-        );
-        if let Some(reason) = &status.store_full {
-            problems.push(format!("the store is full: {reason}"));
-        }
-
-        if status.scrub.as_ref().is_some_and(|it| it.damage.is_some()) {
-            problems.push("the store is damaged; see the broker's log".to_owned());
-        }
-        for member in self.members() {
-            if !member.is_up {
-                problems.push(format!(
-                    "member `{}` of the cluster does not respond",
-                    member.name
-                ));
-            } else if member.is_damaged {
-                problems.push(format!(
-                    "member `{}` of the cluster is damaged",
-                    member.name
-                ));
+    /// Describes the broker's problems. Their details can name any destination.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let describe = |problem: Problem| {
+            if self.principal.is_monitor() {
+                problem.detail
+            } else {
+                problem.summary.to_owned()
             }
-        }
-        problems
+        };
+        self.context.problems().into_iter().map(describe).collect()
     }
 
     /// Resolves a destination name from a request path and checks that the user has `permissions`

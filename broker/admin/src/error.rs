@@ -10,8 +10,9 @@ use corriere_broker_net::BindError;
 use corriere_broker_net::security::AccessDenied;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DestinationError, MessageError, SelectorError};
+use corriere_web::explain_rejection;
 
-use crate::model::{ErrorResponse, InvalidMessage};
+use crate::model::{Candidate, ErrorResponse, InvalidMessage, InvalidTarget};
 
 /// The error returned when the admin server cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +54,7 @@ pub(crate) type ApiResult<T> = Result<T, ApiError>;
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     reason: String,
+    candidates: Vec<Candidate>,
 }
 
 impl ApiError {
@@ -60,6 +62,24 @@ impl ApiError {
         Self {
             status,
             reason: reason.to_string(),
+            candidates: Vec::new(),
+        }
+    }
+
+    /// Creates the error for a request that an extractor has rejected with `text`.
+    pub(crate) fn rejection(status: StatusCode, text: &str) -> Self {
+        Self::new(status, explain_rejection(text))
+    }
+
+    /// Creates the error for a message id that several messages have.
+    pub(crate) fn ambiguous(id: &str, candidates: Vec<Candidate>) -> Self {
+        let reason = format!(
+            "several messages have the id `{id}`, so nothing was changed; select a candidate by \
+             its entry"
+        );
+        Self {
+            candidates,
+            ..Self::new(StatusCode::CONFLICT, reason)
         }
     }
 
@@ -82,6 +102,7 @@ impl IntoResponse for ApiError {
             self.status,
             Json(ErrorResponse {
                 error: self.reason.clone(),
+                candidates: self.candidates.clone(),
             }),
         )
             .into_response();
@@ -166,6 +187,7 @@ macro_rules! bad_request_from {
 bad_request_from!(
     DestinationError,
     InvalidMessage,
+    InvalidTarget,
     MessageError,
     SelectorError
 );

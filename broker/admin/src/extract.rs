@@ -30,7 +30,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
         let result = axum::extract::Path::<T>::from_request_parts(parts, state).await;
         result
             .map(|path| Self(path.0))
-            .map_err(|error| ApiError::new(error.status(), error.body_text()))
+            .map_err(|error| ApiError::rejection(error.status(), &error.body_text()))
     }
 }
 
@@ -41,7 +41,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
         let result = axum::extract::Query::<T>::from_request_parts(parts, state).await;
         result
             .map(|query| Self(query.0))
-            .map_err(|error| ApiError::new(error.status(), error.body_text()))
+            .map_err(|error| ApiError::rejection(error.status(), &error.body_text()))
     }
 }
 

@@ -17,10 +17,15 @@ pub(crate) fn router(explain: Arc<dyn Fn() -> String + Send + Sync>) -> Router {
     let refuse =
         move || std::future::ready(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, explain()));
     Router::new()
-        .route("/health", get(async || Json(Health { ok: true })))
+        .route("/health", get(async || Json(Health::new(true, Vec::new()))))
         .route(
             "/ready",
-            get(async || (StatusCode::SERVICE_UNAVAILABLE, Json(Health { ok: false }))),
+            get(async || {
+                (
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    Json(Health::new(false, Vec::new())),
+                )
+            }),
         )
         .fallback(refuse)
 }

@@ -6,7 +6,6 @@ use corriere_container::internal::ComponentHealthInternals;
 use corriere_container::observability::{
     ComponentHealth, HealthIndicator, HealthProbe, HealthStatus,
 };
-use futures_util::FutureExt;
 
 #[derive(Debug)]
 pub(crate) struct BrokerHealth {
@@ -39,13 +38,14 @@ impl HealthIndicator for BrokerHealth {
             return components;
         }
         let degraded = |problem| ComponentHealth::new(HealthStatus::Degraded, problem);
-        let health = match self.broker.failed().now_or_never() {
-            Some(error) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
-            // The instance stays ready, because an operator needs its console to delete messages.
-            None => self
-                .broker
-                .describe_lack_of_space()
-                .map_or(ComponentHealth::UP, degraded),
+        let problems = self.broker.problems();
+        let details = Vec::from_iter(problems.iter().map(|it| it.detail.as_str())).join("; ");
+        let health = if problems.is_empty() {
+            ComponentHealth::UP
+        } else if problems.iter().any(|it| it.is_fatal) {
+            ComponentHealth::new(HealthStatus::Down, details)
+        } else {
+            degraded(details)
         };
         components.push(("broker".to_owned(), health));
         // A broker still serves its own clients while another broker is unreachable.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corriere_broker_admin::model::ErrorResponse;
+use corriere_broker_admin::model::{Candidate, ErrorResponse};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -270,10 +270,26 @@ impl Api {
             "the broker requires a login: pass --user or --certificate, or set CORRIERE_TOKEN"
         );
         match parse(response.into_body()) {
-            Ok(ErrorResponse { error, .. }) => bail!(error),
+            Ok(ErrorResponse {
+                error, candidates, ..
+            }) => {
+                bail!(error + &String::from_iter(candidates.iter().map(candidate_line)))
+            }
             Err(_) => bail!("{} responded with HTTP {status}", self.url),
         }
     }
+}
+
+fn candidate_line(candidate: &Candidate) -> String {
+    let mut line = format!("\n  --entry {}", candidate.entry);
+    // A sender can choose these names, so they must not reach the terminal unescaped.
+    if let Some(subscription) = &candidate.subscription {
+        line += &format!("  subscription {}", subscription.escape_debug());
+    }
+    if let Some(client_id) = &candidate.client_id {
+        line += &format!(" of client {}", client_id.escape_debug());
+    }
+    line
 }
 
 /// Returns what the user should check after a request has failed without an HTTP response.

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use corriere_broker_store::StoredId;
 use corriere_core::provider::{
     EmbeddedCounts, EmbeddedMessage, EmbeddedQueue, ProviderError, QueueChange, QueuePart,
 };
@@ -21,29 +20,10 @@ use crate::machine::{AdminAction, MessageKey};
 pub(crate) struct EmbeddedQueueAdmin(pub(crate) QueueAdmin);
 
 impl EmbeddedQueueAdmin {
-    fn format_id(&self, key: MessageKey) -> String {
-        format!(
-            "{:x}-{:x}-{:x}",
-            self.0.runtime.run_id, key.position, key.stored.0
-        )
-    }
-
-    /// Returns `None` unless `id` comes from this run of the broker.
-    fn parse_id(&self, id: &str) -> Option<MessageKey> {
-        let mut numbers = id.split('-').map(|it| u64::from_str_radix(it, 16).ok());
-        let key = MessageKey {
-            position: numbers.nth(1)??,
-            stored: StoredId(numbers.next()??),
-        };
-        (self.format_id(key) == id).then_some(key)
-    }
-
     /// Returns the keys for the valid `ids` after the position `after`, in delivery order.
     fn keys_of(&self, ids: &[String], after: u64) -> Vec<MessageKey> {
-        let mut keys = Vec::from_iter(ids.iter().filter_map(|id| self.parse_id(id)));
+        let mut keys = self.0.parse_entries(ids);
         keys.retain(|key| key.position >= after);
-        keys.sort_unstable();
-        keys.dedup();
         keys
     }
 
@@ -62,7 +42,7 @@ impl EmbeddedQueueAdmin {
         let key = pending.location.key();
         EmbeddedMessage {
             position: key.position + 1,
-            id: self.format_id(key),
+            id: self.0.format_entry(key),
             failures: pending.failed_deliveries,
             has_failed: pending.retry.has_failed,
             due_at: pending
@@ -93,7 +73,7 @@ impl EmbeddedQueue for EmbeddedQueueAdmin {
 
     fn retry_ids(&self, after: u64, limit: usize) -> Vec<(u64, String)> {
         let keys = self.retry_keys(after, limit).into_iter();
-        keys.map(|key| (key.position + 1, self.format_id(key)))
+        keys.map(|key| (key.position + 1, self.0.format_entry(key)))
             .collect()
     }
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_broker_store::{LifetimeStats, Recipient};
+use corriere_broker_store::{LifetimeStats, Recipient, StoredId};
 use corriere_core::collections::LookupSet;
 use corriere_core::error::QueueError;
 use corriere_core::provider::ProviderError;
@@ -14,7 +14,7 @@ use easy_ext::ext;
 
 use super::browse::{PendingMessage, QueueCursor};
 use crate::internal::QueueCursorInternals;
-use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation, job};
+use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageKey, MessageOperation, job};
 use crate::reserved_names;
 use crate::runtime::BrokerRuntime;
 use crate::status::operation_counts::OperationCounts;
@@ -60,6 +60,7 @@ pub struct QueueAdmin {
     destination: Destination,
     limit: u64,
     ids: Option<HashSet<String>>,
+    entries: Option<Vec<MessageKey>>,
     payer: Option<Account>,
 }
 
@@ -81,6 +82,7 @@ impl QueueAdmin {
             destination,
             limit: u64::MAX,
             ids: None,
+            entries: None,
             payer: None,
         }
     }
@@ -282,14 +284,28 @@ impl QueueAdmin {
         Ok(self.apply_from(self.candidates(), action, filter).await?)
     }
 
-    /// Returns a cursor that includes all messages to which an operation can apply.
-    pub(super) fn candidates(&self) -> QueueCursor {
-        match (&self.ids, &self.source) {
-            (Some(ids), Recipient::Queue(queue)) if reserved_names::is_job_queue(queue) => {
-                QueueCursor::over_jobs(Arc::clone(&self.runtime), self.source.clone(), ids)
-            }
-            _ => self.browse(),
-        }
+    pub(super) fn format_entry(&self, key: MessageKey) -> String {
+        format!(
+            "{:x}-{:x}-{:x}",
+            self.runtime.run_id, key.position, key.stored.0
+        )
+    }
+
+    /// Returns the keys of those `entries` that come from this run of the broker, in delivery
+    /// order.
+    pub(super) fn parse_entries(&self, entries: &[String]) -> Vec<MessageKey> {
+        let parse = |entry: &String| {
+            let mut numbers = entry.split('-').map(|it| u64::from_str_radix(it, 16).ok());
+            let key = MessageKey {
+                position: numbers.nth(1)??,
+                stored: StoredId(numbers.next()??),
+            };
+            (self.format_entry(key) == *entry).then_some(key)
+        };
+        let mut keys = Vec::from_iter(entries.iter().filter_map(parse));
+        keys.sort_unstable();
+        keys.dedup();
+        keys
     }
 
     fn has_selected_id(&self, message: &Message) -> bool {
@@ -361,6 +377,35 @@ impl QueueAdmin {
 /// The methods of [`QueueAdmin`] that only Corriere's own crates call.
 #[ext(QueueAdminInternals)]
 pub impl QueueAdmin {
+    /// Returns the name of a browsed message's *entry*, which no other message of this queue has.
+    /// The name is valid until the message leaves the queue or the broker restarts.
+    fn entry_of(&self, pending: &PendingMessage) -> String {
+        self.format_entry(pending.location.key())
+    }
+
+    /// Returns a handle whose operations apply only to these [entries](Self::entry_of). An invalid
+    /// name selects nothing.
+    fn with_entries(self, entries: &[String]) -> Self {
+        Self {
+            entries: Some(self.parse_entries(entries)),
+            ..self
+        }
+    }
+
+    /// Returns a cursor that includes all messages to which an operation can apply.
+    fn candidates(&self) -> QueueCursor {
+        let (runtime, source) = (Arc::clone(&self.runtime), self.source.clone());
+        if let Some(keys) = &self.entries {
+            return QueueCursor::over_keys(runtime, source, keys.clone());
+        }
+        match (&self.ids, &self.source) {
+            (Some(ids), Recipient::Queue(queue)) if reserved_names::is_job_queue(queue) => {
+                QueueCursor::over_jobs(runtime, source, ids)
+            }
+            _ => self.browse(),
+        }
+    }
+
     /// Returns a handle that charges `payer` for the destinations that [`QueueAdmin::retry`]
     /// creates.
     fn with_payer(self, payer: Option<Account>) -> Self {

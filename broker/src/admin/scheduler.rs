@@ -11,6 +11,7 @@ use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 
 use super::{QueueAdmin, QueueCursor, QueueError};
+use crate::internal::QueueAdminInternals;
 use crate::machine::{AdminAction, Machine, job};
 use crate::reserved_names;
 use crate::runtime::BrokerRuntime;

@@ -119,9 +119,13 @@ impl BrokerRuntime {
         let machine = Machine::recovered(config, recovered, opened.can_load, clock.moment());
         let records_deliveries = opened.attempts.is_some() || opened.dispatches.is_some();
         let (io_wakeup, io_wakeups) = mpsc::sync_channel(1);
+        let run_id = RandomState::new().hash_one(name) as u32;
+        // An operator can still have the number of a connection from before a restart.
+        let state = State::new(machine, records_deliveries, send_timeout)
+            .with_connections_after(run_id.into());
         let runtime = Arc::new_cyclic(|weak_self| Self {
             name: name.to_owned(),
-            run_id: RandomState::new().hash_one(name) as u32,
+            run_id,
             clock,
             store,
             opened,
@@ -129,7 +133,7 @@ impl BrokerRuntime {
             schedule_guard,
             tasks: Handle::try_current().ok(),
             io_wakeup,
-            state: Mutex::new(State::new(machine, records_deliveries, send_timeout)),
+            state: Mutex::new(state),
             timer_wakeup: Arc::new(Notify::new()),
             shutdown_progress: Condvar::new(),
             failure: watch::Sender::new(None),

@@ -105,6 +105,12 @@ impl State {
         }
     }
 
+    /// Numbers the connections from `number + 1` upwards.
+    pub(super) fn with_connections_after(mut self, number: u64) -> Self {
+        self.last_connection = number;
+        self
+    }
+
     /// Registers a connection. Returns the connection's key and the `Input::Connect` to pass to the
     /// state machine.
     pub(super) fn add_connection(

@@ -186,7 +186,7 @@ async fn timer_fires_while_another_thread_is_blocked_in_an_effect() {
 #[test]
 fn response_to_a_send_waits_behind_a_long_effect_queue() {
     let (runtime, release, executor) = runtime_with_blocked_executor("paced");
-    let connection = ConnectionKey(1);
+    let connection = ConnectionKey(u64::from(runtime.run_id) + 1);
     let send_non_persistent = || {
         let mut command = send(&runtime, "paced", None);
         if let Command::Send(send) = &mut command {

@@ -1,6 +1,7 @@
 //! Snapshots of the broker's state, for monitoring.
 
 pub(crate) mod operation_counts;
+pub(crate) mod problem;
 pub(crate) mod stats;
 pub(crate) mod subscriptions;
 pub(crate) mod traffic;
@@ -120,8 +121,8 @@ pub enum WaitReason {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ConnectionStatus {
-    /// The number that the broker assigned to the connection. Numbers are not reused while the
-    /// broker runs.
+    /// The number that the broker assigned to the connection. Each run of the broker starts at a
+    /// random number, so a number from before a restart does not name another client.
     pub number: u64,
     /// The connection id that the client chose.
     pub id: ConnectionId,

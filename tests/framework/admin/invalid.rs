@@ -4,6 +4,7 @@ use corriere::broker::BrokerAccess;
 use corriere_broker_admin::model::ErrorResponse;
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::application_helpers::application_builder;
+use serde_json::json;
 
 use crate::admin::start;
 
@@ -28,12 +29,21 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
     ("GET queues/work/messages?cursor=0-18446744073709551615-9", "", 400, "invalid `cursor`"),
     // The value is refused without being parsed, or its number would be out of range.
     (SEND, r#"{"messages": [{"properties": {"a": [0, 1e999]}}]}"#, 422, "expected a JSON scalar"),
-    ("POST queues/work/purge", "", 400, "EOF"),
+    ("POST queues/work/purge", "", 400, "the body is not valid JSON: it ends too early"),
+    ("POST queues/work/purge", r#"{"limit": oops}"#, 400, "the body is not valid JSON at line 1 column 11"),
+    ("POST queues/work/purge", r#"{"limit": "7"}"#, 422, "`limit` must be a whole number that is not negative"),
+    ("POST queues/work/purge", "7", 422, "the request must be an object"),
+    ("GET queues/work/messages?limit=many", "", 400, "`limit` must be a whole number"),
+    (SEND, r#"{"messages": [{"properties": []}]}"#, 422, "`messages[0].properties` must be an object"),
+    ("POST queues/work/retry-edited", "{}", 400, "`entry` or `id`"),
     ("POST queues/work/purge?selector=n%3D7", "{}", 400, "query parameters"),
     ("POST queues/work/purge", r#"{"selektor": "n = 7"}"#, 422, "unknown field `selektor`"),
     ("POST queues/work/purge", r#"{"selector": "n = "}"#, 400, "selector"),
     ("POST queues/work/move", "{}", 422, "missing field `to`"),
     ("POST queues/work/move", r#"{"to": "orders.*"}"#, 400, "only consumers can use wildcards"),
+    ("POST queues/work/move", r#"{"to": "/queue/x"}"#, 400, "write `queue://x`"),
+    ("POST queues/work/move", r#"{"to": "a, /topic/x"}"#, 400, "write `topic://x`"),
+    ("POST queues/work/move", r#"{"to": "topic:/x", "copy": true}"#, 400, "write `topic://x`"),
     ("POST queues/work/receive", r#"{"lease_ms": 18446744073709551615}"#, 400, "`lease_ms`"),
     (SEND, r#"{"messages": [{}, {"priority": 10}]}"#, 400, "`priority`"),
     (SEND, r#"{"messages": [{"id": "ID:a:1"}]}"#, 400, "assigned by the broker"),
@@ -56,7 +66,7 @@ async fn malformed_requests_are_rejected_with_a_4xx_status_and_a_reason() {
         .filter_map(|&(line, body, expected_status, reason)| {
             let (status, text) = client.call(line, body);
             let has_reason = serde_json::from_str::<ErrorResponse>(&text)
-                .is_ok_and(|it| it.error.contains(reason));
+                .is_ok_and(|it| it.error.contains(reason) && !it.error.contains("deserialize"));
             (status != expected_status || !has_reason)
                 .then(|| format!("{line} {body}: {status} {text}\n"))
         });
@@ -72,6 +82,8 @@ async fn malformed_requests_are_rejected_with_a_4xx_status_and_a_reason() {
         415
     );
     assert_eq!(client.call(SEND, &" ".repeat((32 << 20) + 1)).0, 413);
+    let oversized = json!({ "messages": [{ "properties": { "note": "x".repeat(140_000) } }] });
+    assert_eq!(client.call(SEND, &oversized.to_string()).0, 400);
     assert_eq!(client.texts("work"), ["m0"]);
 }
 

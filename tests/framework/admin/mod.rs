@@ -1,12 +1,14 @@
 //! Tests of the admin API, through HTTP requests to a running application.
 
 mod backup;
+mod entries;
 mod hostile;
 mod invalid;
 mod jolokia;
 mod messages;
 mod metrics;
 mod monitoring;
+mod problems;
 mod reload;
 mod scheduled;
 mod security;

@@ -47,6 +47,9 @@ async fn export_and_import_preserve_the_state_of_scheduled_messages() {
 
     let (_restored_app, restored) = start("").await;
     restored.ok("POST import", &client.call("GET export", "").1);
-    assert_eq!(restored.get("scheduled/q/messages"), page);
+    let mut restored_page = restored.get("scheduled/q/messages");
+    // An entry belongs to one broker.
+    restored_page["messages"][0]["entry"] = page["messages"][0]["entry"].clone();
+    assert_eq!(restored_page, page);
     assert_eq!(restored.get("overview")["scheduled"], 1);
 }

@@ -1,11 +1,12 @@
 // Drives the broker's console of an application in `../console.rs`. Usage: node console.js URL
-// broker|cluster
+// broker|actions|cluster
 //
 // If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the
 // charts, and then saves a screenshot of every page.
 
 const assert = require("node:assert/strict");
 const { execFileSync } = require("node:child_process");
+const { readFileSync } = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { chromium } = require("playwright-core");
 const { ATTRIBUTES, assertNoInjection, refuseHandlersAsText, visitHostileLocations, withoutPolicy } = require("./hostile.js");
@@ -17,7 +18,7 @@ let page;
 async function api(path, body) {
   const authorization = `Basic ${Buffer.from("operator:sécret").toString("base64")}`;
   const headers = { authorization, "content-type": "application/json" };
-  const response = await fetch(`${base}/api/v1/${path}`, { method: body ? "POST" : "GET", headers, body: JSON.stringify(body) });
+  const response = await fetch(`${base}/api/v1/${path}`, { method: body ? "POST" : "GET", headers, body: typeof body === "string" ? body : JSON.stringify(body) });
   assert.ok(response.ok, `${path}: ${response.status}`);
   return response.json();
 }
@@ -29,14 +30,16 @@ function send(path, count, changes = {}) {
   return api(`${path}/messages`, { messages: Array.from({ length: count }, message) });
 }
 
-async function waitForCounts(queue, condition) {
+async function waitForQueue(queue, condition) {
   for (let attempt = 0; attempt < 600; attempt++) {
     const found = (await api("queues")).find((it) => it.name === queue);
-    if (found && condition(found.counts)) return found.counts;
+    if (found && condition(found)) return found;
     await sleep(100);
   }
   assert.fail(`${queue} never satisfied ${condition}`);
 }
+
+const waitForCounts = async (queue, condition) => (await waitForQueue(queue, (it) => condition(it.counts))).counts;
 
 const see = (text, within = page) => within.getByText(text).first().waitFor();
 const click = (name, within = page) => within.getByRole("button", { name, exact: true }).click();
@@ -113,6 +116,7 @@ async function visitEveryPage() {
   await row("billing").getByRole("link").click();
   await check("connection", "region = 'us'");
   await click("Close");
+  await see("billing", dialog());
   await click("Close connection");
   await see("The connection is closed.");
 }
@@ -245,11 +249,201 @@ async function inspectMembers() {
   await see(/mq3.* does not respond/, page.locator("#problems"));
 }
 
+/** Puts dead letters that all have the same id into `DLQ.${name}`, and opens that queue's page. */
+async function openLetters(name, letters) {
+  const message = ({ text = "{}", ...properties }) => ({
+    message: { id: "ID:shop:1:1:1", body: { text }, properties: { dlqOriginalDestination: `queue://${name}`, dlqDeliveryFailureCause: "no stock", ...properties } },
+  });
+  const records = [{ header: { version: 1, broker: "", time: 0 } }, { queue: { name: `DLQ.${name}` } }, ...letters.map(message), { end: { messages: letters.length } }];
+  await api("import", records.map((it) => JSON.stringify(it)).join("\n"));
+  await page.goto(`${base}/#/queues/DLQ.${name}`);
+  await page.getByRole("heading", { name: `DLQ.${name}`, level: 1 }).waitFor();
+}
+
+const browse = async (queue) => (await api(`queues/${queue}/messages`)).messages.map((it) => it.message);
+const preview = (within = page) => within.locator("button.preview").first();
+
+async function deleteOneOfTwoLetters() {
+  await openLetters("twins", [{ dlqSubscription: "billing" }, { dlqSubscription: "shipping" }]);
+  await row("shipping").scrollIntoViewIfNeeded();
+  await check("twins", "shipping");
+  await preview(row("shipping")).click();
+  await check("twin", "Failure cause");
+  await click("Delete", dialog());
+  await click("Delete permanently");
+  await see("Deleted 1 message.");
+  assert.deepEqual((await browse("DLQ.twins")).map((it) => it.properties.dlqSubscription), ["billing"]);
+}
+
+async function keepTheFocus() {
+  await openLetters("focus", [{}, {}]);
+  await preview().press("Enter");
+  await click("Delete", dialog());
+  await click("Delete permanently");
+  // The button that opened the dialogs is gone.
+  await card("Messages").and(page.locator(":focus")).waitFor();
+  const reload = page.getByRole("button", { name: "Browse messages" });
+  await Promise.all([page.waitForResponse(/messages/), reload.press("Enter")]);
+  await reload.and(page.locator(":focus:enabled")).waitFor();
+}
+
+async function editJson() {
+  await openLetters("edits", [{ text: '{"id":9007199254740993,"total":1.0,"name":"M\\u00fcller, A."}' }]);
+  await preview().click();
+  await click("Edit");
+  const body = page.getByLabel("Body");
+  const indented = '{\n  "id": 9007199254740993,\n  "total": 1.0,\n  "name": "M\\u00fcller, A."\n}';
+  assert.equal(await body.inputValue(), indented);
+  await body.fill('"order_id": oops');
+  await click("Retry with changes");
+  await check("edit", "The body is not valid JSON");
+  await body.fill(indented.replace("1.0", "2.0"));
+  await click("Retry with changes");
+  await see("Retried 1 message.");
+  assert.deepEqual((await browse("edits")).map((it) => it.body.text), ['{"id":9007199254740993,"total":2.0,"name":"M\\u00fcller, A."}']);
+}
+
+/** Double-clicks a button so slowly that `change` shows between the clicks. Only one may count. */
+async function doubleClick(button, change) {
+  const posts = [];
+  const record = (request) => request.method() === "POST" && posts.push(request.url());
+  page.on("request", record);
+  await button.click();
+  await change();
+  await page.mouse.down({ clickCount: 2 });
+  await page.mouse.up({ clickCount: 2 });
+  await page.waitForResponse(/overview/);
+  page.off("request", record);
+  assert.equal(posts.length, 1, posts.join(" "));
+}
+
+async function clickTwice() {
+  await openLetters("causes", [{}, {}, {}, { dlqDeliveryFailureCause: "no money" }, { dlqDeliveryFailureCause: "no money" }]);
+  await doubleClick(page.getByRole("button", { name: "Pause queue" }), () => see("Resume queue"));
+  await open("Dead letters");
+  const first = card(/DLQ.causes/).getByRole("row").filter({ hasText: "no stock" });
+  await doubleClick(first.getByRole("button", { name: "Retry" }), () => first.waitFor({ state: "detached" }));
+}
+
+async function cancelBlockedSend() {
+  await send("queues/narrow", 1);
+  await page.goto(`${base}/#/queues/narrow`);
+  await click("Send message");
+  await click("Send");
+  await waitForQueue("narrow", (it) => it.blocked_sends === 1);
+  await click("Cancel");
+  await check("cancelled", "Cancelled.");
+  await waitForQueue("narrow", (it) => it.blocked_sends === 0);
+  await api("queues/narrow/purge", {});
+  await send("queues/narrow", 1);
+  assert.equal((await browse("narrow")).length, 1);
+}
+
+async function leaveRunningAction() {
+  await openLetters("doomed", [{}]);
+  const { promise: isReleased, resolve: release } = Promise.withResolvers();
+  await page.route("**/queues/DLQ.doomed", async (route) => {
+    if (route.request().method() !== "DELETE") return route.continue();
+    await isReleased;
+    await route.fulfill({ status: 404, json: { error: "the queue is gone" } });
+  });
+  await click("Delete queue");
+  await click("Delete permanently");
+  await click("Close", dialog());
+  await see("has already started, and continues");
+  release();
+  await see("the queue is gone", page.getByRole("status"));
+}
+
+async function copyAndDownload() {
+  await openLetters("files", [{ n: 1 }, { n: 2 }, { n: 3 }]);
+  await page.getByLabel("Selector").fill("n > 1");
+  await click("Copy");
+  await page.getByLabel("Target").fill("archive ");
+  await check("copy", "Copy messages from DLQ.files");
+  await click("Copy messages");
+  await see("Copied 2 messages.");
+  await page.locator("button.preview").nth(2).waitFor({ state: "detached" });
+
+  async function download(within) {
+    const [file] = await Promise.all([page.waitForEvent("download"), click("Download", within)]);
+    const records = readFileSync(await file.path(), "utf8").trim().split("\n").map((line) => JSON.parse(line));
+    return { name: file.suggestedFilename(), numbers: records.filter((it) => it.message).map((it) => it.message.properties.n) };
+  }
+  const selection = await download(card("Messages"));
+  await preview().click();
+  const single = await download(dialog());
+  assert.deepEqual([selection.numbers, single.numbers], [[2, 3], [2]]);
+  assert.notEqual(selection.name, single.name);
+  await click("Close");
+}
+
+async function retryVanishedLetter() {
+  await openLetters("vanished", [{}]);
+  await preview().click();
+  await api("queues/DLQ.vanished/purge", {});
+  await click("Download", dialog());
+  await check("vanished", "has no message");
+  // The drawer would otherwise cover the error.
+  await page.locator("#toasts:popover-open").waitFor({ state: "attached" });
+  await click("Retry", dialog());
+  await see("Nothing was changed. The message is gone");
+}
+
+async function filterWithPastedSpace() {
+  await open("Queues");
+  await page.getByLabel("Filter All queues").fill(" dlq.twins ");
+  await row("DLQ.files").waitFor({ state: "detached" });
+  await row("DLQ.twins").waitFor();
+}
+
+async function retryOnPhone() {
+  const desktop = page.viewportSize();
+  await page.setViewportSize({ width: 390, height: 780 });
+  await page.emulateMedia({ colorScheme: "dark" });
+  await open("Dead letters");
+  const retry = page.getByRole("button", { name: "Retry", exact: true }).first();
+  const { x, width } = await retry.boundingBox();
+  assert.ok(x + width <= 390, `Retry ends at ${x + width}`);
+  await check("dead-letters-phone", "no stock");
+  await page.emulateMedia({ colorScheme: "light" });
+  await page.setViewportSize(desktop);
+}
+
+async function changeToReadOnlyUser() {
+  await openLetters("private", [{}]);
+  await click("Purge");
+  await click("Delete permanently");
+  await see("Deleted 1 message.");
+  await click("Sign out");
+  await page.getByLabel("User").fill("viewer");
+  assert.doesNotMatch(`${await page.title()} ${await page.locator("body").innerText()}`, /Deleted|DLQ/);
+  await page.getByLabel("Password").fill("secret");
+  await click("Sign in");
+
+  const buttons = async (within) => new Set(await within.locator("button:not(.preview, th *)").allTextContents());
+  await open("Queues");
+  assert.deepEqual(await buttons(page.getByRole("main")), new Set());
+  await open("Dead letters");
+  await check("read-only-dead-letters", "no stock");
+  assert.deepEqual(await buttons(page.getByRole("main")), new Set(["Refresh", "Download all"]));
+  await follow("DLQ.twins");
+  await preview().click();
+  assert.deepEqual(await buttons(page.getByRole("main")), new Set(["Browse messages", "Browse", "Download"]));
+  assert.deepEqual(await buttons(dialog()), new Set(["Download", "Close"]));
+  await click("Close");
+  await check("read-only-queue", "billing");
+}
+
 const SCENARIOS = {
   broker: [
     seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge,
     withoutPolicy(displayHostileContent, inspectMqtt, visitHostileLocations, refuseHandlersAsText),
     changeAppearance,
+  ],
+  actions: [
+    signIn, deleteOneOfTwoLetters, keepTheFocus, editJson, clickTwice, cancelBlockedSend, leaveRunningAction,
+    copyAndDownload, retryVanishedLetter, filterWithPastedSpace, retryOnPhone, changeToReadOnlyUser,
   ],
   cluster: [signIn, inspectMembers],
 };

@@ -4,7 +4,8 @@ import { get, path, request } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { dateTime, number, rate } from "../shared/format.js";
 import { actionColumn, column, liveTable, numberColumn, table } from "../shared/table.js";
-import { ask, badge, button, card, code, empty, heading, link, toast } from "../shared/widgets.js";
+import { ask, badge, button, card, code, empty, facts, heading, link, toast } from "../shared/widgets.js";
+import { user } from "../permissions.js";
 import { destinationLink } from "../states.js";
 
 export const connectionLink = (id) => link(`#${id}`, "connections", id);
@@ -42,7 +43,7 @@ const CONNECTION_COLUMNS = [
   numberColumn("Sessions", (it) => it.sessions),
   numberColumn("Producers", (it) => it.producers),
   numberColumn("Consumers", (it) => it.consumers),
-  actionColumn((it) => button("Close", () => closeConnection(it.id), "caution")),
+  actionColumn((it) => user.isAdmin && button("Close", () => closeConnection(it), "caution")),
 ];
 
 const QUOTA_COLUMNS = [
@@ -53,10 +54,14 @@ const QUOTA_COLUMNS = [
   numberColumn("Share", (it) => Math.floor((100 * it.used) / Math.max(it.limit, 1)), (percent) => `${percent}%`),
 ];
 
-function closeConnection(id) {
+function closeConnection(connection) {
+  const { id } = connection;
   ask({
     title: `Close connection #${id}`,
-    content: h("p", "The broker rolls back its transactions and redelivers its unacknowledged messages. The client may reconnect."),
+    content: [
+      facts([["Address", connection.remote_address ?? "In process"], ["User", connection.user], ["Client ID", connection.client_id]]),
+      h("p", "The broker rolls back its transactions and redelivers its unacknowledged messages. The client may reconnect."),
+    ],
     confirm: "Close connection",
     style: "destructive",
     submit: () => request("DELETE", path("connections", id)).then(() => toast(`Closed connection #${id}.`)),

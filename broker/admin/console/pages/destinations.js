@@ -6,6 +6,7 @@ import { historyCharts } from "../charts.js";
 import { h, patch } from "../shared/dom.js";
 import { bytes, duration, number, plural, rate } from "../shared/format.js";
 import { messageBrowser } from "../messages.js";
+import { permissionsOn, user } from "../permissions.js";
 import { column, liveTable, numberColumn } from "../shared/table.js";
 import { announceChange, ask, badge, button, field, heading, link, notice, tile } from "../shared/widgets.js";
 import { STALL_LABELS, stateBadges } from "../states.js";
@@ -30,7 +31,8 @@ function create(kind) {
     title: `New ${kind}`,
     content: field("Name", "name", { required: true }),
     confirm: "Create",
-    async submit({ name }) {
+    async submit(values) {
+      const name = values.name.trim();
       await request("PUT", path(`${kind}s`, name));
       location.hash = `#/${path(`${kind}s`, name)}`;
     },
@@ -52,7 +54,7 @@ export function destinationListPage(kind) {
   const list = liveTable(`All ${kind}s`, columns, `No ${kind}s. The broker creates a ${kind} when a client first uses it.`);
   const { title, subtitle } = TEXTS[kind];
   return {
-    content: [heading(title, subtitle, button(`New ${kind}`, () => create(kind), "primary")), list.element],
+    content: [heading(title, subtitle, user.mayCreate && button(`New ${kind}`, () => create(kind), "primary")), list.element],
     refresh: async () => list.update(await get(`${kind}s`)),
   };
 }
@@ -69,11 +71,12 @@ function summary({ counts, rates, memory_used, blocked_sends, oldest_message_age
   ];
 }
 
-export function destinationPage(kind, { names: [name], signal, overview }) {
+export async function destinationPage(kind, { names: [name], signal, overview }) {
   const source = path(`${kind}s`, name);
+  const may = await permissionsOn(`${kind}://${name}`);
   const [state, stalls, tiles] = [h("span"), h("div"), h("div.tiles")];
   const [charts, consumers] = [historyCharts(signal), consumerTable("Consumers")];
-  const browser = kind === "queue" ? messageBrowser(source, name) : null;
+  const browser = kind === "queue" ? messageBrowser(source, name, may) : null;
   const subscriptions = kind === "topic" ? subscriptionTable("Durable subscriptions") : null;
   const producers = overview.is_monitor ? producerTable() : null;
   let isPaused = false;
@@ -84,10 +87,10 @@ export function destinationPage(kind, { names: [name], signal, overview }) {
   const header = heading(
     [name, " ", state],
     link(`← All ${kind}s`, `${kind}s`),
-    button("Send message", () => send(source, name), "primary"),
-    browser && button("Browse messages", () => browser.reload().then(() => browser.element.scrollIntoView())),
-    kind === "queue" && pause,
-    button(`Delete ${kind}`, () => remove(source, name, TEXTS[kind].deletion), "caution"),
+    may.write && button("Send message", () => send(source, name), "primary"),
+    browser?.reload && button("Browse messages", () => browser.reload().then(() => browser.element.scrollIntoView())),
+    may.admin && kind === "queue" && pause,
+    may.admin && button(`Delete ${kind}`, () => remove(source, name, TEXTS[kind].deletion), "caution"),
   );
   return {
     content: [header, stalls, tiles, charts.element, subscriptions?.element, producers?.element, consumers.element, browser?.element],

@@ -37,7 +37,7 @@ function searchedTable(title, columns, placeholder, load) {
   const [list, warning] = [liveTable(title, columns, `No ${title.toLowerCase()}.`, search), h("div")];
   async function reload() {
     const text = search.value;
-    const rows = await load(text);
+    const rows = await load(text.trim());
     if (text !== search.value) return;
     list.update(rows);
     patch(warning, rows.length >= MAX_ROWS && notice("warning", null, `Showing the first 1,000 ${title.toLowerCase()}. Search to find others.`));

@@ -2,6 +2,7 @@
 
 import { get, path } from "../shared/api.js";
 import { messageBrowser } from "../messages.js";
+import { permissionsOn } from "../permissions.js";
 import { column, liveTable, numberColumn } from "../shared/table.js";
 import { heading, link } from "../shared/widgets.js";
 
@@ -18,8 +19,8 @@ export function scheduledListPage() {
   };
 }
 
-export function scheduledPage({ names: [destination] }) {
-  const browser = messageBrowser(path("scheduled", destination), `the schedule of ${destination}`);
+export async function scheduledPage({ names: [destination] }) {
+  const browser = messageBrowser(path("scheduled", destination), `the schedule of ${destination}`, await permissionsOn(destination));
   return {
     content: [heading(`Scheduled for ${destination}`, link("← All scheduled messages", "scheduled")), browser.element],
     reload: browser.reload,

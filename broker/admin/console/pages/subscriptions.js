@@ -4,8 +4,9 @@ import { remove } from "../actions.js";
 import { get, path } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { messageBrowser } from "../messages.js";
+import { permissionsOn } from "../permissions.js";
 import { column, liveTable, numberColumn, table } from "../shared/table.js";
-import { badge, button, card, code, heading, link } from "../shared/widgets.js";
+import { badge, button, card, code, heading, link, notice } from "../shared/widgets.js";
 
 const state = (it) => (it.active ? "Active" : "Offline");
 const COLUMNS = [
@@ -31,17 +32,20 @@ export function subscriptionListPage() {
   };
 }
 
-export function subscriptionPage({ names: [clientId, name] }) {
+export async function subscriptionPage({ names: [clientId, name] }) {
   const source = path("subscriptions", clientId, name);
-  const [summary, browser] = [h("div"), messageBrowser(source, name)];
-  const consequence = "The broker permanently deletes the subscription and all of its messages.";
-  const deletion = button("Delete subscription", () => remove(source, name, consequence), "caution");
+  const load = async () => (await get("subscriptions")).filter((it) => it.client_id === clientId && it.name === name);
+  const [subscription] = await load();
+  const back = link("← All subscriptions", "subscriptions");
+  if (!subscription) return { content: [heading(name, back), notice("danger", null, "The subscription does not exist.")] };
+  const { read, admin } = await permissionsOn(`topic://${subscription.topic}`);
+  // A subscription is private to its subscriber, so reading it needs both permissions.
+  const [summary, browser] = [h("div"), messageBrowser(source, name, { read: read && admin, admin })];
+  const consequence = ["The broker permanently deletes this subscription of the client ", code(clientId), " and all of its messages."];
+  const deletion = admin && button("Delete subscription", () => remove(source, name, consequence), "caution");
   return {
-    content: [heading(name, link("← All subscriptions", "subscriptions"), deletion), card("Subscription", null, summary), browser.element],
+    content: [heading(name, back, deletion), card("Subscription", null, summary), browser.element],
     reload: browser.reload,
-    async refresh() {
-      const rows = (await get("subscriptions")).filter((it) => it.client_id === clientId && it.name === name);
-      patch(summary, table(COLUMNS.slice(1), rows));
-    },
+    refresh: async () => patch(summary, table(COLUMNS.slice(1), await load())),
   };
 }

@@ -4,6 +4,7 @@ import { get, path, request } from "../shared/api.js";
 import { h } from "../shared/dom.js";
 import { duration } from "../shared/format.js";
 import { column, liveTable, numberColumn } from "../shared/table.js";
+import { user } from "../permissions.js";
 import { ask, badge, button, heading, toast } from "../shared/widgets.js";
 
 const STATES = { prepared: "Prepared", heuristic_commit: "Committed by operator", heuristic_rollback: "Rolled back by operator" };
@@ -25,6 +26,7 @@ function action(branch, label, operation, consequence) {
 }
 
 function actions(it) {
+  if (!user.isAdmin) return null;
   if (it.state !== "prepared") return action(it, "Forget", "forget", "The transaction manager will not learn of the operator's decision.");
   return [action(it, "Commit", "commit", RISK), " ", action(it, "Roll back", "rollback", RISK)];
 }

@@ -4,7 +4,7 @@ use corriere_broker::internal::{QueueAdminInternals, QueueCursorInternals};
 use corriere_broker::{PendingMessage, QueueAdmin};
 use corriere_broker_net::security::Permission;
 
-use super::operations::compile_filter;
+use super::selection::compile_filter;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path, Query, in_range};
@@ -76,7 +76,7 @@ pub(super) async fn browse(queue: &QueueAdmin, query: BrowseQuery) -> ApiResult<
         examined += 1;
         if matches(&pending.message) {
             bytes += pending.message.size();
-            page.messages.push(describe(&pending));
+            page.messages.push(describe(queue, &pending));
         }
         if page.messages.len() == limit
             || examined == MAX_EXAMINED_MESSAGES
@@ -96,8 +96,9 @@ pub(super) async fn browse(queue: &QueueAdmin, query: BrowseQuery) -> ApiResult<
     Ok(page)
 }
 
-fn describe(pending: &PendingMessage) -> BrowsedMessage {
+fn describe(queue: &QueueAdmin, pending: &PendingMessage) -> BrowsedMessage {
     BrowsedMessage {
+        entry: queue.entry_of(pending),
         state: match pending.state {
             corriere_broker::MessageState::Ready => MessageState::Ready,
             corriere_broker::MessageState::InFlight => MessageState::InFlight,

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use corriere_broker_net::security::Permission;
-use corriere_core::dead_letter::cause_group;
+use corriere_core::dead_letter::{SUBSCRIPTION, cause_group};
 use corriere_core::{Message, Value};
 
 use crate::context::Caller;
@@ -15,7 +15,7 @@ use crate::model::{DeadLetterGroup, DeadLetterSummary};
 const MAX_EXAMINED_MESSAGES: u64 = 10_000;
 const MAX_EXAMINED_BYTES: usize = 256 * 1024 * 1024;
 /// The maximum number of original destinations reported for each failure cause. The same limit
-/// applies to listener names.
+/// applies to the names of subscriptions and listeners.
 const MAX_NAMES: usize = 10;
 
 /// Groups the first 10,000 messages of a dead-letter queue by failure cause.
@@ -45,6 +45,10 @@ pub(super) async fn causes(
         add_name(
             &mut group.origins,
             text_property(&message, "dlqOriginalDestination"),
+        );
+        add_name(
+            &mut group.subscriptions,
+            text_property(&message, SUBSCRIPTION),
         );
         add_name(&mut group.listeners, text_property(&message, "dlqListener"));
         if let Some(Value::Long(time)) = message.properties().get("dlqTime") {

@@ -6,17 +6,20 @@ use axum::BoxError;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use corriere_broker::internal::{BrokerInternals, QueueCursorInternals};
+use corriere_broker::internal::{BrokerInternals, QueueAdminInternals, QueueCursorInternals};
 use corriere_broker::{BranchState, DestinationStatus, DurableSubscription, QueueCursor};
 use corriere_broker_net::security::Permission;
 use corriere_broker_store::StoreError;
-use corriere_core::Destination;
 use corriere_core::provider::{MAILBOX_TOPIC_PREFIX, SHARED_CLIENT_ID};
+use corriere_core::{Destination, Message};
 
+use super::selection::{compile_filter, narrow};
 use crate::context::{Caller, missing};
-use crate::error::ApiResult;
-use crate::extract::Query;
-use crate::model::{DestinationQuery, EXPORT_VERSION, Record, SubscriptionDefinition};
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Path, Query};
+use crate::model::{
+    DestinationQuery, EXPORT_VERSION, MessageFilter, Record, SelectionQuery, SubscriptionDefinition,
+};
 
 const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -116,38 +119,61 @@ pub(super) async fn export(
         ));
     }
 
-    let header = Record::Header {
-        version: EXPORT_VERSION,
-        broker: broker.name().to_owned(),
-        time: caller.context.now().0,
-    };
-    let mut preamble = VecDeque::from([header]);
+    let mut exporter = Exporter::new(caller.clone(), sections);
+    exporter.retaining_topics = retaining_topics.into();
     let prepared = broker
         .in_doubt_branches()
         .iter()
         .filter(|it| it.state == BranchState::Prepared)
         .count();
     if prepared > 0 || mqtt_subscriptions > 0 {
-        preamble.push_back(Record::Omitted {
+        exporter.preamble.push_back(Record::Omitted {
             prepared_branches: prepared as u64,
             mqtt_subscriptions,
         });
     }
 
-    let exporter = Exporter {
-        caller,
-        preamble,
-        retaining_topics: retaining_topics.into(),
-        sections,
-        cursor: None,
-        messages: 0,
-        is_finished: false,
+    Ok(exporter.respond())
+}
+
+/// Exports some messages of a queue, such as the dead letters of one cause, in the format of
+/// `/export`.
+#[utoipa::path(
+    get, path = "/queues/{name}/export", tag = "queues",
+    params(("name" = String, Path), SelectionQuery),
+    responses((status = 200, body = Record, content_type = "application/x-ndjson")),
+)]
+pub(super) async fn export_selection(
+    caller: Caller,
+    Path(name): Path<String>,
+    Query(query): Query<SelectionQuery>,
+) -> ApiResult<Response> {
+    let queue = caller.queue(&name, &[Permission::Read])?;
+    let filter = MessageFilter {
+        selector: query.selector,
+        cause: query.cause,
+        entries: query.entry.clone().map(|entry| vec![entry]),
+        ..MessageFilter::default()
     };
-    let body = Body::from_stream(futures_util::stream::try_unfold(
-        exporter,
-        Exporter::next_chunk,
-    ));
-    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
+    caller.audit.add("filter", &filter);
+    let queue = narrow(queue, &filter);
+    if let Some(entry) = query.entry
+        && queue.candidates().next().await.is_none()
+    {
+        return Err(ApiError::not_found(format!(
+            "queue `{name}` has no message `{entry}`; browse the queue again"
+        )));
+    }
+
+    // Importing a few messages must not pause their queue.
+    let record = Record::Queue {
+        name,
+        paused: false,
+    };
+    let section = (record, queue.destination().to_string(), queue.candidates());
+    let mut exporter = Exporter::new(caller, VecDeque::from([section]));
+    exporter.matches = Box::new(compile_filter(filter)?);
+    Ok(exporter.respond())
 }
 
 /// Returns whether `subscription` is an MQTT session or `$share` group. An import cannot create a
@@ -183,11 +209,36 @@ struct Exporter {
     /// starts the section, its name, and a cursor over its messages.
     sections: VecDeque<(Record, String, QueueCursor)>,
     cursor: Option<(String, QueueCursor)>,
+    /// Selects the messages of the sections.
+    matches: Box<dyn Fn(&Message) -> bool + Send>,
     messages: u64,
     is_finished: bool,
 }
 
 impl Exporter {
+    fn new(caller: Caller, sections: VecDeque<(Record, String, QueueCursor)>) -> Self {
+        let header = Record::Header {
+            version: EXPORT_VERSION,
+            broker: caller.broker().name().to_owned(),
+            time: caller.context.now().0,
+        };
+        Self {
+            caller,
+            preamble: VecDeque::from([header]),
+            retaining_topics: VecDeque::new(),
+            sections,
+            cursor: None,
+            matches: Box::new(corriere_broker::all),
+            messages: 0,
+            is_finished: false,
+        }
+    }
+
+    fn respond(self) -> Response {
+        let body = Body::from_stream(futures_util::stream::try_unfold(self, Self::next_chunk));
+        ([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response()
+    }
+
     async fn next_chunk(mut self) -> Result<Option<(Vec<u8>, Self)>, BoxError> {
         self.caller.recheck()?;
         let mut chunk = Vec::new();
@@ -206,15 +257,17 @@ impl Exporter {
         if let Some(record) = self.preamble.pop_front() {
             return Ok(record);
         }
-        if let Some((source, cursor)) = &mut self.cursor
+        while let Some((source, cursor)) = &mut self.cursor
             && let Some(result) = cursor.next_with_state().await
         {
             let message = match result {
                 Ok(pending) => pending.message,
                 Err(error) => return unreadable(source.clone(), error),
             };
-            self.messages += 1;
-            return Ok(Record::Message(Box::new(message.as_ref().into())));
+            if (self.matches)(&message) {
+                self.messages += 1;
+                return Ok(Record::Message(Box::new(message.as_ref().into())));
+            }
         }
 
         if let Some((source, cursor)) = self.cursor.take()

@@ -15,8 +15,10 @@ mod metrics;
 mod monitoring;
 mod mqtt;
 mod operations;
+mod permissions;
 mod quotas;
 mod schedules;
+mod selection;
 mod transactions;
 
 use std::sync::Arc;
@@ -46,6 +48,7 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
     let versioned = OpenApiRouter::new()
         .routes(routes!(monitoring::overview))
         .routes(routes!(monitoring::history))
+        .routes(routes!(permissions::permissions))
         .routes(routes!(cluster::list_members))
         .routes(routes!(destinations::list_queues))
         .routes(routes!(
@@ -92,6 +95,7 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(transactions::forget_transaction))
         .routes(routes!(backup::backup))
         .routes(routes!(export::export))
+        .routes(routes!(export::export_selection))
         .routes(routes!(import::import))
         .routes(routes!(import::import_declared));
     let (router, document) = OpenApiRouter::with_openapi(Document::openapi())

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::StatusCode;
 use corriere_core::{Destination, DiscardReason};
-use futures_util::FutureExt;
 
 use crate::context::{Caller, Context, missing};
 use crate::error::ApiResult;
@@ -14,7 +13,8 @@ use crate::model::{DestinationQuery, Health, Overview, Sample};
 
 /// Checks that neither the broker nor the application has failed.
 ///
-/// Use this endpoint as a liveness probe. It needs no credentials.
+/// Use this endpoint as a liveness probe. It needs no credentials. A problem that a restart does
+/// not solve, such as a full store, passes the check with the status `DEGRADED`.
 #[utoipa::path(
     get, path = "/health", tag = "monitoring",
     responses((status = 200, body = Health), (status = 503, body = Health)),
@@ -24,7 +24,7 @@ pub(super) async fn health(State(context): State<Arc<Context>>) -> (StatusCode, 
         .application
         .as_ref()
         .is_none_or(|application| application.is_live());
-    verdict(is_live && context.broker.failed().now_or_never().is_none())
+    verdict(&context, is_live)
 }
 
 /// Checks that the broker and the application's listeners are able to process messages.
@@ -40,17 +40,20 @@ pub(super) async fn ready(State(context): State<Arc<Context>>) -> (StatusCode, J
         Some(application) => application.is_ready().await,
         None => true,
     };
-    verdict(is_ready && context.broker.failed().now_or_never().is_none())
+    verdict(&context, is_ready)
 }
 
-fn verdict(ok: bool) -> (StatusCode, Json<Health>) {
+fn verdict(context: &Context, application_passes: bool) -> (StatusCode, Json<Health>) {
+    let problems = context.problems();
+    let ok = application_passes && !problems.iter().any(|it| it.is_fatal);
+    let summaries = problems.iter().map(|it| it.summary.to_owned()).collect();
     (
         if ok {
             StatusCode::OK
         } else {
             StatusCode::SERVICE_UNAVAILABLE
         },
-        Json(Health { ok }),
+        Json(Health::new(ok, summaries)),
     )
 }
 
@@ -63,13 +66,15 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         broker: context.broker.name().to_owned(),
         user: caller.principal.user().map(ToString::to_string),
         is_monitor: caller.principal.is_monitor(),
+        is_admin: caller.principal.is_admin(),
+        may_create: caller.principal.may_administer_any(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_seconds: context.started.elapsed().as_secs(),
         listen_urls: context.listen_urls.clone(),
         memory_used: status.memory_used,
         memory_limit: status.memory_limit,
         storage,
-        problems: caller.problems(&status),
+        problems: caller.problems(),
         subscriptions: caller.subscriptions().len(),
         scheduled: caller.schedules().iter().map(|it| it.messages).sum(),
         connections: status.connections,

@@ -3,21 +3,21 @@
 //! Each message is processed atomically, but an operation as a whole is not atomic. If the HTTP
 //! client disconnects, the operation stops after the current batch of messages.
 
-use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_broker::internal::{QueueAdminInternals, QueueCursorInternals};
-use corriere_broker::{OperationCounts, QueueAdmin};
+use corriere_broker::{OperationCounts, PendingMessage, QueueAdmin};
 use corriere_broker_net::security::Permission;
-use corriere_core::dead_letter::cause_group;
 use corriere_core::internal::MessageInternals;
-use corriere_core::{Body, Destination, Headers, Message};
+use corriere_core::{Body, Message};
+use serde::de::IgnoredAny;
 
+use super::selection::{compile_filter, narrow, resolve_ids};
 use crate::body::JsonBody;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
-use crate::extract::{Json, Path, parse_selector};
-use crate::model::{EditRequest, MessageFilter, MoveRequest, OperationResult};
+use crate::extract::{Json, Path};
+use crate::model::{EditRequest, MessageFilter, MoveRequest, OperationResult, parse_target};
 
 /// Deletes messages from a queue. Messages that are in flight are skipped.
 #[utoipa::path(
@@ -52,14 +52,15 @@ pub(super) async fn purge_subscription(
 pub(super) async fn purge(
     caller: &Caller,
     queue: QueueAdmin,
-    filter: MessageFilter,
+    mut filter: MessageFilter,
 ) -> ApiResult<Json<OperationResult>> {
     caller.audit.add("filter", &filter);
     authorize_filter(caller, &queue, &filter)?;
-    let counts = queue
-        .with_limit(limit(&filter))
+    let unreadable = resolve_ids(caller, &queue, &mut filter).await?;
+    let mut counts = narrow(queue, &filter)
         .purge(compile_filter(filter)?)
         .await?;
+    counts.unreadable += unreadable;
     Ok(report(caller, counts, 0))
 }
 
@@ -75,19 +76,25 @@ pub(super) async fn move_messages(
 ) -> ApiResult<Json<OperationResult>> {
     // Without the read permission, a user could read the messages by moving them to another queue.
     let queue = caller.queue(&name, &[Permission::Admin, Permission::Read])?;
-    let (request, _turn) = body.read(&caller).await?;
+    let (mut request, _turn) = body.read(&caller).await?;
     caller.audit.add("request", &request);
-    let queue = queue.with_limit(limit(&request.filter));
-    let target: Destination = request.to.parse()?;
+    let target = parse_target(&request.to)?;
     caller.require(Permission::Write, &target)?;
+    let unreadable = if request.copy {
+        0
+    } else {
+        resolve_ids(&caller, &queue, &mut request.filter).await?
+    };
+    let queue = narrow(queue, &request.filter);
     let matches = compile_filter(request.filter)?;
     caller.pay_for(&target).await?;
-    let counts = if request.copy {
-        queue.copy_to(&target, matches).await
+    let mut counts = if request.copy {
+        queue.copy_to(&target, matches).await?
     } else {
-        queue.move_to(&target, matches).await
+        queue.move_to(&target, matches).await?
     };
-    Ok(report(&caller, counts?, 0))
+    counts.unreadable += unreadable;
+    Ok(report(&caller, counts, 0))
 }
 
 /// Moves dead letters back to their original destinations and resets their delivery counts.
@@ -101,10 +108,11 @@ pub(super) async fn retry(
     body: JsonBody<MessageFilter>,
 ) -> ApiResult<Json<OperationResult>> {
     let queue = caller.queue(&name, &[Permission::Admin])?;
-    let (filter, _turn) = body.read(&caller).await?;
+    let (mut filter, _turn) = body.read(&caller).await?;
     caller.audit.add("filter", &filter);
-    let queue = queue.with_limit(limit(&filter)).with_payer(caller.payer());
     authorize_filter(&caller, &queue, &filter)?;
+    let unreadable = resolve_ids(&caller, &queue, &mut filter).await?;
+    let queue = narrow(queue, &filter).with_payer(caller.payer());
     let (matches, denied) = (compile_filter(filter)?, AtomicU64::new(0));
     // The original destination is a message property, which any sender can set.
     let is_allowed = |message: &Message| {
@@ -114,9 +122,10 @@ pub(super) async fn retry(
         denied.fetch_add(u64::from(!is_allowed), Ordering::Relaxed);
         is_allowed
     };
-    let counts = queue
+    let mut counts = queue
         .retry(|message| matches(message) && is_allowed(message))
         .await?;
+    counts.unreadable += unreadable;
     Ok(report(&caller, counts, denied.into_inner()))
 }
 
@@ -136,6 +145,7 @@ pub(super) async fn retry_edited(
     let queue = caller.queue(&name, &[Permission::Admin, Permission::Read])?;
     let (request, _turn) = body.read(&caller).await?;
     // The audit log must not contain the content of messages.
+    caller.audit.add("entry", &request.entry);
     caller.audit.add("id", &request.id);
     caller.audit.add("body_replaced", request.body.is_some());
     caller.audit.add(
@@ -146,23 +156,7 @@ pub(super) async fn retry_edited(
         .audit
         .add("remove_properties", &request.remove_properties);
 
-    let has_id = compile_filter(MessageFilter {
-        ids: Some(vec![request.id.clone()]),
-        ..MessageFilter::default()
-    })?;
-    let mut cursor = queue.browse();
-    let pending = loop {
-        match cursor.next_with_state().await {
-            Some(Ok(pending)) if has_id(&pending.message) => break pending,
-            Some(_) => {}
-            None => {
-                return Err(ApiError::not_found(format!(
-                    "queue `{name}` has no readable message `{}`",
-                    request.id
-                )));
-            }
-        }
-    };
+    let pending = find_letter(&caller, &queue, &request).await?;
     // A parked message without an original destination is retried where it was sent, which may not
     // be this queue.
     let sent_to = pending
@@ -182,6 +176,35 @@ pub(super) async fn retry_edited(
     caller.pay_for(&target).await?;
     let counts = queue.retry_edited(pending, edited).await?;
     Ok(report(&caller, counts, 0))
+}
+
+async fn find_letter(
+    caller: &Caller,
+    queue: &QueueAdmin,
+    request: &EditRequest,
+) -> ApiResult<PendingMessage> {
+    let mut filter = MessageFilter {
+        entries: request.entry.clone().map(|entry| vec![entry]),
+        ..MessageFilter::default()
+    };
+    if !request.id.is_empty() {
+        filter.ids = Some(vec![request.id.clone()]);
+    } else if request.entry.is_none() {
+        return Err(ApiError::bad_request(
+            "name the dead letter with the field `entry` or `id`",
+        ));
+    }
+    resolve_ids(caller, queue, &mut filter).await?;
+
+    let mut cursor = narrow(queue.clone(), &filter).candidates();
+    match cursor.next_with_state().await {
+        Some(Ok(pending)) => Ok(pending),
+        _ => Err(ApiError::not_found(format!(
+            "queue `{}` has no readable message `{}`; browse the queue again",
+            queue.destination().name(),
+            request.entry.as_ref().unwrap_or(&request.id)
+        ))),
+    }
 }
 
 /// Returns `original` with the requested changes, and without the AMQP encoding that holds its old
@@ -205,6 +228,7 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
         Some(body) => Body::try_from(body)?,
         None => original.body().clone(),
     });
+    check_json(original.body(), edited.body())?;
     *edited.headers_mut() = original.headers().clone();
     *edited.properties_mut_unchecked() = original.properties().clone();
     for name in remove_properties {
@@ -221,6 +245,30 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
     Ok(edited)
 }
 
+/// Refuses an edit that turns a JSON document into broken JSON. A body in another format passes,
+/// because a change of format can be the repair.
+fn check_json(original: &Body, edited: &Body) -> ApiResult<()> {
+    let (Some(Ok(_)), Some(Err(error))) = (parse_document(original), parse_document(edited)) else {
+        return Ok(());
+    };
+    Err(ApiError::bad_request(format!(
+        "the edited body is not valid JSON at line {} column {}, so nothing was changed",
+        error.line(),
+        error.column()
+    )))
+}
+
+/// Parses `body` if it starts like a JSON object or array.
+fn parse_document(body: &Body) -> Option<serde_json::Result<IgnoredAny>> {
+    let bytes = match body {
+        Body::Text(Some(text)) => text.as_bytes(),
+        Body::Bytes(bytes) => bytes.as_bytes(),
+        _ => return None,
+    };
+    let is_document = matches!(bytes.trim_ascii_start(), [b'{' | b'[', ..]);
+    is_document.then(|| serde_json::from_slice(bytes))
+}
+
 /// Checks that the caller has read permission on the queue if the filter has a selector or a
 /// failure cause. Without this check, a user could infer message properties from the number of
 /// matches.
@@ -229,44 +277,6 @@ fn authorize_filter(caller: &Caller, queue: &QueueAdmin, filter: &MessageFilter)
         caller.require(Permission::Read, queue.destination())?;
     }
     Ok(())
-}
-
-pub(super) fn compile_filter(filter: MessageFilter) -> ApiResult<impl Fn(&Message) -> bool> {
-    let selector = parse_selector(filter.selector.as_deref())?;
-    let ids: Option<HashSet<String>> = filter.ids.map(HashSet::from_iter);
-    Ok(move |message: &Message| {
-        let Headers {
-            message_id,
-            preserved_id,
-            ..
-        } = message.headers();
-        let is_listed = |ids: &HashSet<String>| {
-            preserved_id.as_deref().is_some_and(|id| ids.contains(id))
-                || message_id
-                    .as_ref()
-                    .is_some_and(|id| ids.contains(&id.to_string()))
-        };
-        selector
-            .as_ref()
-            .is_none_or(|selector| selector.matches(message))
-            && ids.as_ref().is_none_or(is_listed)
-            && filter
-                .cause
-                .as_ref()
-                .is_none_or(|cause| *cause == cause_group(message))
-    })
-}
-
-/// Returns the maximum number of messages that `filter` can select, given its id list and its
-/// limit. An operation stops after this many matches, to avoid scanning the rest of the queue.
-fn limit(filter: &MessageFilter) -> u64 {
-    filter
-        .ids
-        .iter()
-        .map(|ids| ids.len() as u64)
-        .chain(filter.limit)
-        .min()
-        .unwrap_or(u64::MAX)
 }
 
 fn report(caller: &Caller, counts: OperationCounts, denied: u64) -> Json<OperationResult> {

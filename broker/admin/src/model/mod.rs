@@ -7,6 +7,7 @@ mod backup;
 mod cluster;
 mod operations;
 mod status;
+mod target;
 mod transaction;
 
 pub use backup::*;
@@ -14,4 +15,5 @@ pub use cluster::*;
 pub use corriere_json::{BodyData, InvalidMessage, MessageData, TypedValue};
 pub use operations::*;
 pub use status::*;
+pub use target::*;
 pub use transaction::*;

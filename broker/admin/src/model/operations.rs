@@ -75,6 +75,20 @@ pub struct BrowseQuery {
     pub cursor: Option<String>,
 }
 
+/// The query parameters for exporting some messages of a queue.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+#[non_exhaustive]
+pub struct SelectionQuery {
+    /// The message selector. Default: all messages.
+    pub selector: Option<String>,
+    /// Restricts the export to dead letters with this failure cause.
+    pub cause: Option<String>,
+    /// Restricts the export to the browsed message that has this `entry`.
+    pub entry: Option<String>,
+}
+
 /// A page of pending messages, in delivery order.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
@@ -92,6 +106,10 @@ pub struct BrowsePage {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BrowsedMessage {
+    /// The name of this message's entry in its queue. Unlike a message id, an entry always selects
+    /// one message. It is valid until the message leaves the queue or the broker restarts.
+    #[serde(default)]
+    pub entry: String,
     /// The delivery state.
     pub state: MessageState,
     /// The number of failed delivery attempts in the current queue.
@@ -126,9 +144,12 @@ pub struct MessageFilter {
     /// A message selector.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// Selects only the messages with these ids, and at most as many messages as there are ids. Use
-    /// a message's `send_id` if it has one, because AMQP clients can give several messages the same
-    /// `id`.
+    /// Selects only these messages. Use the `entry` of a browsed message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entries: Option<Vec<String>>,
+    /// Selects one message for each of these values of `id` or `send_id`. If more messages match, a
+    /// copy takes the oldest ones. Any other operation then fails with HTTP 409, and lists the
+    /// candidates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ids: Option<Vec<String>>,
     /// Selects only dead letters with this failure cause. Use a `cause` value returned by
@@ -161,7 +182,12 @@ pub struct MoveRequest {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct EditRequest {
-    /// The id of the dead letter, or its `send_id` if it has one.
+    /// The `entry` of the dead letter. A request needs this field or `id`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entry: Option<String>,
+    /// The `id` or the `send_id` of the dead letter. If several messages have it, the request fails
+    /// with HTTP 409.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,
     /// The new body. Default: the body is unchanged.
     pub body: Option<BodyData>,
@@ -219,6 +245,9 @@ pub struct DeadLetterGroup {
     pub count: u64,
     /// The destinations from which the messages were dead-lettered.
     pub origins: Vec<String>,
+    /// The topic subscriptions in which the messages failed.
+    #[serde(default)]
+    pub subscriptions: Vec<String>,
     /// The listeners that failed to process the messages.
     pub listeners: Vec<String>,
     /// The time at which the group's newest message was dead-lettered, in milliseconds since the

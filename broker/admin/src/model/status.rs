@@ -11,6 +11,33 @@ use utoipa::ToSchema;
 pub struct ErrorResponse {
     /// The reason why the request failed.
     pub error: String,
+    /// The first 20 messages that an ambiguous message id selects. Absent for any other failure.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub candidates: Vec<Candidate>,
+}
+
+/// One of several messages that have the same id.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Candidate {
+    /// The entry that selects only this message.
+    pub entry: String,
+    /// The subscription in which a dead letter has failed. Absent unless the user may read it.
+    pub subscription: Option<String>,
+    /// The client id of that subscription.
+    pub client_id: Option<String>,
+}
+
+/// What a user may do with a destination.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Permissions {
+    /// Whether the user may browse and receive messages.
+    pub read: bool,
+    /// Whether the user may send messages.
+    pub write: bool,
+    /// Whether the user may purge, move and retry messages, and pause or delete the destination.
+    pub admin: bool,
 }
 
 /// A summary of the broker.
@@ -24,6 +51,12 @@ pub struct Overview {
     /// Whether the user may see broker-wide statistics. If `false`, the totals in this overview
     /// include only the destinations that the user may access.
     pub is_monitor: bool,
+    /// Whether the user may do everything, such as closing a connection.
+    #[serde(default)]
+    pub is_admin: bool,
+    /// Whether the user may create at least some destinations.
+    #[serde(default)]
+    pub may_create: bool,
     /// The Corriere version.
     pub version: String,
     /// The time since the admin server started, in seconds.
@@ -37,7 +70,8 @@ pub struct Overview {
     /// The use of disk space.
     #[serde(default)]
     pub storage: Storage,
-    /// The conditions that need an operator's attention, such as a full store.
+    /// The conditions that need an operator's attention, such as a full store. Only a monitor gets
+    /// their details.
     pub problems: Vec<String>,
     /// The number of queues.
     pub queues: usize,
@@ -411,4 +445,25 @@ pub struct ConsumerInfo {
 pub struct Health {
     /// Whether the check passed.
     pub ok: bool,
+    /// `DOWN` if the check failed, `DEGRADED` if it passed despite `problems`, and otherwise `UP`.
+    #[serde(default)]
+    pub status: String,
+    /// The conditions that need an operator's attention. `/api/v1/overview` has their details.
+    #[serde(default)]
+    pub problems: Vec<String>,
+}
+
+impl Health {
+    pub(crate) fn new(ok: bool, problems: Vec<String>) -> Self {
+        let status = match (ok, problems.is_empty()) {
+            (false, _) => "DOWN",
+            (true, false) => "DEGRADED",
+            (true, true) => "UP",
+        };
+        Self {
+            ok,
+            status: status.to_owned(),
+            problems,
+        }
+    }
 }

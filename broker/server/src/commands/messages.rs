@@ -8,8 +8,9 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_broker_admin::model::{
     BodyData, BrowsePage, BrowsedMessage, MessageData, ReceiveRequest, ReceiveResponse,
-    SendRequest, SendResponse, TypedValue,
+    SendRequest, SendResponse, TypedValue, parse_target,
 };
+use corriere_core::dead_letter::SUBSCRIPTION;
 use corriere_core::encoding;
 use corriere_core::schedule::{CRON, DELAY};
 use serde_json::json;
@@ -157,6 +158,7 @@ impl Send {
     }
 
     fn send_batches(&self, ids: &mut Vec<String>) -> Result<()> {
+        parse_target(&self.destination)?;
         let api = self.endpoint.client()?;
         let path = match self.destination.strip_prefix("topic://") {
             Some(topic) => format!("topics/{}", encode(topic)),
@@ -331,7 +333,16 @@ impl Browse {
             |messages| {
                 terminal.table(
                     messages,
-                    &["ID", "STATE", "PRIORITY", "FAILURES", "BYTES", "BODY"],
+                    &[
+                        "ID",
+                        "STATE",
+                        "PRIORITY",
+                        "FAILURES",
+                        "BYTES",
+                        "ENTRY",
+                        "SUBSCRIPTION",
+                        "BODY",
+                    ],
                     |entry| {
                         vec![
                             entry.message.id.clone().unwrap_or_default(),
@@ -339,6 +350,10 @@ impl Browse {
                             entry.message.priority.unwrap_or_default().to_string(),
                             entry.failed_deliveries.to_string(),
                             entry.size.to_string(),
+                            entry.entry.clone(),
+                            failed_subscription(&entry.message)
+                                .unwrap_or_default()
+                                .to_owned(),
                             preview(&entry.message),
                         ]
                     },
@@ -387,6 +402,11 @@ pub(super) fn browse(
         Incomplete(format!("the store could not read {unreadable} message(s)"))
     );
     Ok(())
+}
+
+/// Returns the name of the subscription in which a dead letter has failed.
+fn failed_subscription(message: &MessageData) -> Option<&str> {
+    message.properties.get(SUBSCRIPTION)?.0.as_str()
 }
 
 pub(super) fn preview(message: &MessageData) -> String {

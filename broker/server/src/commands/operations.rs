@@ -19,7 +19,11 @@ pub(crate) struct Filter {
     /// Include only the messages that match this JMS selector.
     #[arg(long, short, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     selector: Option<String>,
-    /// Include only the message with this id; may be repeated.
+    /// Include only the message in this entry, as shown by `browse`; may be repeated.
+    #[arg(long = "entry", value_name = "ENTRY", conflicts_with = "ids")]
+    entries: Option<Vec<String>>,
+    /// Include only the message with this id; may be repeated. If several messages have the id, the
+    /// command lists their entries instead.
     #[arg(long = "id", value_name = "ID")]
     ids: Option<Vec<String>>,
     /// Include at most this many messages.
@@ -31,21 +35,19 @@ impl Filter {
     pub(super) fn to_request(&self) -> MessageFilter {
         let mut filter = MessageFilter::default();
         filter.selector = self.selector.clone();
+        filter.entries = self.entries.clone();
         filter.ids = self.ids.clone();
         filter.limit = self.limit;
         filter
     }
 
-    /// Returns how many messages must match, which is known only if they are selected by id alone.
+    /// Returns how many messages must match, which is known only for ids or entries alone.
     fn expected_matches(&self) -> u64 {
-        match self {
-            Self {
-                ids: Some(ids),
-                selector: None,
-                limit: None,
-            } => HashSet::<&String>::from_iter(ids).len() as u64,
-            _ => 0,
+        if self.selector.is_some() || self.limit.is_some() {
+            return 0;
         }
+        let names = self.entries.iter().chain(&self.ids).flatten();
+        HashSet::<&String>::from_iter(names).len() as u64
     }
 
     /// Returns "all" or "the selected", to describe the affected messages in a confirmation prompt.
@@ -140,15 +142,16 @@ impl Retry {
 
         let Filter {
             selector,
+            entries,
             ids,
             limit,
         } = &selection.filter;
-        let (None, Some([id]), None) = (selector, ids.as_deref(), limit) else {
-            bail!("an edit applies to one message; select it with a single --id");
-        };
-
         let mut request = EditRequest::default();
-        request.id = id.clone();
+        match (selector, entries.as_deref(), ids.as_deref(), limit) {
+            (None, Some([entry]), None, None) => request.entry = Some(entry.clone()),
+            (None, None, Some([id]), None) => request.id = id.clone(),
+            _ => bail!("an edit applies to one message; select it with a single --entry or --id"),
+        }
         request.set_properties = properties.into_iter().collect();
         request.remove_properties = removed;
         if has_body {
@@ -218,7 +221,7 @@ pub(super) fn execute(
             filter
                 .expected_matches()
                 .saturating_sub(result.matched + result.unreadable),
-            "named with --id were not found",
+            "named with --id or --entry were not found",
         ),
         (result.skipped, "were in flight or already consumed"),
         (

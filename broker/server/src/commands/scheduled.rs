@@ -66,7 +66,14 @@ impl Options {
                 |messages| {
                     terminal.table(
                         messages,
-                        &["ID", "NEXT DELIVERY", "SCHEDULE", "DELIVERIES", "BODY"],
+                        &[
+                            "ID",
+                            "NEXT DELIVERY",
+                            "SCHEDULE",
+                            "DELIVERIES",
+                            "ENTRY",
+                            "BODY",
+                        ],
                         |it| row(it).unwrap_or_default(),
                     )
                 },
@@ -104,6 +111,7 @@ fn row(entry: &BrowsedMessage) -> Option<Vec<String>> {
         },
         Schedule::of(&message).ok()?.unwrap_or_default().to_string(),
         message.property(DELIVERIES).ok()??,
+        entry.entry.clone(),
         preview(&entry.message),
     ])
 }

@@ -80,6 +80,53 @@ fn destructive_commands_require_confirmation() {
 }
 
 #[test]
+fn messages_that_share_an_id_are_selected_by_their_entries() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    let letter = |subscription| {
+        let properties = json!({ "dlqSubscription": subscription, "dlqOriginalDestination": "q" });
+        json!({ "message": { "id": "ID:p:1:1:1", "properties": properties } })
+    };
+    let records = [
+        json!({ "header": { "version": 1, "broker": "", "time": 0 } }),
+        json!({ "queue": { "name": "DLQ" } }),
+        letter("billing"),
+        letter("shipping"),
+        letter("audit"),
+        json!({ "end": { "messages": 3 } }),
+    ];
+    let export = records.map(|it| it.to_string()).join("\n");
+    finish(&mut server.command("import -"), &export, 0);
+
+    let refusal = server.run("purge DLQ --id ID:p:1:1:1 --yes", 2);
+    let table = server.run("browse DLQ", 0);
+    let listed = server.json("browse DLQ");
+    let [shipping, audit] = [1, 2].map(|index| listed[index]["entry"].as_str().unwrap());
+    for output in [refusal, table] {
+        let is_shipping = |line: &str| line.contains(shipping) && line.contains("shipping");
+        assert!(output.lines().any(is_shipping), "{output}");
+    }
+
+    let purge = format!("purge DLQ --entry {shipping} --yes");
+    server.run(&purge, 0);
+    assert!(server.run(&purge, 1).contains("not found"));
+    server.run(&format!("retry DLQ --entry {audit} --body edited"), 0);
+    assert_eq!(server.json("browse DLQ"), json!([listed[0]]));
+}
+
+#[test]
+fn send_refuses_a_misspelt_prefix_unless_the_queue_is_named_in_full() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    let refusal = server.run("send topic:/prices 42", 2);
+    assert!(refusal.contains("write `topic://prices`"), "{refusal}");
+    assert_eq!(server.json("queues"), json!([]));
+    server.run("send queue:///queue/a 42", 0);
+    server.run("move /queue/a queue:///queue/b --yes", 0);
+    assert_eq!(server.run("receive /queue/b --timeout 1m", 0), "42\n");
+}
+
+#[test]
 #[cfg(target_os = "linux")]
 fn message_stays_in_the_queue_if_the_receive_command_cannot_print_it() {
     let directory = tempdir().unwrap();
@@ -152,7 +199,14 @@ async fn exported_queues_and_subscriptions_can_be_imported_into_another_broker()
         &source.run("export -", 0),
         0,
     );
-    assert_eq!(target.json("browse orders"), source.json("browse orders"));
+    let without_entries = |server: &Server| {
+        let mut listed = server.json("browse orders");
+        for message in listed.as_array_mut().unwrap() {
+            message["entry"].take();
+        }
+        listed
+    };
+    assert_eq!(without_entries(&target), without_entries(&source));
     assert_eq!(target.json("subscriptions")[0]["counts"]["pending"], 1);
     target.run("subscriptions delete shop audit --yes", 0);
     assert_eq!(target.json("subscriptions"), json!([]));

@@ -47,8 +47,7 @@ impl<'a> Beans<'a> {
         let broker = Name::default()
             .with("type", "Broker")
             .with("brokerName", caller.broker().name());
-        let (broker_attributes, problems) =
-            (broker_attributes(caller, &status), caller.problems(&status));
+        let (broker_attributes, problems) = (broker_attributes(caller, &status), caller.problems());
         let destinations = status.destinations.into_iter();
         let destinations = destinations
             .map(|it| (name_of(&broker, &it.destination), it))

@@ -220,6 +220,13 @@ impl Principal {
         }
     }
 
+    /// Returns whether the principal has the `admin` permission on any destination.
+    #[must_use]
+    pub fn may_administer_any(&self) -> bool {
+        let rules = self.rules.sorted();
+        self.is_admin() || rules.iter().any(|rule| self.is_in(&rule.admin))
+    }
+
     /// Returns whether the principal has any permission on any destination.
     pub(super) fn has_any_permission(&self) -> bool {
         let grants = |rule: &Rule| {
