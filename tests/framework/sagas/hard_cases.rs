@@ -429,7 +429,7 @@ pub(super) async fn corrupt_instance_is_failing_until_it_is_retried_or_aborted(u
     )
     .await;
     let store = app.bean::<Bean<SagaStore>>("db");
-    assert!(store.abort("tally", "aborted").await.unwrap());
+    store.abort("tally", "aborted").await.unwrap();
     for id in ["retried", "sound"] {
         app.send(ENTRIES, &entry(id, 10)).await;
     }
@@ -444,7 +444,7 @@ pub(super) async fn corrupt_instance_is_failing_until_it_is_retried_or_aborted(u
         1
     );
 
-    assert!(store.retry("tally", "retried").await.unwrap());
+    store.retry("tally", "retried").await.unwrap();
     assert_eq!(app.saga_state("retried").await, Some(Tally::Open(11)));
     app.advance(secs(60));
     assert_eq!(app.take_one(ALARMS).await, "retried");

@@ -1,5 +1,6 @@
 //! Tests sagas against each supported database.
 
+mod console;
 mod deployments;
 mod guide_example;
 mod hard_cases;
@@ -45,6 +46,9 @@ fn test_app(url: &str) -> TestApp {
 on_each_database! {
     // Some scenarios open the database twice, so the test kit must not choose a schema.
     postgres_options = "?postgres.schema=public";
+    console::abort_leaves_a_completed_instance_and_its_failed_message,
+    console::abort_names_the_step_that_hangs_and_works_after_its_cancellation,
+    console::pasted_space_hides_no_instance,
     deployments::interrupted_step_is_rolled_back_and_keeps_its_attempts_and_its_place,
     hard_cases::concurrent_starts_create_one_instance,
     hard_cases::parallel_messages_on_two_applications_lose_no_update_and_never_fail,

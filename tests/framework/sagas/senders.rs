@@ -132,7 +132,7 @@ async fn held_message_returns_with_its_sender_and_an_imitation_does_not() {
     wait_for_calls(&["yes ada", "yes eve"]).await;
 
     votes.is_closed.store(false, Ordering::SeqCst);
-    assert!(store.retry("ballot", "a").await.unwrap());
+    store.retry("ballot", "a").await.unwrap();
     wait_for_calls(&["yes ada", "yes eve", "yes ada"]).await;
     for app in [app, ada, eve, broker] {
         app.stop().await;

@@ -74,22 +74,40 @@ function instanceListPage(saga, status, state) {
   };
 }
 
-function instancePage(saga, key) {
-  function operation(label, name, consequence, style) {
-    async function submit() {
-      await request("POST", path("sagas", saga, name), { key });
-      toast("The instance was updated.");
-    }
-    const confirm = () => ask({ title: `${label} ${key}`, content: h("p", consequence), confirm: `${label} instance`, style, submit });
-    return action(label, confirm, style === "primary" ? style : "caution");
-  }
+const OPERATIONS = {
+  retry: { label: "Retry", confirm: "Retry instance", style: "primary", consequence: "The instance receives its failed messages again." },
+  abort: {
+    label: "Abort",
+    confirm: "Abort instance",
+    style: "destructive",
+    consequence: "The instance ends without compensation. By default, its later messages are dead-lettered.",
+  },
+  dismiss: {
+    label: "Dismiss",
+    confirm: "Dismiss failures",
+    style: "destructive",
+    consequence: "The instance forgets its failed messages, and keeps its outcome. The messages remain dead letters.",
+  },
+};
 
+function operation(saga, key, name) {
+  const { label, confirm, style, consequence } = OPERATIONS[name];
+  async function submit() {
+    await request("POST", path("sagas", saga, name), { key });
+    toast("The instance was updated.");
+  }
+  const open = () => ask({ title: `${label} ${key}`, content: h("p", consequence), confirm, style, submit });
+  return action(label, open, style === "primary" ? style : "caution");
+}
+
+function instancePage(saga, key) {
   function describe(it) {
     const actions = [
-      it.status === "failing" && operation("Retry", "retry", "The instance receives its failed messages again.", "primary"),
-      !["completed", "aborted"].includes(it.status) &&
-        operation("Abort", "abort", "The instance ends without compensation. By default, its later messages are dead-lettered.", "destructive"),
+      it.status === "failing" && operation(saga, it.key, "retry"),
+      !it.ending && operation(saga, it.key, "abort"),
+      it.ending && it.failed > 0 && operation(saga, it.key, "dismiss"),
     ];
+    const tags = it.ending && it.ending !== it.status ? [tag(it.ending), " ", tag(it.status)] : tag(it.status);
     const timeouts = Object.entries(it.timeouts).map(([method, due]) => [`Timeout ${method}`, [relativeTime(due), h("span.muted", ` · ${dateTime(due)}`)]]);
     const summary = facts([
       ["State", it.state || null],
@@ -98,7 +116,7 @@ function instancePage(saga, key) {
       ["Trace", code(it.traceparent?.split("-")[1])],
     ]);
     return [
-      heading([`${saga} ${key} `, tag(it.status)], link("← All sagas", "sagas"), actions),
+      heading([`${saga} ${it.key} `, tags], link("← All sagas", "sagas"), actions),
       h("div.columns", card("Instance", null, h("div.padded", summary)), card("Data", null, h("div.padded", h("pre", highlight(it.data))))),
       card("History", null, table(HISTORY_COLUMNS, it.history)),
     ];

@@ -82,6 +82,7 @@ pub(crate) fn routes() -> Router {
         .route("/sagas/{saga}/instance", get(sagas::show))
         .route("/sagas/{saga}/retry", post(sagas::retry))
         .route("/sagas/{saga}/abort", post(sagas::abort))
+        .route("/sagas/{saga}/dismiss", post(sagas::dismiss))
         .route("/outbox", get(outbox::list))
         .route("/outbox/{data_source}/rows/{row}", get(outbox::message))
         .route(

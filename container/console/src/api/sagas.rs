@@ -12,7 +12,7 @@ use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use corriere_core::Message;
-use corriere_sql::saga::{Event, InstanceSummary, SagaStore, Status};
+use corriere_sql::saga::{Event, InstanceSummary, OperationError, SagaStore, Status};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -94,16 +94,22 @@ pub(super) async fn list(
 }
 
 /// Returns the data, the timeouts and the history of an instance.
+///
+/// A pasted key often has white space around it, which is ignored unless an instance has exactly
+/// that key. The answer has the key to pass to an action.
 pub(super) async fn show(
     Extension(service): WithService,
     Path(SagaPath { saga }): Path<SagaPath>,
     Query(InstanceKey { key }): Query<InstanceKey>,
 ) -> ApiResult<Json<Value>> {
-    let Some(instance) = store_of(&service, &saga)?
-        .find(&saga, &key)
-        .await
-        .map_err(unavailable)?
-    else {
+    let store = store_of(&service, &saga)?;
+    let mut key = key.as_str();
+    let mut found = store.find(&saga, key).await.map_err(unavailable)?;
+    if found.is_none() && key != key.trim() {
+        key = key.trim();
+        found = store.find(&saga, key).await.map_err(unavailable)?;
+    }
+    let Some(instance) = found else {
         return Err(ApiError::not_found(format!(
             "saga `{saga}` has no instance `{key}`"
         )));
@@ -120,11 +126,14 @@ pub(super) async fn show(
         .collect();
 
     Ok(Json(json!({
+        "key": key,
         "status": instance.status().name(),
+        "ending": record.ending.map(Status::name),
         "state": instance.state_name,
         "data": data.text().unwrap_or_default(),
         "timeouts": timeouts,
         "queued": record.queued.len(),
+        "failed": record.failed.len(),
         "traceparent": record.traceparent,
         "history": record.history.iter().map(describe).collect::<Vec<_>>(),
     })))
@@ -137,17 +146,9 @@ pub(super) async fn retry(
     Path(SagaPath { saga }): Path<SagaPath>,
     Json(InstanceKey { key }): Json<InstanceKey>,
 ) -> ApiResult<StatusCode> {
-    caller.audit(format!("retry instance `{key}` of saga `{saga}`"));
-    if store_of(&service, &saga)?
-        .retry(&saga, &key)
-        .await
-        .map_err(unavailable)?
-    {
-        return Ok(StatusCode::NO_CONTENT);
-    }
-    Err(ApiError::conflict(format!(
-        "saga `{saga}` has no failing instance `{key}`"
-    )))
+    let action = format!("retry instance `{key}` of saga `{saga}`");
+    caller.audit(&action);
+    answer(&action, store_of(&service, &saga)?.retry(&saga, &key).await)
 }
 
 /// Ends an instance without compensation.
@@ -157,17 +158,34 @@ pub(super) async fn abort(
     Path(SagaPath { saga }): Path<SagaPath>,
     Json(InstanceKey { key }): Json<InstanceKey>,
 ) -> ApiResult<StatusCode> {
-    caller.audit(format!("abort instance `{key}` of saga `{saga}`"));
-    if store_of(&service, &saga)?
-        .abort(&saga, &key)
-        .await
-        .map_err(unavailable)?
-    {
-        return Ok(StatusCode::NO_CONTENT);
+    let action = format!("abort instance `{key}` of saga `{saga}`");
+    caller.audit(&action);
+    answer(&action, store_of(&service, &saga)?.abort(&saga, &key).await)
+}
+
+/// Makes an instance that has ended forget its failed messages.
+pub(super) async fn dismiss(
+    Extension(service): WithService,
+    Extension(caller): WithCaller,
+    Path(SagaPath { saga }): Path<SagaPath>,
+    Json(InstanceKey { key }): Json<InstanceKey>,
+) -> ApiResult<StatusCode> {
+    let action = format!("dismiss the failures of instance `{key}` of saga `{saga}`");
+    caller.audit(&action);
+    answer(
+        &action,
+        store_of(&service, &saga)?.dismiss(&saga, &key).await,
+    )
+}
+
+fn answer(action: &str, result: Result<(), OperationError>) -> ApiResult<StatusCode> {
+    match result {
+        Ok(()) => Ok(StatusCode::NO_CONTENT),
+        Err(OperationError::Refused(reason)) => {
+            Err(ApiError::conflict(format!("cannot {action}: {reason}")))
+        }
+        Err(OperationError::Database(error)) => Err(unavailable(error)),
     }
-    Err(ApiError::conflict(format!(
-        "saga `{saga}` has no unfinished instance `{key}`"
-    )))
 }
 
 fn stores(service: &Service) -> impl Iterator<Item = Arc<SagaStore>> {

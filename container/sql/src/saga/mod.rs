@@ -55,8 +55,8 @@ pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_
 #[cfg(feature = "postgres")]
 pub(crate) use self::store::SCHEMA;
 pub use self::store::{
-    Event, EventKind, InstanceCount, InstanceSummary, MAX_QUEUED_MESSAGES, Place, Queued,
-    SagaInstance, SagaRecord, SagaStep, SagaStore, Status,
+    Event, EventKind, InstanceCount, InstanceSummary, MAX_QUEUED_MESSAGES, OperationError, Place,
+    Queued, SagaInstance, SagaRecord, SagaStep, SagaStore, Status,
 };
 pub use self::timeout::{Deadline, SagaTimeout, TimeoutArgument};
 

@@ -41,7 +41,7 @@ pub(crate) use self::envelope::{Envelope, timeout_message};
 use self::instance::Saved;
 pub use self::instance::{MAX_QUEUED_MESSAGES, Place, SagaInstance};
 use self::operations::CachedCounts;
-pub use self::operations::{InstanceCount, InstanceSummary};
+pub use self::operations::{InstanceCount, InstanceSummary, OperationError};
 pub use self::record::{Event, EventKind, Queued, SagaRecord, Status};
 pub use self::step::SagaStep;
 use self::step::Turns;

@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use corriere_core::Timestamp;
-use sqlx::Row;
+use corriere_database::Dialect;
 use sqlx::any::AnyRow;
+use sqlx::{Any, Row, Transaction};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{EventKind, SagaInstance, SagaStore, Status};
-use crate::database::columns::{millis, text};
+use crate::database::columns::{bounded, millis, text};
 
 const MAX_LISTED_INSTANCES: usize = 500;
 /// The counts for a status are cached if the status has at least this many instances.
@@ -17,6 +19,9 @@ const MAX_LISTED_INSTANCES: usize = 500;
 /// would avoid that cost, but would slow down every step.
 const MIN_CACHED_INSTANCES: u64 = 10_000;
 const COUNT_LIFETIME: Duration = Duration::from_secs(60);
+/// How long an operator waits for the step that has locked an instance.
+const MAX_LOCK_WAIT: Duration = Duration::from_secs(5);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Counts and the time at which they expire, by saga and status.
 pub(super) type CachedCounts = HashMap<(String, &'static str), (Timestamp, Vec<InstanceCount>)>;
@@ -43,6 +48,17 @@ pub struct InstanceSummary {
     pub state: String,
     /// The time for which the instance has had its status.
     pub age: Duration,
+}
+
+/// The reason why an operator's change to an instance was not made.
+#[derive(Debug, thiserror::Error)]
+pub enum OperationError {
+    /// The instance does not allow the change now. The text calls the instance "it".
+    #[error("{0}")]
+    Refused(&'static str),
+    /// The database is unavailable.
+    #[error(transparent)]
+    Database(#[from] sqlx::Error),
 }
 
 impl SagaStore {
@@ -173,66 +189,124 @@ impl SagaStore {
         self.shared.tables.database.failover().repeating(read).await
     }
 
-    /// Sends the failed messages of an instance again. Returns `false` if the instance is not
-    /// failing.
+    /// Sends the failed messages of an instance again.
     ///
     /// # Errors
-    /// Fails if the database is unavailable.
-    pub async fn retry(&self, saga: &str, key: &str) -> sqlx::Result<bool> {
+    /// Fails if the instance is not failing or is locked, or if the database is unavailable.
+    pub async fn retry(&self, saga: &str, key: &str) -> Result<(), OperationError> {
         let retry = |instance: &mut SagaInstance| {
-            let is_failing = instance.status() == Status::Failing;
+            if instance.status() != Status::Failing {
+                return Err("it is not failing");
+            }
             instance.retry();
             instance.log("", EventKind::Retried, "");
-            is_failing
+            Ok(())
         };
         self.change(saga, key, retry).await
     }
 
-    /// Ends an instance without calling any of its methods. Returns `false` if it has already
-    /// ended.
+    /// Ends an instance without calling any of its methods.
     ///
     /// # Errors
-    /// Fails if the database is unavailable.
-    pub async fn abort(&self, saga: &str, key: &str) -> sqlx::Result<bool> {
+    /// Fails if the instance has already ended or is locked, or if the database is unavailable.
+    pub async fn abort(&self, saga: &str, key: &str) -> Result<(), OperationError> {
         let abort = |instance: &mut SagaInstance| {
-            let has_ended = matches!(instance.status(), Status::Completed | Status::Aborted);
-            instance.end(Status::Aborted);
+            // An instance that has ended can still be failing, so its status does not tell.
+            let ending = instance.record.ending;
+            if ending.is_some() && !instance.record.is_damaged {
+                return Err(
+                    "it has already ended; if it is failing, retry or dismiss its failures",
+                );
+            }
+            instance.end(ending.unwrap_or(Status::Aborted));
             instance.log("", EventKind::Aborted, "");
-            !has_ended
+            Ok(())
         };
         self.change(saga, key, abort).await
     }
 
-    /// Applies `change` to an instance, and commits if it returns `true`.
+    /// Makes an instance that has ended forget its failed messages, which remain dead letters.
+    ///
+    /// # Errors
+    /// Fails if the instance has not ended, has no failed message or is locked, or if the database
+    /// is unavailable.
+    pub async fn dismiss(&self, saga: &str, key: &str) -> Result<(), OperationError> {
+        let dismiss = |instance: &mut SagaInstance| {
+            let Some(ending) = instance.record.ending else {
+                return Err("it has not ended; retry or abort it");
+            };
+            if instance.record.failed.is_empty() {
+                return Err("none of its messages has become a dead letter");
+            }
+            instance.end(ending);
+            // The previous release could not read a record with a new kind of event.
+            instance.log("", EventKind::Ignored, "an operator dismissed the failures");
+            Ok(())
+        };
+        self.change(saga, key, dismiss).await
+    }
+
+    /// Applies `change` to an instance, and commits unless it returns a reason to refuse.
     async fn change(
         &self,
         saga: &str,
         key: &str,
-        change: fn(&mut SagaInstance) -> bool,
-    ) -> sqlx::Result<bool> {
-        let mut transaction = self.shared.tables.begin().await?;
-        let found = SagaInstance::read(
-            &mut transaction,
-            &self.shared.tables.namespace,
-            saga,
-            key,
-            self.shared.clock.now(),
-            true,
-        )
-        .await?;
-        let Some(mut instance) = found else {
-            return Ok(false);
-        };
-        if !change(&mut instance) {
-            return Ok(false);
-        }
+        change: fn(&mut SagaInstance) -> Result<(), &'static str>,
+    ) -> Result<(), OperationError> {
+        let (mut transaction, mut instance) = self.lock_for_operator(saga, key).await?;
+        change(&mut instance).map_err(OperationError::Refused)?;
 
         let saved = instance
             .save(&mut transaction, self.shared.outbox.route())
             .await?;
         transaction.commit().await?;
         self.shared.announce(saved);
-        Ok(true)
+        Ok(())
+    }
+
+    /// Locks and reads an instance, unless a step keeps its lock for longer than [`MAX_LOCK_WAIT`].
+    async fn lock_for_operator(
+        &self,
+        saga: &str,
+        key: &str,
+    ) -> Result<(Transaction<'static, Any>, SagaInstance), OperationError> {
+        let tables = &self.shared.tables;
+        let is_sqlite = tables.namespace.dialect() == Dialect::Sqlite;
+        let mut transaction = if is_sqlite {
+            let reason = "a running handler or another writer has SQLite's only write lock; wait \
+                          for it, or cancel the handler";
+            let begun = timeout(MAX_LOCK_WAIT, tables.begin()).await;
+            begun.map_err(|_| OperationError::Refused(reason))??
+        } else {
+            tables.begin().await?
+        };
+
+        // Poll for the row's lock. A statement that waited for the lock would keep its connection
+        // until the step ends, even if nobody waits for the statement any more.
+        let lock = "SELECT version FROM corriere_saga WHERE saga = ? AND instance_key = ? \
+                    FOR UPDATE SKIP LOCKED";
+        let deadline = Instant::now() + MAX_LOCK_WAIT;
+        while Instant::now() < deadline {
+            let lock = sqlx::query(tables.namespace.sql(lock))
+                .bind(saga)
+                .bind(bounded(key.to_owned()));
+            let has_lock = is_sqlite || lock.fetch_optional(&mut *transaction).await?.is_some();
+
+            let now = self.shared.clock.now();
+            let read =
+                SagaInstance::read(&mut transaction, &tables.namespace, saga, key, now, false);
+            let Some(instance) = read.await? else {
+                return Err(OperationError::Refused("it does not exist"));
+            };
+            if has_lock {
+                return Ok((transaction, instance));
+            }
+            sleep(LOCK_POLL_INTERVAL).await;
+        }
+
+        Err(OperationError::Refused(
+            "one of its steps is still running; wait for the step, or cancel its handler",
+        ))
     }
 }
 

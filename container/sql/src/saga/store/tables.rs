@@ -63,7 +63,7 @@ pub(super) struct SagaStatistics {
 
 #[derive(Debug)]
 pub(super) struct Tables {
-    /// The application's pool, for steps and for operators, who may wait for a step's lock.
+    /// The application's pool, for steps and for operators.
     pub(super) pool: AnyPool,
     /// The handle through which the background task runs its statements.
     pub(super) database: Database,
