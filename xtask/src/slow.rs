@@ -55,6 +55,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "jobs_of_25_seconds_run_once_while_a_session_is_terminated_every_two_seconds",
     // PgBouncer.
     "abandoned_statements_stay_within_the_limits_behind_a_pooler",
+    "cancel_stops_only_the_handlers_statement_behind_a_pooler",
     "errors_name_the_setting_that_a_pooler_lacks",
     "queues_work_behind_a_pooler_and_warn_that_they_poll",
     // Comparisons with ActiveMQ.

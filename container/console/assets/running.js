@@ -12,12 +12,15 @@ const PAGE_ROWS = 10;
 function confirmCancel({ listener, id, instance }) {
   ask({
     title: "Cancel this handler",
-    content: h("p", "This stops ", h("code", listener), ` on ${instance} at its current await. Its message becomes a dead letter, which you can retry.`),
+    content: [
+      h("p", "This stops ", h("code", listener), ` on ${instance} at its current await. Its message becomes a dead letter, which you can retry.`),
+      h("p", "On PostgreSQL and MySQL, a running statement of its inbox or saga stops too. Any other statement continues, and keeps its locks."),
+    ],
     confirm: "Stop and dead-letter",
     style: "destructive",
     async submit() {
-      await request("POST", path("listeners", listener, "cancel"), { id });
-      toast("The handler was cancelled.");
+      const { notice } = await request("POST", path("listeners", listener, "cancel"), { id });
+      toast(notice);
     },
   });
 }

@@ -10,7 +10,7 @@ use corriere_core::{Destination, Headers};
 use corriere_templates::MessageConverter;
 use easy_ext::ext;
 use tokio::runtime::Handle;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::holds::watchdog;
@@ -385,15 +385,31 @@ impl ListenerContainer {
 
     /// Cancels the handler of a message, and dead-letters the message.
     ///
-    /// Returns whether the handler was running. If the handler cannot be cancelled, the error gives
-    /// the reason.
-    pub(crate) fn cancel(&self, message_id: &str) -> Result<bool, &'static str> {
+    /// Returns whether the handler was running. If the handler has not been cancelled, the error
+    /// gives the reason.
+    pub(crate) async fn cancel(&self, message_id: &str) -> Result<bool, &'static str> {
+        /// How long a handler may take to reach an `await`.
+        const PATIENCE: Duration = Duration::from_secs(5);
+
         let windows = self.shared().workers.pool().windows();
-        let mut was_running = false;
+        let mut requests = Vec::new();
         for (_, window) in windows {
-            was_running |= window.cancel(message_id)?;
+            requests.extend(window.cancel(message_id)?);
         }
-        Ok(was_running)
+
+        for request in &mut requests {
+            match timeout(PATIENCE, request.wait_for(|is_cancelled| *is_cancelled)).await {
+                Ok(Ok(_)) => {}
+                Ok(Err(_)) => return Err("the handler ended before it could be cancelled"),
+                Err(_) => {
+                    return Err(
+                        "the handler continues, probably because it blocks its thread; it will be \
+                         cancelled at its next `await`, unless it finishes first",
+                    );
+                }
+            }
+        }
+        Ok(!requests.is_empty())
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {

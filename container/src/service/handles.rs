@@ -295,18 +295,18 @@ impl ListenerHandle {
     /// Cancels the handler of a [running message](ListenerSummary::running), and dead-letters the
     /// message.
     ///
-    /// The handler is cancelled at its current `await`. It can be running in any instance.
+    /// The handler is cancelled at its current `await`. It can be running in any instance. On
+    /// PostgreSQL and MySQL, a running statement of its `Inbox` or saga is cancelled too. Other
+    /// statements, and the tasks that the handler has spawned, continue.
     ///
     /// # Errors
-    /// Returns [`ServiceError::Refused`] if the message is not running or is part of a batch, or if
-    /// the handler is a plain `fn`. Also fails if the data source is unavailable.
+    /// Returns [`ServiceError::Refused`] if the message is not running or is part of a batch, if
+    /// the handler is a plain `fn`, or if the handler reaches no `await` within five seconds. Also
+    /// fails if the data source or the handler's instance does not answer.
     pub async fn cancel(&self, message_id: &str) -> Result<()> {
         let member = &ServiceComponents::of(&self.components)?.member;
-        let mut result = member
-            .listeners
-            .get(self.id)?
-            .cancel(message_id)
-            .map_err(str::to_owned);
+        let container = member.listeners.get(self.id)?;
+        let mut result = container.cancel(message_id).await.map_err(str::to_owned);
 
         let runs_it = |it: &ListenerSummary| {
             it.running
@@ -323,17 +323,20 @@ impl ListenerHandle {
                 listener: other.listener,
                 message_id: message_id.to_owned(),
             };
-            result = member
-                .ask(&other.instance, command)
-                .await
-                .map_err(unavailable)?
-                .unwrap_or(Ok(false));
+            let answer = member.ask(&other.instance, command).await;
+            result = answer.map_err(unavailable)?.ok_or_else(|| {
+                unavailable(format!(
+                    "instance `{}` does not answer, so its handler may still be running; if the \
+                     instance is frozen, restart it",
+                    other.instance_name
+                ))
+            })?;
         }
 
         match result {
             Ok(true) => Ok(()),
             Ok(false) => Err(self.refuse(&format!(
-                "message `{}` is not running",
+                "message `{}` is not running in any instance that answers",
                 message_id.escape_debug()
             ))),
             Err(reason) => Err(self.refuse(&reason)),

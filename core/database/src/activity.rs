@@ -2,10 +2,10 @@
 //!
 //! A database server does not notice a closed socket while a statement is running or waiting for a
 //! lock. If the pool closed such a connection and opened a new one, the old session would stay on
-//! the server. Each caller that gives up would then add another session. The statement cannot be
-//! cancelled either, because the driver has no cancel request and a connection pooler such as
-//! PgBouncer hides which session runs the statement. The connection therefore keeps its place in
-//! the pool until it answers.
+//! the server. Each caller that gives up would then add another session. Outside a handler's
+//! transaction, the statement cannot be cancelled either, because the driver has no cancel request
+//! and a connection pooler such as PgBouncer hides which session runs the statement. The connection
+//! therefore keeps its place in the pool until it answers.
 //!
 //! A dead connection never answers, so the pool asks the server which statements are running. This
 //! is called an *inquiry*. Suppose that a connection has been silent for a minute, but the oldest

@@ -1,6 +1,7 @@
 //! Tests the HTTP API of the service's console. Those for sagas are in `sagas`.
 
 mod access;
+mod cancelling;
 mod conditions;
 mod dead_letters;
 mod full_store;

@@ -170,13 +170,16 @@ pub(super) async fn cancel(
     Extension(caller): WithCaller,
     Path(ListenerPath { listener }): Path<ListenerPath>,
     Json(RunningId { id }): Json<RunningId>,
-) -> ApiResult<StatusCode> {
+) -> ApiResult<Json<Value>> {
     caller.audit(format!(
         "cancel the handler of message `{id}` in listener `{listener}`"
     ));
     service.api.listener(&listener)?.cancel(&id).await?;
     service.forget_instances().await;
-    Ok(StatusCode::NO_CONTENT)
+
+    let notice = "The handler was cancelled. Statements outside its inbox or saga, statements on \
+                  SQLite and tasks that it has spawned continue.";
+    Ok(Json(json!({ "notice": notice })))
 }
 
 pub(super) fn summary(

@@ -3,7 +3,7 @@
 use corriere_database::Dialect;
 use futures_util::future::BoxFuture;
 use sqlx::pool::PoolConnection;
-use sqlx::{Database, Executor, SqlStr, Transaction};
+use sqlx::{Database, Executor, Row, SqlStr, Transaction};
 
 use super::failover::in_time;
 
@@ -29,6 +29,13 @@ pub trait Driver: Database {
         connection: &mut Self::Connection,
         script: SqlStr,
     ) -> BoxFuture<'_, sqlx::Result<u64>>;
+
+    /// Runs a query without preparing it, and returns the two integers of its only row.
+    #[doc(hidden)]
+    fn fetch_pair(
+        connection: &mut Self::Connection,
+        query: SqlStr,
+    ) -> BoxFuture<'_, sqlx::Result<(i64, i64)>>;
 }
 
 /// A `sqlx` transaction, connection or pooled connection that can be used to send a message.
@@ -101,6 +108,17 @@ macro_rules! driver {
                 Box::pin(
                     async move { Ok(in_time(connection.execute(script)).await?.rows_affected()) },
                 )
+            }
+
+            fn fetch_pair(
+                connection: &mut Self::Connection,
+                query: SqlStr,
+            ) -> BoxFuture<'_, sqlx::Result<(i64, i64)>> {
+                Box::pin(async move {
+                    let rows = in_time(connection.fetch_all(query)).await?;
+                    let row = rows.first().ok_or(sqlx::Error::RowNotFound)?;
+                    Ok((row.try_get(0)?, row.try_get(1)?))
+                })
             }
         }
     };

@@ -19,6 +19,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::cancel::Canceller;
+
 /// The maximum age of a reused connection while the database refuses writes. Connections are still
 /// reused briefly, because reads may work.
 const MAX_SUSPECT_AGE: Duration = Duration::from_secs(1);
@@ -39,6 +41,7 @@ pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct Failover {
     activity: Arc<ServerActivity>,
+    canceller: Canceller,
     state: Mutex<State>,
     /// The connections that were open at this time are dead. The time is set once a new connection
     /// works.
@@ -61,12 +64,14 @@ enum State {
 impl Failover {
     pub(super) fn new(source: DataSource) -> Self {
         let dialect = source.dialect();
+        let canceller = Canceller::new(source.clone());
         let connect = move || {
             let source = source.clone();
             async move { source.connect().await.ok() }
         };
         Self {
             activity: Arc::new(ServerActivity::new::<Any, _>(dialect, connect)),
+            canceller,
             state: Mutex::default(),
             lost_at: watch::Sender::default(),
             recoveries: Arc::default(),
@@ -75,6 +80,10 @@ impl Failover {
 
     pub(super) fn activity(&self) -> &Arc<ServerActivity> {
         &self.activity
+    }
+
+    pub(super) fn canceller(&self) -> &Canceller {
+        &self.canceller
     }
 
     /// Adds hooks to a pool that protect it against a failover.

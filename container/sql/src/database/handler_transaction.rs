@@ -4,25 +4,32 @@ use std::any::TypeId;
 use std::collections::HashMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corriere_core::client::BlockedTime;
 use corriere_database::Dialect;
 use futures_util::future::Either;
 use parking_lot::Mutex;
 use sqlx::pool::PoolConnection;
-use sqlx::{AssertSqlSafe, Pool, SqlSafeStr};
+use sqlx::{AssertSqlSafe, Connection, Pool, SqlSafeStr};
 use sqlx_core::transaction::TransactionManager;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use super::cancel::Session;
 use super::driver::Driver;
 use super::failover::{Failover, PING_TIMEOUT, acquire_for_handler, in_time};
 
 /// Determines how many connections handlers must leave to the rest of the application. This reserve
 /// is the pool's size divided by this number.
 const RESERVE_DIVISOR: u32 = 5;
+/// How long a dropped transaction waits for an outstanding answer before it cancels the statement.
+/// The answer may merely be in transit, and a cancellation costs two connections.
+const CANCEL_DELAY: Duration = Duration::from_millis(250);
+/// How often a cancellation is repeated. It can fail, or reach the server before the statement.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(3);
 const IN_USE: &str = "only dropping the transaction takes its connection";
 
 /// The connections that handlers may hold, for the pool of each driver.
@@ -60,12 +67,16 @@ impl HandlerShares {
 /// Unlike a [`sqlx::Transaction`], it frees its place in the pool when it is dropped, even if the
 /// connection is dead. This matters for a pool that the application has built itself, because such
 /// a pool lacks the hooks that would otherwise free the place.
+///
+/// Dropping the transaction also cancels a statement that is still running, so that its locks end.
 pub(crate) struct HandlerTransaction<DB: Driver> {
     /// The connection, until the transaction is dropped.
     connection: Option<PoolConnection<DB>>,
     acquired_at: Instant,
     failover: Arc<Failover>,
     stage: Stage,
+    /// The server's session, while its statement may be cancelled.
+    session: Option<Session>,
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -74,6 +85,8 @@ enum Stage {
     Beginning,
     Open,
     Committed,
+    /// A statement was cancelled, or the connection is dead.
+    Abandoned,
 }
 
 impl<DB: Driver> HandlerTransaction<DB> {
@@ -91,6 +104,7 @@ impl<DB: Driver> HandlerTransaction<DB> {
             acquired_at: Instant::now(),
             failover: Arc::clone(failover),
             stage: Stage::Beginning,
+            session: None,
             permit,
         };
 
@@ -108,7 +122,14 @@ impl<DB: Driver> HandlerTransaction<DB> {
         Ok(this)
     }
 
+    /// Tells the transaction how the server knows it, so that its statements can be cancelled.
+    pub(crate) fn set_session(&mut self, session: Option<Session>) {
+        self.session = session;
+    }
+
     pub(crate) async fn commit(mut self) -> sqlx::Result<()> {
+        // After the commit, a pooler may give the session to another client.
+        self.session = None;
         in_time(DB::TransactionManager::commit(&mut *self)).await?;
         self.stage = Stage::Committed;
         Ok(())
@@ -119,6 +140,7 @@ impl<DB: Driver> HandlerTransaction<DB> {
     /// Each statement must end with a semicolon. Returns the total number of affected rows.
     pub(crate) async fn commit_after(mut self, statements: &str) -> sqlx::Result<u64> {
         debug_assert_eq!(DB::dialect(&self), Dialect::Postgres);
+        self.session = None;
         // The driver does not notice this commit, so the script begins an empty transaction for the
         // driver to end.
         let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
@@ -128,6 +150,43 @@ impl<DB: Driver> HandlerTransaction<DB> {
         tokio::spawn(timeout(PING_TIMEOUT, self.commit()));
         Ok(rows)
     }
+
+    /// Waits until no statement is running in `session`, and cancels a statement that does not end
+    /// promptly. The transaction is dropped, and so rolled back, only afterwards.
+    async fn end_statement(mut self, session: Session) {
+        let failover = Arc::clone(&self.failover);
+        let connection = self.connection.as_deref_mut().expect(IN_USE);
+        let stage = &mut self.stage;
+
+        let ended = async {
+            // Unlike a ping, this costs no round trip if no answer is outstanding.
+            let mut answer = pin!(connection.flush());
+            if timeout(CANCEL_DELAY, &mut answer).await.is_ok() {
+                return;
+            }
+
+            *stage = Stage::Abandoned;
+            let mut has_warned = false;
+            loop {
+                if let Err(error) = failover.canceller().cancel(session).await
+                    && !std::mem::replace(&mut has_warned, true)
+                {
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "cannot cancel the statement of a handler that has ended; retrying"
+                    );
+                }
+                if timeout(CANCEL_INTERVAL, &mut answer).await.is_ok() {
+                    return;
+                }
+            }
+        };
+
+        let activity = failover.activity();
+        if activity.wait_for(self.acquired_at, ended).await.is_none() {
+            self.stage = Stage::Abandoned;
+        }
+    }
 }
 
 impl<DB: Driver> Drop for HandlerTransaction<DB> {
@@ -136,12 +195,30 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
         let Self {
             stage, acquired_at, ..
         } = *self;
+        let failover = Arc::clone(&self.failover);
+
+        if let Some(session) = self.session.take() {
+            let transaction = Self {
+                connection: Some(connection),
+                acquired_at,
+                failover,
+                stage,
+                session: None,
+                permit: self.permit.take(),
+            };
+            tokio::spawn(transaction.end_statement(session));
+            return;
+        }
+
         if matches!(stage, Stage::Open) {
             DB::TransactionManager::start_rollback(&mut *connection);
         }
-        let failover = Arc::clone(&self.failover);
-
         let release = match stage {
+            Stage::Abandoned => {
+                // Closing the socket rolls the transaction back.
+                drop(connection.detach());
+                return;
+            }
             Stage::Beginning => {
                 // The driver does not know whether the server has begun the transaction, so the
                 // connection must not be reused.

@@ -14,6 +14,7 @@
 //!   pools.
 
 pub(crate) mod begin;
+mod cancel;
 pub(crate) mod columns;
 mod driver;
 pub(crate) mod failover;
@@ -40,6 +41,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::begin::BeginStatement;
 pub use self::begin::BeginWrite;
+pub(crate) use self::cancel::Session;
 pub use self::driver::{Driver, SqlConnection};
 use self::failover::{Failover, PING_TIMEOUT, in_time};
 use self::handler_transaction::HandlerShares;

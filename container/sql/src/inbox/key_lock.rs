@@ -37,7 +37,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::InboxError;
 use crate::database::begin::BeginStatement;
 use crate::database::failover::Failover;
-use crate::database::{Driver, HandlerTransaction};
+use crate::database::{Driver, HandlerTransaction, Session};
 use crate::internal::OutboxInternals;
 use crate::outbox::{Claimed, Outbox, Refusal, keys};
 
@@ -256,11 +256,16 @@ impl KeyLock {
         }
 
         let mut transaction = HandlerTransaction::begin(pool, failover, statement, permit).await?;
+        if outbox.dialect() == Dialect::MySql {
+            let session = Session::of_mysql::<DB>(&mut transaction).await?;
+            transaction.set_session(session);
+        }
+
         let insert =
             "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
         for key in &self.keys {
             // The insert may have to wait. An earlier attempt that has timed out keeps its lock on
-            // the key until its running statement ends.
+            // the key until its running statement has been cancelled.
             let arguments = [self.listener.as_str(), key];
             let inserted = DB::execute(
                 &mut transaction,
@@ -294,18 +299,17 @@ impl KeyLock {
         };
         let token = literal(self.token.as_str());
         let timeouts = timeout.map_or_default(adapt_server_timeouts);
-        let begin =
-            format!("{begin}; SELECT set_config('corriere.inbox', {token}, false){timeouts}");
+        let (session, mark) = Session::for_postgres();
+        let begin = format!(
+            "{begin}; SELECT set_config('corriere.inbox', {token}, false), {mark}{timeouts}"
+        );
 
         if self.is_keyless {
-            return HandlerTransaction::begin(
-                pool,
-                failover,
-                Some(&format!("{begin} WHERE {enlist}")),
-                permit,
-            )
-            .await
-            .map(Attempt::Locked);
+            let begin = format!("{begin} WHERE {enlist}");
+            let mut transaction =
+                HandlerTransaction::begin(pool, failover, Some(&begin), permit).await?;
+            transaction.set_session(Some(session));
+            return Ok(Attempt::Locked(transaction));
         }
 
         let locks = Vec::from_iter(
@@ -335,7 +339,10 @@ impl KeyLock {
             match DB::execute_script(&mut transaction, AssertSqlSafe(script).into_sql_str()).await?
             {
                 DUPLICATE_ROWS.. => Attempt::Refused(InboxError::Duplicate),
-                LOCKED_ROWS => Attempt::Locked(transaction),
+                LOCKED_ROWS => {
+                    transaction.set_session(Some(session));
+                    Attempt::Locked(transaction)
+                }
                 _ => Attempt::Busy(transaction),
             },
         )
@@ -567,8 +574,7 @@ impl KeyLock {
 ///
 /// The first column extends `idle_in_transaction_session_timeout` if the user has set a shorter
 /// value. The second column sets `statement_timeout`, unless the user has set a shorter value.
-/// Without that timeout, a statement that outlasted its handler would keep its locks and its place
-/// in the pool.
+/// That timeout ends a statement that this process cannot cancel, as after a crash.
 fn adapt_server_timeouts(timeout: Duration) -> String {
     const IDLE: &str = "'idle_in_transaction_session_timeout'";
     const STATEMENT: &str = "'statement_timeout'";

@@ -21,7 +21,7 @@ use corriere_templates::telemetry::SendObservation;
 use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing::Span;
 
@@ -49,8 +49,9 @@ pub(crate) struct Job {
     pub(crate) delivery: Delivery,
     pub(crate) batch: Gathered,
     pub(crate) started_at: Instant,
-    /// Whether an operator has asked to cancel the handler.
-    pub(crate) is_cancelled: bool,
+    /// Set once an operator has asked to cancel the handler. The value says whether the handler has
+    /// been cancelled.
+    pub(crate) cancellation: Option<watch::Sender<bool>>,
     pub(crate) span: Span,
     /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
     pub(crate) thread: Option<Arc<ListenerThread>>,
@@ -268,22 +269,23 @@ impl Window {
 
     /// Asks the worker to cancel its handler, if the handler is running for the message `id`.
     ///
-    /// Returns whether the handler was running for that message. If the handler cannot be
-    /// cancelled, the error gives the reason.
-    pub(crate) fn cancel(&self, id: &str) -> Result<bool, &'static str> {
+    /// Returns `None` unless the handler is running for that message. The returned channel becomes
+    /// `true` when the handler has been cancelled, and closes if the handler returns first. If the
+    /// handler cannot be cancelled, the error gives the reason.
+    pub(crate) fn cancel(&self, id: &str) -> Result<Option<watch::Receiver<bool>>, &'static str> {
         let mut machine = self.lock();
         let is_running = machine
             .unsettled()
             .any(|it| it.is_current && !it.has_succeeded);
         let Some(job) = machine.newest() else {
-            return Ok(false);
+            return Ok(None);
         };
         let has_message = job
             .deliveries()
             .iter()
             .any(|it| it.headers().jms_message_id().as_deref() == Some(id));
         if !is_running || !has_message {
-            return Ok(false);
+            return Ok(None);
         }
 
         if job.thread.is_some() {
@@ -297,9 +299,18 @@ impl Window {
             );
         }
 
-        job.is_cancelled = true;
+        let is_cancelled = job.cancellation.get_or_insert_default().subscribe();
         self.cancelled.notify_one();
-        Ok(true)
+        Ok(Some(is_cancelled))
+    }
+
+    /// Tells the callers of [`Self::cancel`] that the current handler has been cancelled.
+    pub(crate) fn confirm_cancellation(&self) {
+        if let Some(job) = self.lock().newest()
+            && let Some(cancellation) = &job.cancellation
+        {
+            cancellation.send_replace(true);
+        }
     }
 
     /// Waits until the current handler must be [cancelled](Self::cancel).
@@ -308,7 +319,11 @@ impl Window {
             self.cancelled.notified().await;
             // The notification may be left over from an earlier message, whose handler had already
             // returned.
-            if self.lock().newest().is_some_and(|job| job.is_cancelled) {
+            if self
+                .lock()
+                .newest()
+                .is_some_and(|job| job.cancellation.is_some())
+            {
                 return;
             }
         }

@@ -86,7 +86,7 @@ pub(crate) fn admit(
         delivery: delivery.clone(),
         batch: batch.clone(),
         started_at: admitted.started_at,
-        is_cancelled: false,
+        cancellation: None,
         span: admitted.span.clone(),
         thread: admitted.thread.clone(),
         call: None,

@@ -63,6 +63,9 @@ impl RunningCall<'_> {
                 && let Poll::Ready(error) = supervision.as_mut().poll(context)
                 && polled.is_pending()
             {
+                if error.source().is::<Cancelled>() {
+                    self.settler.window.confirm_cancellation();
+                }
                 return Poll::Ready(Outcome::Failed(error));
             }
             polled

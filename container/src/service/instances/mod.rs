@@ -111,6 +111,7 @@ impl StoredPause {
 /// A listener in another instance.
 pub(super) struct Counterpart {
     pub(super) instance: String,
+    pub(super) instance_name: String,
     /// The listener's id in that instance.
     pub(super) listener: String,
 }
@@ -306,6 +307,7 @@ impl Member {
             {
                 return Ok(Some(Counterpart {
                     instance: other.id.clone(),
+                    instance_name: other.name.clone(),
                     listener: counterpart.id.clone(),
                 }));
             }
@@ -465,12 +467,10 @@ impl Member {
                 listener,
                 message_id,
             } => {
-                json!(
-                    self.listeners
-                        .get(&listener)
-                        .ok()
-                        .map(|container| container.cancel(&message_id))
-                )
+                let Ok(container) = self.listeners.get(&listener) else {
+                    return Value::Null;
+                };
+                json!(container.cancel(&message_id).await)
             }
             Command::RetryDeadLetters { listener, request } => match self.retries.get() {
                 Some(retries) => retries.execute(&listener, request, progress, stop).await,

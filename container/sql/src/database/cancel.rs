@@ -1,0 +1,110 @@
+//! Cancels the statement that a handler has left running on the database server.
+//!
+//! The driver has no cancel request, so a second connection asks the server with SQL. That request
+//! must never reach another session, although a pooler lends each session to many clients. Three
+//! rules ensure this:
+//!
+//! - A [`Session`] is recognized by the server that runs the request. After a failover or a
+//!   restart, the request finds nothing.
+//! - The handler's transaction stays open until the request has been answered, so a pooler cannot
+//!   give the session to another client.
+//! - The handler's connection is closed afterwards, so a late request finds no later statement.
+//!
+//! SQLite has no such request, and the driver does not expose `sqlite3_interrupt`.
+
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use corriere_database::DataSource;
+use sqlx::{AssertSqlSafe, Connection, Executor, SqlSafeStr};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use super::driver::Driver;
+
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+/// An expression that identifies one run of a MySQL server, because connection ids start again at
+/// each restart. The upper bits of `UUID_SHORT` hold the server's id and its start time.
+const MYSQL_SERVER: &str = "CRC32(CONCAT_WS(' ', @@hostname, @@port, UUID_SHORT() >> 24))";
+
+/// The server's session that runs a handler's transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Session {
+    /// The session that holds this advisory lock, which ends with the transaction.
+    Postgres { lock: i64 },
+    /// The session with this connection id, on the server with this value of [`MYSQL_SERVER`].
+    MySql { id: i64, server: i64 },
+}
+
+impl Session {
+    /// Returns a session on PostgreSQL, and the `SELECT` column with which a transaction becomes
+    /// that session.
+    pub(crate) fn for_postgres() -> (Self, String) {
+        let lock = (RandomState::new().hash_one(()) >> 1).cast_signed();
+        let column = format!("pg_try_advisory_xact_lock({lock})::text");
+        (Self::Postgres { lock }, column)
+    }
+
+    /// Asks MySQL for the session of an open transaction. Returns `None` if the server lacks the
+    /// functions, as a server that merely speaks MySQL's protocol may.
+    pub(crate) async fn of_mysql<DB: Driver>(
+        connection: &mut DB::Connection,
+    ) -> sqlx::Result<Option<Self>> {
+        let select =
+            format!("SELECT CAST(CONNECTION_ID() AS SIGNED), CAST({MYSQL_SERVER} AS SIGNED)");
+        match DB::fetch_pair(connection, AssertSqlSafe(select).into_sql_str()).await {
+            Ok((id, server)) => Ok(Some(Self::MySql { id, server })),
+            Err(sqlx::Error::Database(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn cancel_request(self) -> String {
+        match self {
+            // The session belongs to the login role, even if each session switches to another role.
+            Self::Postgres { lock } => format!(
+                "SET LOCAL ROLE NONE; \
+                 SELECT pg_cancel_backend(pid)::text FROM pg_catalog.pg_locks \
+                 WHERE locktype = 'advisory' AND objsubid = 1 AND granted \
+                 AND ((classid::bigint << 32) | objid::bigint) = {lock}"
+            ),
+            // No session has the id 0.
+            Self::MySql { id, server } => {
+                format!("KILL QUERY IF({MYSQL_SERVER} = {server}, {id}, 0)")
+            }
+        }
+    }
+}
+
+/// Sends the cancel requests of a data source.
+#[derive(Debug)]
+pub(super) struct Canceller {
+    source: DataSource,
+    /// Held during a request, so that requests never need more than one connection.
+    turn: Mutex<()>,
+}
+
+impl Canceller {
+    pub(super) fn new(source: DataSource) -> Self {
+        Self {
+            source,
+            turn: Mutex::default(),
+        }
+    }
+
+    /// Asks the server to cancel the running statement of `session`.
+    ///
+    /// The request opens its own connection, because all connections of a pool may be waiting.
+    pub(super) async fn cancel(&self, session: Session) -> anyhow::Result<()> {
+        let _turn = self.turn.lock().await;
+        let request = async {
+            let mut connection = self.source.connect().await?;
+            let request = AssertSqlSafe(session.cancel_request());
+            let result = connection.execute(request).await;
+            _ = connection.close().await;
+            result?;
+            Ok(())
+        };
+        timeout(CANCEL_TIMEOUT, request).await?
+    }
+}
