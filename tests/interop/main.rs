@@ -31,6 +31,7 @@ mod security;
 mod selectors;
 mod service_alerts;
 mod service_console;
+mod service_jobs_and_sagas;
 mod soap;
 mod suite;
 mod test_broker;

@@ -56,14 +56,12 @@ pub(crate) struct ListenerMeter {
     pub(crate) current: Point,
     /// The listener's history, oldest first. Each point has the latency of its own interval.
     pub(crate) history: VecDeque<Point>,
-    pub(crate) last_success: Option<(Timestamp, Duration)>,
 }
 
 impl ListenerMeter {
     fn record(&mut self, now: Instant, time: Timestamp, measurement: &Measurement) {
         self.handled.record(now, measurement.handled);
         self.failed.record(now, measurement.failed);
-        self.last_success = measurement.last_success;
 
         let point = |since: Option<Instant>| {
             let latency = measurement.percentiles(since);

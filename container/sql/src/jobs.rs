@@ -1,4 +1,5 @@
-//! Stores each recurring job's progress in `corriere_jobs`.
+//! Stores each recurring job's progress in `corriere_jobs`, and its latest result in
+//! `corriere_service`.
 //!
 //! An *occurrence* is one scheduled run of a job. A single transaction records the occurrence and
 //! sends the message that triggers it.
@@ -7,7 +8,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_container::job::{JobStore, JobStores, Progress, message_for};
+use corriere_container::controls::{EntryKind, ServiceStore};
+use corriere_container::job::{JobStore, JobStores, Progress, RunResult, message_for};
 use corriere_container::lease::Lease;
 use corriere_core::client::set_send_headers;
 use corriere_core::{Destination, MessageId, SendOptions, Timestamp};
@@ -126,6 +128,13 @@ impl JobStore for JobRow {
         self.database.failover().repeating(execute).await?;
         Ok(())
     }
+
+    async fn record(&self, result: RunResult) -> Result<()> {
+        let content = serde_json::to_string(&result)?;
+        self.database
+            .put(EntryKind::JobResult, &self.name, &content, None)
+            .await
+    }
 }
 
 impl JobRow {
@@ -133,12 +142,16 @@ impl JobRow {
         let database = &self.database;
         // The `version` of a lease is the time of its latest renewal.
         let select = format!(
-            "SELECT claimed, completed, failed, (SELECT version {LEASE_ROWS} AND name = ?), {{now}} FROM corriere_jobs WHERE job = ?"
+            "SELECT claimed, completed, failed, (SELECT version {LEASE_ROWS} AND name = ?), {{now}}, \
+             (SELECT content FROM corriere_service WHERE kind = ? AND name = ?) \
+             FROM corriere_jobs WHERE job = ?"
         );
         let select = || {
             database
                 .statement(&select)
                 .bind(&self.resource)
+                .bind(EntryKind::JobResult.name())
+                .bind(&self.name)
                 .bind(&self.name)
         };
 
@@ -165,12 +178,15 @@ impl JobRow {
         if is_running {
             database.watch_leases();
         }
+        // A missing or damaged result must not stop the job.
+        let result = columns::blob(&row, 5).unwrap_or_default();
         Ok(Progress {
             claimed: time(0)?,
             completed: time(1)?,
             failed: time(2)?,
             is_running,
             is_lease_overdue: renewed_at.is_some_and(|time| time < renewal_due_from),
+            last_result: serde_json::from_slice(&result).ok(),
         })
     }
 

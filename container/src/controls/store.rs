@@ -28,6 +28,8 @@ pub enum EntryKind {
     RetryOwner,
     /// A record of which subscribers store their inbox keys under a given listener id.
     InboxOwners,
+    /// The result of a recurring job's latest run.
+    JobResult,
 }
 
 impl EntryKind {
@@ -44,6 +46,7 @@ impl EntryKind {
             Self::Count => "count",
             Self::RetryOwner => "retry_owner",
             Self::InboxOwners => "inbox_owners",
+            Self::JobResult => "job_result",
         }
     }
 }

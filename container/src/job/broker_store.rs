@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::occurrence::{message_for, time_of};
+use super::result::RunResult;
 use super::store::{JobStore, Progress};
 use crate::lease::Lease;
 
@@ -150,7 +151,7 @@ impl JobStore for BrokerStore {
         progress.claimed = *stored.get_or_insert(now);
         Ok(Progress {
             is_running: self.runs.available_permits() == 0,
-            ..*progress
+            ..progress.clone()
         })
     }
 
@@ -177,6 +178,11 @@ impl JobStore for BrokerStore {
             progress.completed = progress.completed.max(completed);
             progress.failed = progress.failed.max(failed);
         }
+        Ok(())
+    }
+
+    async fn record(&self, result: RunResult) -> Result<()> {
+        self.progress.lock().last_result = Some(result);
         Ok(())
     }
 }

@@ -14,6 +14,7 @@
 mod broker_store;
 mod occurrence;
 mod recurrence;
+mod result;
 mod run;
 mod store;
 
@@ -24,11 +25,12 @@ use std::time::Duration;
 
 use corriere_core::{Clock, Timestamp};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::broker_store::BrokerStore;
 pub use self::occurrence::{Occurrence, message_for};
 pub(crate) use self::recurrence::{Recurrence, time_zone};
+pub use self::result::RunResult;
 pub use self::store::{JobStore, JobStores, Progress};
 
 /// How far the clock may be set back without repeating occurrences, as in Vixie cron.
@@ -71,9 +73,13 @@ pub struct Job {
 pub struct JobStatus {
     /// The latest occurrence (scheduled time) whose work a successful run has done.
     pub last_run: Option<Timestamp>,
+    /// The time at which the latest successful run ended.
+    pub last_success: Option<Timestamp>,
+    /// The result of the latest run, in any process.
+    pub last_result: Option<RunResult>,
     /// The first occurrence (scheduled time) for which no process has sent the job's message yet.
     pub next_run: Option<Timestamp>,
-    /// Whether a run has failed, and no later run has succeeded in doing its work.
+    /// Whether the latest run has failed, or no run has succeeded in doing a failed run's work.
     pub is_failing: bool,
     /// Whether a run in any process holds the job's lease. If runs may overlap, they do not take
     /// the lease.
@@ -123,12 +129,18 @@ impl Job {
     /// Claims occurrences as they become due, until the future is dropped. Nothing is claimed while
     /// `is_active` returns `false`.
     pub(crate) async fn schedule(self: Arc<Self>, is_active: impl Fn() -> bool) {
+        let mut refreshed_at = Instant::now();
         loop {
             let next = if is_active() {
                 self.tick().await
             } else {
                 // Nothing would notice the end of the problem.
                 self.status.lock().problem = None;
+                // Other processes may be running the job. The data source reports its own outage.
+                if refreshed_at.elapsed() >= REFRESH_INTERVAL {
+                    _ = self.load().await;
+                    refreshed_at = Instant::now();
+                }
                 None
             };
             match next {
@@ -141,19 +153,19 @@ impl Job {
     /// Stores the progress of a new job, so that its first occurrence is not missed if the
     /// application stops at once.
     pub(crate) async fn declare(&self) {
-        let declared = async { self.announce(self.load().await?).await };
+        let declared = async { self.announce(self.load().await?.claimed).await };
         if let Err(error) = declared.await {
             self.report(&error);
         }
     }
 
-    /// Returns the time of the occurrence that follows `progress`, and writes that time to the
+    /// Returns the time of the occurrence that follows `claimed`, and writes that time to the
     /// store if it has changed.
-    async fn announce(&self, progress: Progress) -> anyhow::Result<Timestamp> {
+    async fn announce(&self, claimed: Timestamp) -> anyhow::Result<Timestamp> {
         let next_run = self
             .settings
             .recurrence
-            .after(progress.claimed)
+            .after(claimed)
             .unwrap_or(Timestamp(u64::MAX));
         if *self.announced.lock() != Some(next_run) {
             self.store.announce(next_run).await?;
@@ -202,7 +214,7 @@ impl Job {
             progress = self.load().await?;
         }
 
-        self.announce(progress).await.map(Some)
+        self.announce(progress.claimed).await.map(Some)
     }
 
     /// Returns the next occurrence to claim after `claimed`, if any is due. If earlier occurrences
@@ -218,8 +230,12 @@ impl Job {
     async fn load(&self) -> anyhow::Result<Progress> {
         let progress = self.store.load(self.clock.now()).await?;
         let mut status = self.status.lock();
-        status.last_run = (progress.completed.0 > 0).then_some(progress.completed);
-        status.is_failing = progress.failed > progress.completed;
+        let result = progress.current_result();
+        status.last_run = progress.last_run();
+        status.last_success = progress.last_success();
+        status.last_result = result.cloned();
+        status.is_failing =
+            progress.failed > progress.completed || result.is_some_and(|it| it.error.is_some());
         status.is_running = progress.is_running;
         status.next_run = self.settings.recurrence.after(progress.claimed);
         Ok(progress)

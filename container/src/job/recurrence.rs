@@ -98,6 +98,11 @@ impl Recurrence {
         }
     }
 
+    /// Returns whether `time` is an occurrence.
+    pub(super) fn includes(&self, time: Timestamp) -> bool {
+        self.after(Timestamp(time.0.saturating_sub(1))) == Some(time)
+    }
+
     /// Returns the last occurrence that is later than `since`, but not later than `now`.
     pub(super) fn latest(&self, since: Timestamp, now: Timestamp) -> Option<Timestamp> {
         let mut latest = self.after(since).filter(|first| *first <= now)?;

@@ -2,7 +2,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use async_trait::async_trait;
@@ -12,8 +12,9 @@ use tokio::task::JoinHandle;
 
 use super::Job;
 use super::occurrence::time_of;
+use super::result::ResultRecorder;
 use super::store::Progress;
-use crate::internal::DispositionInternals;
+use crate::internal::{DispositionInternals, InvocationParticipantInternals};
 use crate::lease::Lease;
 use crate::listener::{Invocation, ListenerError, Outcome, Shutdown};
 use crate::middleware::{Middleware, Next};
@@ -52,13 +53,28 @@ impl Job {
         if is_exclusive {
             let progress = self.load().await?;
             if progress.covers(occurrence, is_redelivery)
-                || self.follows_postponed(occurrence, progress)
+                || self.follows_postponed(occurrence, &progress)
             {
-                run.succeed(NEVER).await;
+                run.withdraw().await;
                 return Ok(self.skip(occurrence));
             }
-            completed = progress.claimed;
+            // Until the first occurrence, `claimed` is the time at which the job was declared. An
+            // operator's run must not make that time the job's last run.
+            if occurrence.max(progress.failed) > NEVER
+                || self.settings.recurrence.includes(progress.claimed)
+            {
+                completed = progress.claimed;
+            }
         }
+
+        let recorder = ResultRecorder {
+            job: self.id,
+            store: Arc::clone(&self.store),
+            clock: self.clock.clone(),
+            started_at: Instant::now(),
+            is_postponed: false,
+        };
+        invocation.join(recorder.clone());
 
         let outcome = tokio::select! {
             biased;
@@ -76,12 +92,10 @@ impl Job {
         }
         match &outcome {
             // The run lasts until the container has committed its work.
-            Outcome::Handled { .. } => invocation.on_success(run.succeed(completed)),
+            Outcome::Handled { .. } => invocation.on_success(run.succeed(completed, recorder)),
             // Release the lease before the process ends, so that the next instance need not wait
             // for it.
-            Outcome::Failed(error) if invocation.is_interrupted_by(error) => {
-                run.succeed(NEVER).await;
-            }
+            Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.withdraw().await,
             // Do not record a postponed occurrence as failed. It comes back without the redelivered
             // flag, and `Progress::covers` treats a failed occurrence without that flag as a dead
             // letter that an operator is retrying.
@@ -91,9 +105,13 @@ impl Job {
                         .lock()
                         .insert(occurrence, self.clock.steady().saturating_add(delay));
                 }
-                run.succeed(NEVER).await;
+                invocation.join(ResultRecorder {
+                    is_postponed: true,
+                    ..recorder
+                });
+                run.withdraw().await;
             }
-            Outcome::Failed(_) => run.fail(occurrence).await,
+            Outcome::Failed(_) => run.fail().await,
         }
 
         Ok(outcome)
@@ -105,7 +123,7 @@ impl Job {
     /// In that case `occurrence` can be skipped, because a successful run of the older occurrence
     /// will cover it. There is no limit on postponements. Without this check, every new occurrence
     /// would add more handler calls for as long as the handler keeps postponing.
-    fn follows_postponed(&self, occurrence: Timestamp, progress: Progress) -> bool {
+    fn follows_postponed(&self, occurrence: Timestamp, progress: &Progress) -> bool {
         let now = self.clock.steady();
         let mut postponed = self.postponed.lock();
         postponed.retain(|waiting, _| *waiting > progress.completed);
@@ -132,19 +150,27 @@ impl Job {
             bail!("job `{}` is waiting for its previous run to end", self.id);
         };
 
-        let (result, ended) = oneshot::channel();
+        let (ending, ended) = oneshot::channel();
         let job = self.id;
         let store = Arc::clone(&self.store);
         let held = lease.clone();
         // A separate task records the end of the run, because the `JobRun` may be dropped.
         let task = tokio::spawn(async move {
-            let (completed, failed) = match ended.await {
-                Ok(result) => result,
-                Err(_) if shutdown.is_requested() => (NEVER, NEVER),
-                Err(_) => (NEVER, occurrence),
+            let ending = match ended.await {
+                Ok(ending) => ending,
+                Err(_) if shutdown.is_requested() => Ending::Withdrawn,
+                Err(_) => Ending::Failed,
+            };
+            let (completed, failed) = match ending {
+                Ending::Succeeded(completed, _) => (completed, NEVER),
+                Ending::Failed => (NEVER, occurrence),
+                Ending::Withdrawn => (NEVER, NEVER),
             };
             if let Err(error) = store.finish(completed, failed).await {
                 tracing::warn!(job, %error, "cannot record the end of the run");
+            }
+            if let Ending::Succeeded(_, recorder) = ending {
+                recorder.record(None).await;
             }
             if let Some(lease) = held {
                 lease.release().await;
@@ -152,18 +178,26 @@ impl Job {
         });
 
         Ok(JobRun {
-            result,
+            ending,
             task,
             lease,
         })
     }
 }
 
+/// How a run has ended.
+enum Ending {
+    /// The run has covered the occurrences up to this time.
+    Succeeded(Timestamp, ResultRecorder),
+    Failed,
+    /// The run was skipped, postponed or interrupted, so it has no result.
+    Withdrawn,
+}
+
 /// A run in progress. Dropping it releases the lease, and records a failure unless the listener is
 /// stopping.
 struct JobRun {
-    /// Sends the result of the run: the latest completed occurrence and the failed occurrence.
-    result: oneshot::Sender<(Timestamp, Timestamp)>,
+    ending: oneshot::Sender<Ending>,
     task: JoinHandle<()>,
     /// The job's lease, or `None` if runs may overlap.
     lease: Option<Arc<dyn Lease>>,
@@ -179,14 +213,22 @@ impl JobRun {
     }
 
     /// Records that the occurrences up to `completed` are covered, and releases the lease.
-    async fn succeed(self, completed: Timestamp) {
-        _ = self.result.send((completed, NEVER));
-        _ = self.task.await;
+    async fn succeed(self, completed: Timestamp, recorder: ResultRecorder) {
+        self.end(Ending::Succeeded(completed, recorder)).await;
     }
 
-    /// Records that `occurrence` has failed, and releases the lease before a retry can need it.
-    async fn fail(self, occurrence: Timestamp) {
-        _ = self.result.send((NEVER, occurrence));
+    /// Records that the occurrence has failed, and releases the lease before a retry can need it.
+    async fn fail(self) {
+        self.end(Ending::Failed).await;
+    }
+
+    /// Releases the lease, and records nothing.
+    async fn withdraw(self) {
+        self.end(Ending::Withdrawn).await;
+    }
+
+    async fn end(self, ending: Ending) {
+        _ = self.ending.send(ending);
         _ = self.task.await;
     }
 }

@@ -7,10 +7,11 @@ use anyhow::Result;
 use async_trait::async_trait;
 use corriere_core::{Destination, Timestamp};
 
+use super::result::RunResult;
 use crate::lease::Lease;
 
 /// The progress of a job. A timestamp of zero means that the event has never happened.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Progress {
     /// The latest occurrence whose message has been sent. Before the first occurrence, this is the
     /// time at which the job was first declared.
@@ -23,15 +24,29 @@ pub struct Progress {
     pub is_running: bool,
     /// Whether the holder of the lease has stopped renewing it, as after a crash.
     pub is_lease_overdue: bool,
+    /// The latest result that a run has recorded.
+    pub last_result: Option<RunResult>,
 }
 
 impl Progress {
+    /// Returns the latest occurrence that a successful run has covered.
+    pub(super) fn last_run(&self) -> Option<Timestamp> {
+        (self.completed.0 > 0).then_some(self.completed)
+    }
+
+    /// Returns the end of the latest successful run. If that run has stored no result, only the
+    /// time of its occurrence is known.
+    pub(super) fn last_success(&self) -> Option<Timestamp> {
+        let stored = self.last_result.as_ref().and_then(|it| it.last_success);
+        stored.max(self.last_run())
+    }
+
     /// Returns whether another run has done the work of `occurrence`.
     ///
     /// An operator who retries a dead letter expects the job to run. Such a retry is not flagged as
     /// a redelivery. An occurrence that may have failed therefore counts as done only if
     /// `is_redelivery` is `true`.
-    pub(super) fn covers(self, occurrence: Timestamp, is_redelivery: bool) -> bool {
+    pub(super) fn covers(&self, occurrence: Timestamp, is_redelivery: bool) -> bool {
         let floor = if is_redelivery {
             Timestamp(0)
         } else {
@@ -65,6 +80,9 @@ pub trait JobStore: Debug + Send + Sync {
     /// Records the end of a run by advancing `Progress::completed` and `Progress::failed` to the
     /// given times. Neither field advances beyond `Progress::claimed`.
     async fn finish(&self, completed: Timestamp, failed: Timestamp) -> Result<()>;
+
+    /// Replaces [`Progress::last_result`].
+    async fn record(&self, result: RunResult) -> Result<()>;
 }
 
 /// Provides a store for each job that a data source coordinates. The data source's bean implements

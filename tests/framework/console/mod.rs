@@ -7,6 +7,7 @@ mod dead_letters;
 mod full_store;
 mod hostile;
 mod instances;
+mod jobs;
 mod messages;
 mod pages;
 

@@ -5,15 +5,17 @@ import { get, path, request } from "../shared/api.js";
 import { h, patch } from "../shared/dom.js";
 import { latency } from "../shared/format.js";
 import { actionColumn, column, table } from "../shared/table.js";
-import { ask, badge, card, code, heading, toast } from "../shared/widgets.js";
+import { ask, badge, card, code, heading, notice, toast, withCode } from "../shared/widgets.js";
 
-function status({ problem, is_running, state, is_failing, holds }) {
+/** Describes what the job is doing, or returns null if it only waits for its next occurrence. */
+function activity({ problem, is_running, state, holds }) {
   if (problem) return badge("Problem", "danger", problem);
   if (is_running) return badge("Running", "success");
   if (holds.length > 0) return [badge(holdLabel(holds[0]), "warning"), holdNote({ holds })];
-  if (state !== "running") return badge(capitalize(state), "warning");
-  return is_failing ? badge("Failing", "danger") : badge("Scheduled");
+  return state === "running" ? null : badge(capitalize(state), "warning");
 }
+
+const status = (it) => (it.is_failing ? [badge("Failing", "danger"), " ", activity(it)] : (activity(it) ?? badge("Scheduled")));
 
 function result({ last_result: it, problem }) {
   if (problem) return errorText(problem);
@@ -22,21 +24,28 @@ function result({ last_result: it, problem }) {
   return [outcome, " ", relativeTime(it.at), h("span.muted", ` · took ${latency(it.elapsed_ms)}`), it.error != null && h("small", errorText(it.error))];
 }
 
-function runNow({ id }) {
+function runNow({ id, state }) {
   ask({
     title: `Run ${id} now`,
-    content: h("p", "One instance of the service runs the job an extra time. The schedule does not change."),
+    content: [
+      h("p", "One instance of the service runs the job an extra time. The schedule does not change."),
+      state === "paused" && notice("warning", null, "The job is paused, so the run waits until you resume the job."),
+    ],
     confirm: "Run job",
-    submit: () => request("POST", path("jobs", id, "run")).then(() => toast(`Queued a run of ${id}.`)),
+    async submit() {
+      const waiting = await request("POST", path("jobs", id, "run"));
+      if (waiting) toast(withCode(waiting.notice), "warning");
+      else toast(`Queued a run of ${id}.`);
+    },
   });
 }
 
 const COLUMNS = [
   column("Job", (it) => [listenerLink(it.id), h("small.muted.whole", code(it.schedule))]),
   column("Status", status),
-  column("Last completed", (it) => relativeTime(it.last_run)),
+  column("Last completed", (it) => relativeTime(it.last_success)),
   column("Next run", (it) => relativeTime(it.next_run)),
-  { ...column("Last result in this process", result), style: "fill" },
+  { ...column("Last result", result), style: "fill" },
   actionColumn((it) => action("Run now", () => runNow(it))),
 ];
 
@@ -44,7 +53,7 @@ export function jobListPage() {
   const content = h("div");
   const nothing = () => blank("No jobs", "A function with ", h("code", '#[corriere::scheduled(every = "1h")]'), " appears here with its runs.");
   return {
-    content: [heading("Jobs", "The status and the scheduled runs cover all instances. Each run happens in one of them."), content],
+    content: [heading("Jobs", "The status and the results cover all instances. Each run happens in one of them."), content],
     async refresh() {
       const jobs = await get("jobs");
       patch(content, jobs.length > 0 ? card("All jobs", null, table(COLUMNS, jobs)) : nothing());

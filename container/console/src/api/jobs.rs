@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use axum::extract::Path;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use corriere_container::internal::{
-    ListenerContainerInspectionInternals, ListenerContainerInternals,
+use corriere_container::internal::ListenerContainerInternals;
+use corriere_container::job::{Job, RunResult};
+use corriere_container::listener_container::{
+    ContainerSettings, ContainerState, ListenerContainer,
 };
-use corriere_container::job::Job;
-use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::{AcknowledgeMode, Body, Message, SendOptions};
 use futures_util::future::join_all;
@@ -54,44 +55,41 @@ async fn describe(service: &Service, container: &ListenerContainer, job: &Job) -
         "problem": status.problem.or(outage),
         "last_run": status.last_run.map(|time| time.0),
         "next_run": status.next_run.map(|time| time.0),
-        "last_result": last_result(service, container),
+        "last_success": status.last_success.map(|time| time.0),
+        "last_result": status.last_result.as_ref().map(describe_result),
     })
 }
 
-/// Describes the latest run in this process, which may be one that an operator has started.
-fn last_result(service: &Service, container: &ListenerContainer) -> Option<Value> {
-    let success = service
-        .meters
-        .lock()
-        .listener(container)
-        .and_then(|meter| meter.last_success);
-    let (at, elapsed, error) = match (success, container.recent_failures().into_iter().next()) {
-        (Some((at, elapsed)), Some(failure)) if failure.at <= at => (at, elapsed, None),
-        (_, Some(failure)) => (failure.at, failure.elapsed, Some(failure.error)),
-        (Some((at, elapsed)), None) => (at, elapsed, None),
-        (None, None) => return None,
-    };
-    Some(json!({ "at": at.0, "elapsed_ms": millis(elapsed), "error": error }))
+fn describe_result(result: &RunResult) -> Value {
+    json!({ "at": result.at.0, "elapsed_ms": millis(result.elapsed), "error": result.error })
 }
 
 /// Starts an extra run, in whichever process receives it. The schedule does not change.
+///
+/// If no process can start the run now, the answer says what the run waits for.
 pub(super) async fn run(
     Extension(service): WithService,
     Extension(caller): WithCaller,
     Path(ListenerPath { listener: id }): Path<ListenerPath>,
-) -> ApiResult<StatusCode> {
+) -> ApiResult<Response> {
     let container = service.registry.get(&id)?;
     if container.settings().job.is_none() {
         return Err(ApiError::not_found(format!("listener `{id}` is not a job")));
     }
 
     caller.audit(format!("run job `{id}`"));
-    match send_trigger(container.settings()).await {
-        Ok(()) => Ok(StatusCode::NO_CONTENT),
-        Err(error) => Err(ApiError::unavailable(format!(
-            "cannot start job `{id}`: {error}"
-        ))),
-    }
+    send_trigger(container.settings())
+        .await
+        .map_err(|error| ApiError::unavailable(format!("cannot start job `{id}`: {error}")))?;
+
+    let notice = match service.instances().await.state(&container) {
+        ContainerState::Running => return Ok(StatusCode::NO_CONTENT.into_response()),
+        ContainerState::Paused => {
+            format!("Job `{id}` is paused. The run waits until you resume the job.")
+        }
+        _ => format!("Job `{id}` runs in no known instance. The run waits until one starts it."),
+    };
+    Ok((StatusCode::ACCEPTED, Json(json!({ "notice": notice }))).into_response())
 }
 
 async fn send_trigger(settings: &ContainerSettings) -> Result<(), corriere_core::JmsError> {

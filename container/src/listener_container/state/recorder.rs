@@ -71,8 +71,6 @@ pub struct Measurement {
     /// The end time and the duration of each sampled call, oldest first. The samples are spread
     /// evenly over the successful calls.
     latencies: Vec<(Instant, Duration)>,
-    /// The end and the duration of the latest sampled call.
-    pub last_success: Option<(Timestamp, Duration)>,
 }
 
 impl Measurement {
@@ -104,7 +102,6 @@ pub(crate) struct Recorder {
 #[derive(Debug, Default)]
 struct Samples {
     latencies: VecDeque<(Instant, Duration)>,
-    last_success: Option<(Timestamp, Duration)>,
     /// The number of messages from one sample to the next.
     stride: u64,
     /// The time at which `stride` was set, and the number of handled messages at that time.
@@ -157,7 +154,6 @@ impl Recorder {
         }
 
         samples.taken += 1;
-        samples.last_success = Some((self.clock.now(), elapsed));
         let is_full = samples.taken >= 2 * SAMPLES;
         self.next_sample.store(
             if is_full {
@@ -196,7 +192,6 @@ impl Recorder {
             handled,
             failed,
             latencies,
-            last_success: samples.last_success,
         }
     }
 
