@@ -128,7 +128,7 @@ async fn cancel_stops_only_the_handlers_statement_on_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
+#[ignore = "needs MariaDB; run `cargo xtask interop`"]
 async fn cancel_stops_only_the_handlers_statement_on_mariadb() {
     let url = Database::shared_mariadb().create_unique();
     cancel_stops_only_the_handlers_statement(&url, &url).await;

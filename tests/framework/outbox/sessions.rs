@@ -298,6 +298,13 @@ async fn timeout_of_an_inbox_handler_ends_its_statement_on_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask interop`"]
+async fn timeout_of_an_inbox_handler_ends_its_statement_on_mariadb() {
+    let url = Database::shared_mariadb().create_unique();
+    retry_follows_an_abandoned_statement(&url, "SELECT SLEEP(600)", 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MariaDB; run `cargo xtask release-check slow`"]
 async fn wait_for_an_abandoned_transaction_costs_no_attempt_on_mariadb() {
     retry_follows_an_abandoned_statement(&Database::mariadb().url(), "SELECT SLEEP(7)", 10).await;
