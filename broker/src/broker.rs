@@ -9,14 +9,16 @@ use corriere_broker_store::{
 use corriere_core::internal::QueueErrorInternals;
 use corriere_core::nearest::nearest;
 use corriere_core::provider::{
-    ConnectOptions, DeliverySink, EmbeddedBacklog, EmbeddedBacklogs, EmbeddedQueue, Provider,
-    ProviderConnection, ProviderError, ProviderScheme, SHARED_CLIENT_ID, SubscriptionKind,
+    ConnectOptions, DeliverySink, EmbeddedBacklog, EmbeddedBacklogs, EmbeddedQueue,
+    EmbeddedSchedule, Provider, ProviderConnection, ProviderError, ProviderScheme,
+    SHARED_CLIENT_ID, SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, DestinationKind, Message, RedeliveryPolicy, Xid};
 use easy_ext::ext;
 use tokio::runtime::Handle;
 
 use crate::admin::embedded_queue::EmbeddedQueueAdmin;
+use crate::admin::embedded_schedule::EmbeddedScheduleAdmin;
 use crate::admin::{QueueAdmin, QueueCursor, QueueError, job_senders, retained};
 use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
@@ -577,6 +579,11 @@ impl Provider for Broker {
             ),
         };
         Some(Arc::new(EmbeddedQueueAdmin(queue)))
+    }
+
+    fn embedded_schedule(&self, destination: &Destination) -> Option<Arc<dyn EmbeddedSchedule>> {
+        let jobs = QueueAdmin::scheduled(Arc::clone(&self.0), destination.clone()).ok()?;
+        Some(Arc::new(EmbeddedScheduleAdmin(jobs)))
     }
 
     fn embedded_backlogs(&self) -> Option<EmbeddedBacklogs> {

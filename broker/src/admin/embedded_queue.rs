@@ -60,6 +60,7 @@ impl EmbeddedQueue for EmbeddedQueueAdmin {
         let QueueAdmin {
             runtime, source, ..
         } = &self.0;
+        runtime.probe_ages(runtime.query(|machine| machine.age_probes_of(source)));
         let now = runtime.now().steady;
         runtime.query(|machine| machine.counts_by_part(source, now))
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod browse;
 pub(crate) mod embedded_queue;
+pub(crate) mod embedded_schedule;
 pub(crate) mod job_senders;
 pub(crate) mod queue_admin;
 pub(crate) mod retained;

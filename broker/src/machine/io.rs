@@ -320,7 +320,8 @@ pub enum AdminAction {
     Purge,
     /// Delete the message if it is still in this part of its queue.
     PurgePart(QueuePart),
-    /// End the delay of a retry. The message keeps its place and its attempts.
+    /// End the delay of a retry, which keeps its place and its attempts, or make a scheduled
+    /// message due.
     EndDelay,
     /// Move a dead-lettered message back to its original destination.
     Retry,

@@ -7,7 +7,7 @@ use corriere_core::Timestamp;
 use corriere_core::provider::EmbeddedCounts;
 
 use super::ids::MessageKey;
-use super::queue::{BrowseCursor, BrowsedMessage};
+use super::queue::{AgeProbe, BrowseCursor, BrowsedMessage, Queue};
 use super::state::Machine;
 
 impl Machine {
@@ -15,7 +15,16 @@ impl Machine {
     #[must_use]
     pub fn counts_by_part(&self, source: &Recipient, now: Timestamp) -> EmbeddedCounts {
         self.queue_of(source)
-            .map_or_default(|queue| queue.backlog().counts_by_part(now))
+            .map_or_default(|queue| EmbeddedCounts {
+                longest_wait: queue.first_unserved_arrival().map(|time| now.since(time)),
+                ..queue.backlog().counts_by_part(now)
+            })
+    }
+
+    /// Returns the store reads that would tell how long the recovered messages of `source` have
+    /// waited.
+    pub(crate) fn age_probes_of(&self, source: &Recipient) -> Vec<AgeProbe> {
+        Vec::from_iter(self.queue_of(source).and_then(Queue::age_probe))
     }
 
     /// Returns up to `limit` retries at or after the position `from`, in delivery order.

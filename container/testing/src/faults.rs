@@ -7,7 +7,8 @@ use async_trait::async_trait;
 use corriere_broker::Broker;
 use corriere_core::provider::{
     Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, EmbeddedBacklogs, EmbeddedQueue,
-    Event, Provider, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
+    EmbeddedSchedule, Event, Provider, ProviderConnection, ProviderError, Receipt,
+    SubscriptionKind,
 };
 use corriere_core::{Clock, Destination, Message, RedeliveryPolicy};
 use parking_lot::Mutex;
@@ -98,6 +99,10 @@ impl Provider for FaultProvider {
     ) -> Option<Arc<dyn EmbeddedQueue>> {
         self.broker
             .embedded_queue(destination, subscription, client_id)
+    }
+
+    fn embedded_schedule(&self, destination: &Destination) -> Option<Arc<dyn EmbeddedSchedule>> {
+        self.broker.embedded_schedule(destination)
     }
 
     fn embedded_backlogs(&self) -> Option<EmbeddedBacklogs> {

@@ -12,8 +12,8 @@ use corriere_core::internal::{
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{
     Capabilities, Capability, Command, ConnectOptions, Cursor, DeliverySink, Dispatch,
-    EmbeddedBacklogs, EmbeddedQueue, Event, Profile, Provider, ProviderConnection, ProviderError,
-    Receipt, SubscriptionKind,
+    EmbeddedBacklogs, EmbeddedQueue, EmbeddedSchedule, Event, Profile, Provider,
+    ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
 use corriere_core::{Clock, ConnectionFactory, Destination, Message, RedeliveryPolicy, Selector};
 
@@ -176,6 +176,10 @@ impl Provider for RuledProvider {
     ) -> Option<Arc<dyn EmbeddedQueue>> {
         self.broker
             .embedded_queue(destination, subscription, client_id)
+    }
+
+    fn embedded_schedule(&self, destination: &Destination) -> Option<Arc<dyn EmbeddedSchedule>> {
+        self.broker.embedded_schedule(destination)
     }
 
     fn embedded_backlogs(&self) -> Option<EmbeddedBacklogs> {

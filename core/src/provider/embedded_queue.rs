@@ -1,10 +1,11 @@
-//! An operator's access to a queue or durable subscription of a broker in this process.
+//! An operator's access to the messages of a broker in this process.
 //!
 //! A message is a *retry* if it has failed or was postponed, and is neither in flight nor parked.
 //! Its delay may be over. Every other message counts as *waiting*.
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 
@@ -55,6 +56,48 @@ pub trait EmbeddedQueue: Debug + Send + Sync {
     ) -> Result<u64, ProviderError>;
 }
 
+/// The messages that wait for their time of delivery to one queue or topic.
+///
+/// The id of such a message is the id that its send has returned.
+#[async_trait]
+pub trait EmbeddedSchedule: Debug + Send + Sync {
+    /// Counts the messages without reading any.
+    fn count(&self) -> u64;
+
+    /// Calls `visit` with each message after the position `after`, in the order of their sends,
+    /// until it returns `false`. With `ids`, it may leave out the other messages.
+    ///
+    /// Returns the number of messages that the store could not read.
+    async fn scan(
+        &self,
+        ids: Option<&[String]>,
+        after: u64,
+        visit: &mut (dyn FnMut(EmbeddedMessage) -> bool + Send),
+    ) -> u64;
+
+    /// Makes the messages among `ids` that pass `filter` due. Returns their number once the change
+    /// is stored.
+    ///
+    /// # Errors
+    /// Fails if the broker stops. Some of the messages may have changed.
+    async fn run_now(
+        &self,
+        ids: &[String],
+        filter: &(dyn for<'m> Fn(&'m Message) -> bool + Sync),
+    ) -> Result<u64, ProviderError>;
+
+    /// Deletes the messages among `ids` that pass `filter`. Returns their number once the change is
+    /// stored.
+    ///
+    /// # Errors
+    /// See [`Self::run_now`].
+    async fn cancel(
+        &self,
+        ids: &[String],
+        filter: &(dyn for<'m> Fn(&'m Message) -> bool + Sync),
+    ) -> Result<u64, ProviderError>;
+}
+
 /// One of the two parts into which the messages of an [`EmbeddedQueue`] fall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueuePart {
@@ -82,20 +125,25 @@ pub struct EmbeddedCounts {
     pub retries: u64,
     /// The retries whose delay is over.
     pub due_retries: u64,
+    /// The longest time for which a message that has never failed has waited for a consumer.
+    pub longest_wait: Option<Duration>,
+    /// The longest time for which a retry has been due, without going to a consumer.
+    pub longest_retry_wait: Option<Duration>,
 }
 
-/// A message of an [`EmbeddedQueue`].
+/// A message of an [`EmbeddedQueue`] or an [`EmbeddedSchedule`].
 #[derive(Clone, Debug)]
 pub struct EmbeddedMessage {
-    /// The place in delivery order. It is above 0.
+    /// The place in the order of a scan. It is above 0.
     pub position: u64,
-    /// Selects this message, and never its replacement. It is valid until the broker restarts.
+    /// Selects this message, and never its replacement. In a queue, it is valid until the broker
+    /// restarts.
     pub id: String,
     /// The number of failed attempts.
     pub failures: u32,
     /// Whether the message has failed or was postponed, even if it is in flight again.
     pub has_failed: bool,
-    /// The wall-clock time at which the delay of a retry ends, if it is known.
+    /// The wall-clock time at which the message's delay ends, if it is known.
     pub due_at: Option<Timestamp>,
     /// The message.
     pub message: Arc<Message>,

@@ -50,8 +50,8 @@ pub use connect_options::{ConnectOptions, RemotePeer, TlsFiles};
 pub use creation::Creation;
 pub use cursor::{Cursor, StartPosition};
 pub use embedded_queue::{
-    EmbeddedBacklog, EmbeddedBacklogs, EmbeddedCounts, EmbeddedMessage, EmbeddedQueue, QueueChange,
-    QueuePart,
+    EmbeddedBacklog, EmbeddedBacklogs, EmbeddedCounts, EmbeddedMessage, EmbeddedQueue,
+    EmbeddedSchedule, QueueChange, QueuePart,
 };
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{ConsumerProblem, Dispatch, Event};
@@ -191,6 +191,12 @@ pub trait Provider: Debug + Send + Sync {
         _subscription: &SubscriptionKind,
         _client_id: Option<&str>,
     ) -> Option<Arc<dyn EmbeddedQueue>> {
+        None
+    }
+
+    /// Returns an operator's access to the messages that are scheduled for a physical queue or
+    /// topic, if the broker runs in this process.
+    fn embedded_schedule(&self, _destination: &Destination) -> Option<Arc<dyn EmbeddedSchedule>> {
         None
     }
 

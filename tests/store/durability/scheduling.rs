@@ -8,6 +8,7 @@ use corriere_broker::{BrokerConfig, all};
 use corriere_broker_store::MemoryStore;
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::message::REPLACE_KEY;
+use corriere_core::provider::Provider;
 use corriere_core::{Clock, Destination, Message, Schedule, SendOptions, Timestamp};
 
 use crate::durability::support::*;
@@ -316,4 +317,85 @@ async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivere
         env.with_clock_running(receive_summaries(&broker.consumer(Auto, &q).await, count))
             .await;
     }
+}
+
+#[tokio::test]
+async fn message_that_is_run_now_arrives_exactly_once_despite_a_crash_at_any_point() {
+    for step in 1..=200 {
+        let (mut env, q) = (TestEnv::simulated(), queue("q"));
+        let broker = env.start();
+        let session = broker.session(Auto).await;
+        let id = schedule(&session, &q, "early", &Schedule::after(MINUTE)).await;
+        schedule(&session, &q, "late", &Schedule::after(MINUTE)).await;
+
+        let files = env.sim_fs().clone();
+        files.crash_at(files.operations() + step, step);
+        let jobs = broker.broker.embedded_schedule(&q).unwrap();
+        let changed = or_timeout(jobs.run_now(&[id.to_string()], &all)).await;
+        drop(jobs);
+        let has_crashed = tokio::select! {
+            _ = broker.broker.failed() => true,
+            () = broker.wait_for_stats(&q, |stats| stats.pending == 1) => false,
+        };
+
+        let broker = env.restart(broker, Shutdown::Kill);
+        if let Ok(changed) = changed {
+            assert_eq!(changed, 1);
+            expect_pending(&broker, &q, 1).await;
+        }
+        env.clock.advance(MINUTE);
+        expect_pending(&broker, &q, 2).await;
+        assert_eq!(broker.broker.schedules(), [], "step {step}");
+        broker.stop();
+        if !has_crashed {
+            return assert!(step > 1, "no crash point was tested");
+        }
+    }
+    panic!("the message never arrived");
+}
+
+#[tokio::test]
+async fn run_now_reaches_unloaded_messages_and_spares_the_others() {
+    let (mut env, q) = (TestEnv::simulated(), queue("q"));
+    env.config.memory_limit = 64 * 1024;
+    let broker = env.start();
+    let session = broker.session(Transacted).await;
+    let mut ids = Vec::new();
+    for _ in 0..1_200 {
+        let id = schedule(&session, &q, "m", &Schedule::after(10 * MINUTE)).await;
+        ids.push(id.to_string());
+    }
+    session.commit().await.unwrap();
+
+    let broker = env.restart(broker, Shutdown::Stop);
+    let jobs = broker.broker.embedded_schedule(&q).unwrap();
+    let chosen = Vec::from_iter(ids.into_iter().step_by(3));
+    assert_eq!(or_timeout(jobs.run_now(&chosen, &all)).await, Ok(400));
+    expect_pending(&broker, &q, 400).await;
+    assert_eq!(jobs.count(), 800);
+    env.clock.advance(10 * MINUTE);
+    expect_pending(&broker, &q, 1_200).await;
+    broker.stop();
+}
+
+#[tokio::test]
+async fn repeating_schedule_continues_from_the_delivery_that_was_run_now() {
+    let (env, q) = (TestEnv::simulated(), queue("q"));
+    let broker = env.start();
+    let thrice = Schedule::after(MINUTE).repeat(2, MINUTE);
+    let id = schedule(&broker.session(Auto).await, &q, "tick", &thrice).await;
+    let ids = [id.to_string()];
+    let jobs = broker.broker.embedded_schedule(&q).unwrap();
+    for delivered in 1..=2 {
+        env.clock.advance(20 * SECOND);
+        assert_eq!(or_timeout(jobs.run_now(&ids, &all)).await, Ok(1));
+        expect_pending(&broker, &q, delivered).await;
+    }
+
+    env.clock.advance(59 * SECOND);
+    expect_pending(&broker, &q, 2).await;
+    env.clock.advance(SECOND);
+    expect_pending(&broker, &q, 3).await;
+    assert_eq!(jobs.count(), 0);
+    broker.stop();
 }

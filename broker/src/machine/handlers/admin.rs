@@ -270,10 +270,12 @@ impl Machine {
             check_sendable(to)?;
         }
 
-        if let Some(target) = self
+        let job_target = self
             .queue_of(&source)
-            .and_then(|queue| queue.policy().job_target.as_ref())
-            && !matches!(action, AdminAction::Purge)
+            .and_then(|queue| queue.policy().job_target.as_ref());
+        let runs_jobs = job_target.is_some() && matches!(action, AdminAction::EndDelay);
+        if let Some(target) = job_target
+            && !matches!(action, AdminAction::Purge | AdminAction::EndDelay)
         {
             return Err(invalid_destination(
                 target,
@@ -287,6 +289,12 @@ impl Machine {
         for (location @ Location { at, stored, .. }, message) in messages {
             self.restore_browsed(location, &message);
             match queue.and_then(|key| self.destinations.backlog(key)?.find(at.position, stored)) {
+                Some(entry)
+                    if runs_jobs && (entry.is_waiting() || entry.state() == EntryState::Due) =>
+                {
+                    self.scheduler().run_now(at);
+                    self.transfers.count(request, |counts| counts.done += 1);
+                }
                 Some(entry) if is_allowed(&action, entry) => {
                     self.apply_action(request, &action, at, &message);
                 }
@@ -341,18 +349,21 @@ impl Machine {
         if let Some(queue) = self.destinations.queue(at.queue)
             && queue.backlog().pages().contains(at.position)
         {
-            // A job is browsed in the form in which it was sent, so `group_key` would not recognize
-            // it.
-            let group = match queue.job_ids() {
-                Some(_) => job::id(message).map(|id| job::key(&id)),
-                None => group_key(message),
+            // A job is browsed in the form in which it was sent. That form has neither the job's
+            // key as its group, nor the delivery time as its expiration.
+            let (group, expiration) = match queue.job_ids() {
+                Some(_) => (
+                    job::id(message).map(|id| job::key(&id)),
+                    job::listed_time(message),
+                ),
+                None => (group_key(message), message.headers().expiration),
             };
             let metadata = RecoveredMessage {
                 stored,
                 sequence: store_sequence,
                 group,
                 priority: message.headers().priority,
-                expiration: message.headers().expiration,
+                expiration,
                 size: message.size() as u64,
                 state: DeliveryState::default(),
             };

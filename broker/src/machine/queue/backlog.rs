@@ -30,6 +30,10 @@ use crate::machine::sequence_map::SequenceMap;
 /// opening it.
 const MAX_ABANDONED: usize = 1_024;
 
+/// The number of retries that a query for the longest wait examines. Its cost must not depend on
+/// the length of the backlog.
+const MAX_EXAMINED_RETRIES: usize = 256;
+
 /// The place of a postponed message among those that wait for their turn: its due time and its
 /// position.
 pub(super) type Turn = (Timestamp, Position);
@@ -283,10 +287,15 @@ impl Backlog {
             .scheduled
             .range((DeliveryState::PARKED, Position::MIN)..)
             .count() as u64;
+        let first_retries = self.retries(Position::MIN).take(MAX_EXAMINED_RETRIES);
+        let due_times = first_retries.filter_map(|(_, entry)| entry.retry_state().due_at);
+        let first_due = due_times.filter(|time| *time <= now).min();
         EmbeddedCounts {
             waiting: self.len() - retries,
             retries,
             due_retries: (retries + parked).saturating_sub(self.delayed(now)),
+            longest_wait: None,
+            longest_retry_wait: first_due.map(|time| now.since(time)),
         }
     }
 
@@ -361,6 +370,18 @@ impl Backlog {
         let first = move |from| self.pages.first_before(from, self.entries.next_key(from));
         std::iter::successors(first(Position::MIN), move |head| {
             first(head.end_of_band().successor())
+        })
+    }
+
+    /// Returns, for each priority, the position of the oldest ready message that has never failed.
+    pub(super) fn unserved_heads(&self) -> impl Iterator<Item = Position> {
+        let next = move |position: &Position| self.next_ready(position.successor());
+        let bands =
+            std::iter::successors(self.first_ready(), move |head| next(&head.end_of_band()));
+        bands.filter_map(move |head| {
+            std::iter::successors(Some(head), next)
+                .take(MAX_EXAMINED_RETRIES)
+                .find(|position| !self.get(*position).is_some_and(Entry::has_failed))
         })
     }
 

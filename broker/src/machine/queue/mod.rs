@@ -473,6 +473,13 @@ impl Queue {
         arrivals.time_of(self.backlog.heads().map(Position::sequence).min()?)
     }
 
+    /// Like [`Queue::oldest_arrival`], among the ready messages that have never failed.
+    pub(crate) fn first_unserved_arrival(&self) -> Option<Timestamp> {
+        let heads = self.backlog.unserved_heads();
+        let sequence = heads.map(Position::sequence).min()?;
+        self.arrivals.as_ref()?.time_of(sequence)
+    }
+
     /// Returns the reads that would bring [`Queue::oldest_arrival`] up to date, if it needs any.
     pub(crate) fn age_probe(&self) -> Option<AgeProbe> {
         let arrivals = self.arrivals.as_ref()?;

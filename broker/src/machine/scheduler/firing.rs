@@ -69,6 +69,42 @@ impl SchedulerStep<'_> {
         true
     }
 
+    /// Makes the job at `at` due now, unless it is due already.
+    ///
+    /// Only its time changes, in memory and in the store. The job then fires like any other, so a
+    /// crash can neither lose nor repeat the delivery.
+    pub(crate) fn run_now(&mut self, at: EntryKey) {
+        let now = self.context.wall();
+        let Some(queue) = self.destinations.queue_mut(at.queue).expected() else {
+            return;
+        };
+        let Some(entry) = queue.backlog().get(at.position).expected() else {
+            return;
+        };
+        if entry.job_time() <= now {
+            return;
+        }
+
+        let firings = entry.firings();
+        entry.cancel_timers(at, self.timers, self.context.now());
+        if queue.stores(entry.message()) {
+            let state = DeliveryState {
+                failed_deliveries: firings,
+                not_before: Some(now),
+                since: now,
+                ..DeliveryState::default()
+            };
+            let stored = entry.message().id();
+            self.writes
+                .push(StoreOperation::DeliveryState { stored, state });
+        }
+        queue
+            .backlog_mut()
+            .update_job(at.position, EntryState::Due, now, firings);
+        self.pager.mark_idle(at);
+        self.context.schedule_queue(queue);
+    }
+
     /// Returns what the job queue `key` needs next, so that its due messages reach `target` in
     /// order of delivery time.
     pub(crate) fn poll(&mut self, key: QueueKey, target: &Destination) -> Option<SchedulerRequest> {

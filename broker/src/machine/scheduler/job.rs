@@ -6,7 +6,7 @@
 
 pub(crate) use corriere_broker_store::job_id::{id, key, original_id};
 use corriere_core::internal::{MessageInternals, PropertiesInternals, ScheduleInternals};
-use corriere_core::message::DUPLICATE_ID;
+use corriere_core::message::{DELIVERY_TIME, DUPLICATE_ID};
 use corriere_core::schedule::{
     CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, OWNER, PERIOD, REPEAT, SUSPENDED,
 };
@@ -62,7 +62,7 @@ pub(super) fn wrap(
 /// resumes the schedule where it left off.
 pub(crate) fn restore(message: &mut Message, queue: Destination, now: Timestamp) {
     let (due, deliveries) = (
-        get(message, NEXT_TIME).map_or(now, Timestamp),
+        listed_time(message).unwrap_or(now),
         get(message, DELIVERIES),
     );
     wrap(message, queue, due, None);
@@ -98,6 +98,11 @@ pub(crate) fn listing(
     message
 }
 
+/// Returns the next delivery time of a message that [`listing`] has produced.
+pub(crate) fn listed_time(listed: &Message) -> Option<Timestamp> {
+    get(listed, NEXT_TIME).map(Timestamp)
+}
+
 /// Builds the message that the scheduled `job` delivers to `target`. `count` is 1 for the job's
 /// first delivery, 2 for its second, and so on.
 pub(super) fn delivery(
@@ -111,6 +116,10 @@ pub(super) fn delivery(
     // A consumer that forwards the message must not schedule it again.
     for name in [DELAY, PERIOD, REPEAT, CRON, ORIGINAL_JOB_ID, OWNER] {
         set(&mut message, name, None);
+    }
+    // An operator has run the job early. A broker behind a bridge must not delay it again.
+    if schedule.start > Some(now) {
+        set(&mut message, DELIVERY_TIME, Some(now.0));
     }
 
     let headers = message.headers_mut();
