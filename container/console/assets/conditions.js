@@ -50,7 +50,7 @@ export function filterOf([text, ...segments]) {
  * exact conditions. As text they would find nothing, because the dialog has added spaces.
  */
 export function withTyped({ conditions = [] }, text) {
-  if (text.replace(FIELD_LINE, "").trim() !== "") return { search: text, conditions };
+  if (text.replace(FIELD_LINE, "").trim() !== "") return { search: text.trim(), conditions };
 
   const copied = [...text.matchAll(FIELD_LINE)].map(([, key, json]) => {
     const step = pointerStep(JSON.parse(key));
@@ -93,7 +93,7 @@ export function conditionList(filter, { isRemovable = false } = {}) {
 
 /** Suggests what to try after `filter` has found nothing. */
 export function adviceOnNoMatch({ search, conditions }) {
-  if (search != null && /^\s|\s$|[:,{[]\s/.test(search)) {
+  if (search != null && /[:,{[]\s/.test(search)) {
     return "A message's dialog adds spaces that the payload may not have. Search for one value, and then click it in a message.";
   }
 

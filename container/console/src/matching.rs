@@ -44,7 +44,9 @@ impl View {
         match condition {
             // A search must not read the unredacted message. Its results would otherwise reveal
             // which characters of the mask also occur in the secret.
-            Condition::Search(text) => !text.contains(MASK) && condition.matches(&self.shown),
+            Condition::Search(text) => {
+                !text.to_ascii_lowercase().contains(MASK) && condition.matches(&self.shown)
+            }
             _ => condition.matches(&self.shown) && condition.matches(&self.unredacted),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_container::internal::{QueueSummaryInternals, QueuedMessageInternals};
-use corriere_container::service::condition::{self, Condition};
+use corriere_container::service::condition;
 use corriere_container::service::messages::{Catalog, CatalogProvider};
 use corriere_container::service::source::{
     Listing, ListingBuilder, MAX_EXAMINED_MESSAGES, MAX_PAGE_BYTES, Query, Source,
@@ -144,10 +144,12 @@ impl Rows {
             });
         }
 
-        let prefilter = condition::Prefilter::of(&query.conditions).map(|it| Prefilter {
-            text: it.text,
-            may_be_escaped: it.may_be_escaped,
-        });
+        let prefilter =
+            condition::Prefilter::ignoring_case(&query.conditions).map(|it| Prefilter {
+                text: it.text,
+                may_be_escaped: it.may_be_escaped,
+                is_free_text: it.is_free_text,
+            });
         let (positions, examined, next) = self
             .selection
             .search(prefilter, after, limit.try_into()?, MAX_READ_BYTES)
@@ -185,8 +187,7 @@ impl Source for Rows {
         }
 
         // If each candidate is expected to match, there is no need to read beyond the page.
-        let all_match =
-            query.cause.is_none() && matches!(*query.conditions, [] | [Condition::Search(_)]);
+        let all_match = query.cause.is_none() && query.conditions.is_empty();
         let limit = if all_match {
             query.limit
         } else {

@@ -4,12 +4,12 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use corriere_core::schedule::JOB_ID;
-use corriere_core::{Body, Message, Value, identity};
+use corriere_core::{Body, Message};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::{Result, ServiceError};
+use super::free_text;
 
 const MAX_SEARCH_BYTES: usize = 1_000;
 /// The maximum number of segments in a JSON Pointer. The limit is needed because the payload is
@@ -20,7 +20,8 @@ const MAX_POINTER_STEPS: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Condition {
-    /// The text is the message id, the correlation id, the group, or any part of the payload.
+    /// The text is an id of the message, its group, or any part of its payload. Letter case and
+    /// JSON's escapes make no difference.
     Search(String),
     /// The message has exactly this group.
     Group(String),
@@ -75,7 +76,7 @@ impl Condition {
     #[must_use]
     pub fn matches(&self, message: &Message) -> bool {
         match self {
-            Self::Search(text) => is_found_by(message, text),
+            Self::Search(text) => free_text::is_in(message, text),
             Self::Group(group) => message.group_id() == Some(group),
             Self::Property { name, text } => property_text(message, name).as_ref() == Some(text),
             Self::Field { pointer, json } => {
@@ -110,59 +111,61 @@ pub struct Prefilter<'a> {
     pub text: &'a str,
     /// Whether a payload may have the text in JSON's `\u00` escapes.
     pub may_be_escaped: bool,
+    /// Whether the text is a part of free text. It can then be in either letter case, and can be
+    /// only a part of an id or a group.
+    pub is_free_text: bool,
 }
 
 impl<'a> Prefilter<'a> {
-    /// Returns the most selective filter that every message passes which meets `conditions`.
+    /// Returns the most selective filter that every message passes which meets `conditions`, for a
+    /// database that compares bytes. Of free text, it therefore uses no letter.
     #[must_use]
     pub fn of(conditions: &'a [Condition]) -> Option<Self> {
-        let filters = conditions.iter().filter_map(Self::of_one);
-        filters.max_by_key(|it| it.text.len())
+        Self::choose(conditions, |it| is_plain(it) && !it.is_ascii_alphabetic())
     }
 
-    fn of_one(condition: &'a Condition) -> Option<Self> {
-        let is_plain =
-            |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
-        let (text, may_be_escaped) = match condition {
-            Condition::Search(text) => (text.as_str(), false),
-            Condition::Group(text) if text.chars().all(is_plain) => (text.as_str(), false),
-            Condition::Field { json, .. } if !json.contains('\\') => {
-                let parts = json.split(|it| !is_plain(it));
-                (parts.max_by_key(|part| part.len())?, true)
-            }
-            _ => return None,
-        };
-        Some(Self {
-            text,
-            may_be_escaped,
-        })
+    /// Like [`Self::of`], for a database that can ignore the case of ASCII letters.
+    #[must_use]
+    pub fn ignoring_case(conditions: &'a [Condition]) -> Option<Self> {
+        Self::choose(conditions, is_plain)
     }
+
+    /// `is_comparable` says which characters of free text the database can look for.
+    fn choose(conditions: &'a [Condition], is_comparable: fn(char) -> bool) -> Option<Self> {
+        let of_one = |condition: &'a Condition| {
+            let (text, may_be_escaped) = match condition {
+                Condition::Search(text) => (longest_run(text, is_comparable)?, true),
+                Condition::Group(text) if text.chars().all(is_plain) => (text.as_str(), false),
+                Condition::Field { json, .. } if !json.contains('\\') => {
+                    (longest_run(json, is_plain)?, true)
+                }
+                _ => return None,
+            };
+            Some(Self {
+                text,
+                may_be_escaped,
+                is_free_text: matches!(condition, Condition::Search(_)),
+            })
+        };
+        let filters = conditions.iter().filter_map(of_one);
+        filters.max_by_key(|it| it.text.len())
+    }
+}
+
+/// Returns whether headers store `character` as it is, and JSON can escape it only with `\u00`.
+fn is_plain(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "-_.:@".contains(character)
+}
+
+fn longest_run(text: &str, belongs: fn(char) -> bool) -> Option<&str> {
+    let runs = text.split(|it| !belongs(it)).filter(|run| !run.is_empty());
+    runs.max_by_key(|run| run.len())
 }
 
 /// Returns the text that [`Condition::Property`] compares, if the message has the property.
 #[must_use]
 pub fn property_text(message: &Message, name: &str) -> Option<String> {
     message.properties().get(name).map(ToString::to_string)
-}
-
-fn is_found_by(message: &Message, text: &str) -> bool {
-    let is_in_payload = match message.body() {
-        Body::Text(Some(payload)) => payload.contains(text),
-        Body::Bytes(payload) => String::from_utf8_lossy(payload.as_bytes()).contains(text),
-        _ => false,
-    };
-    is_in_payload
-        || message.group_id() == Some(text)
-        || message.headers().correlation_id.as_deref() == Some(text)
-        || message.headers().jms_message_id().as_deref() == Some(text)
-        || (text.starts_with("ID:") && was_sent_as(message, text))
-}
-
-/// Returns whether the send of `message` has returned `id`. An outbox and the listing of a
-/// scheduler show the message under another id.
-fn was_sent_as(message: &Message, id: &str) -> bool {
-    message.properties().get(JOB_ID).and_then(Value::as_str) == Some(id)
-        || identity::history_key(message).as_deref() == Some(id)
 }
 
 /// A JSON value that is neither an object nor an array.

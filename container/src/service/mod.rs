@@ -22,6 +22,7 @@ pub mod condition;
 mod criteria;
 pub mod dead_letters;
 mod error;
+mod free_text;
 #[cfg(feature = "metrics")]
 mod gauges;
 pub(crate) mod handles;

@@ -12,6 +12,19 @@ use crate::failure::Failure;
 use crate::queues::Queues;
 use crate::record::{decode, report_discarded, stored};
 
+/// The number of messages that one search for free text examines.
+const MAX_EXAMINED_MESSAGES: i32 = 50_000;
+/// The total size of the payloads after which a search for free text ends.
+const MAX_EXAMINED_BYTES: i64 = 256 << 20;
+/// The number of messages that one statement examines. `queue_read` is slow for many more.
+const BATCH_MESSAGES: usize = 500;
+/// Tells for each message whether it may contain `$2`, which is ASCII in lower case, or has the
+/// escape `$3`. A payload can quadruple as text, so a large one is left to the caller.
+const MAY_CONTAIN: &str = r#"SELECT id, octet_length(body)::bigint, CASE
+    WHEN octet_length(body) > 1048576 OR position($3 IN body) > 0 THEN true
+    ELSE strpos(lower((encode(body, 'escape') || headers) COLLATE "C"), $2) > 0 END
+    FROM corriere.queue_read($1)"#;
+
 /// The messages of one queue in one state. Each method fails if the database is unavailable.
 #[derive(Debug)]
 pub struct Selection {
@@ -75,6 +88,8 @@ pub struct Prefilter<'a> {
     /// Whether any payload with JSON's `\u00` escapes also matches, because the payload could
     /// contain the search text in escaped form.
     pub may_be_escaped: bool,
+    /// Whether the text is ASCII that matches in either letter case, and in any part of a header.
+    pub is_free_text: bool,
 }
 
 /// A stored message.
@@ -105,6 +120,13 @@ impl Selection {
         limit: i32,
         max_bytes: i64,
     ) -> Result<(Vec<i64>, i64, Option<i64>), ProviderError> {
+        if let Some(prefilter) = prefilter
+            && prefilter.is_free_text
+        {
+            return self
+                .search_text(prefilter.text, after, limit, max_bytes)
+                .await;
+        }
         let statement =
             self.statement("SELECT * FROM corriere.queue_search($1, $2, $3, $4, $5, $6, $7)");
         let statement = statement
@@ -114,13 +136,54 @@ impl Selection {
             .await
     }
 
-    /// Returns the first `limit` ids above `after`, and the position after which to continue. No
-    /// payload is read.
-    pub async fn ids(
+    /// Does for free text what the routine `queue_search` does for an exact value.
+    async fn search_text(
+        &self,
+        text: &str,
+        after: i64,
+        limit: i32,
+        max_bytes: i64,
+    ) -> Result<(Vec<i64>, i64, Option<i64>), ProviderError> {
+        let (positions, next) = self.positions(after, MAX_EXAMINED_MESSAGES).await?;
+        let database = &self.queues.instance().database;
+        let mut found = Vec::new();
+        let mut found_bytes = 0;
+        let mut examined = 0;
+        let mut examined_bytes = 0;
+        let mut last = after;
+
+        for batch in positions.chunks(BATCH_MESSAGES) {
+            let statement = database
+                .statement(MAY_CONTAIN)
+                .bind(batch)
+                .bind(text.to_ascii_lowercase())
+                .bind(br"\u00".as_slice());
+            let convert = |row: &PgRow| Ok(<(i64, i64, bool)>::from_row(row)?);
+            for (position, bytes, may_contain) in self.fetch_all(statement, convert).await? {
+                if found.len() >= limit.unsigned_abs() as usize
+                    || found_bytes >= max_bytes
+                    || examined_bytes >= MAX_EXAMINED_BYTES
+                {
+                    return Ok((found, examined, Some(last)));
+                }
+                last = position;
+                examined += 1;
+                examined_bytes += bytes;
+                if may_contain {
+                    found.push(position);
+                    found_bytes += bytes;
+                }
+            }
+        }
+        Ok((found, examined, next))
+    }
+
+    /// Returns the first `limit` positions above `after`, and the position after which to continue.
+    async fn positions(
         &self,
         after: i64,
         limit: i32,
-    ) -> Result<(Vec<RowId>, Option<i64>), ProviderError> {
+    ) -> Result<(Vec<i64>, Option<i64>), ProviderError> {
         let statement = self.statement("SELECT corriere.queue_in_state($1, $2, $3, $4)");
         let (positions,): (Vec<i64>,) = self.fetch(statement.bind(after).bind(limit)).await?;
         let is_full = positions.len() >= limit.unsigned_abs() as usize;
@@ -129,7 +192,17 @@ impl Selection {
         } else {
             None
         };
+        Ok((positions, next))
+    }
 
+    /// Returns the first `limit` ids above `after`, and the position after which to continue. No
+    /// payload is read.
+    pub async fn ids(
+        &self,
+        after: i64,
+        limit: i32,
+    ) -> Result<(Vec<RowId>, Option<i64>), ProviderError> {
+        let (positions, next) = self.positions(after, limit).await?;
         let database = &self.queues.instance().database;
         let statement = database.statement("SELECT * FROM corriere.queue_revisions($1)");
         Ok((

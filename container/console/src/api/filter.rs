@@ -59,12 +59,12 @@ impl Filter {
         !self.content_conditions().is_empty() || self.cause.is_some() || self.ids.is_some()
     }
 
-    /// Returns `search` and `conditions` as one list.
+    /// Returns `search` and `conditions` as one list. People paste `search`, so the spaces around
+    /// it are dropped.
     pub(super) fn content_conditions(&self) -> Vec<Condition> {
         self.search
             .iter()
-            .cloned()
-            .map(Condition::Search)
+            .map(|text| Condition::Search(text.trim().to_owned()))
             .chain(self.conditions.clone())
             .collect()
     }
