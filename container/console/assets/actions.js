@@ -4,7 +4,7 @@ import { action, errorText } from "./parts.js";
 import { path, request } from "./shared/api.js";
 import { h, patch } from "./shared/dom.js";
 import { number, plural } from "./shared/format.js";
-import { announceChange, button, withCode } from "./shared/widgets.js";
+import { announceChange, button, link, withCode } from "./shared/widgets.js";
 
 const SUCCESS_MILLIS = 8000;
 /**
@@ -57,6 +57,7 @@ function panel(it) {
     it.cause != null && h("p.muted", errorText(it.cause)),
     it.is_running && h("progress", { value: it.total && finished(it), max: it.total, "aria-label": "Progress" }),
     h("p", counts(it)),
+    it.failed > 0 && h("p", link("Show the latest errors", "listeners", it.subject)),
     it.error && h("p", withCode(it.error)),
   );
 }

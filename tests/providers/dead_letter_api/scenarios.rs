@@ -166,26 +166,14 @@ pub(super) async fn letters_are_listed_edited_and_deleted(setup: Setup) {
         ),
         [0, 1]
     );
-    let edited = letters
-        .dead("orders")
-        .cause("too large")
-        .limit(10)
-        .list()
-        .await
-        .unwrap()
-        .messages;
+    let kept = letters.dead("orders").get(&large[2].id).await.unwrap();
     assert_eq!(
-        (edited.len(), number_of(&edited[0]), edited[0].attempts),
-        (1, 99, Some(2))
+        (number_of(&kept), &kept.last_error),
+        (number_of(&large[2]), &large[2].last_error)
     );
-    assert_eq!(
-        edited[0].message.property::<bool>("edited").unwrap(),
-        Some(true)
-    );
-    assert_eq!(
-        tally(letters.dead("orders").search("99").delete().await.unwrap()),
-        [1, 0]
-    );
+    assert_eq!(kept.message.property::<bool>("edited").unwrap(), None);
+    let by_text = letters.dead("orders").search(number_of(&kept).to_string());
+    assert_eq!(tally(by_text.delete().await.unwrap()), [1, 0]);
 
     let reported = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&reported);

@@ -13,6 +13,7 @@ use corriere_container::service::{Action, ActionSummary, Edit, Operation, Progre
 use corriere_core::Body;
 use corriere_json::{BodyData, TypedValue};
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use tokio::time::{sleep, timeout};
 
 use super::body::LimitedJson;
@@ -21,6 +22,7 @@ use super::send::check_property_name;
 use super::{WithCaller, WithService};
 use crate::access::Caller;
 use crate::error::{ApiError, ApiResult};
+use crate::redactor::text_of;
 use crate::service::Service;
 
 /// How long a request waits for its action, before it answers with the progress so far.
@@ -195,13 +197,15 @@ pub(super) async fn retry_edited(
 
     let mut edit = Edit::default();
     if let Some(body) = request.body {
-        edit = edit.body(Body::try_from(body).map_err(ApiError::bad_request)?);
+        let body = Body::try_from(body).map_err(ApiError::bad_request)?;
         let original = selected.selection.get(&request.id).await?.message;
         if selected.viewer().view(&original).await.body() != original.body() {
             return Err(ApiError::conflict(
                 "the body is shown redacted or decoded, so only the properties can be edited",
             ));
         }
+        check_stays_json(original.body(), &body)?;
+        edit = edit.body(body);
     }
 
     for name in &request.remove_properties {
@@ -222,6 +226,20 @@ pub(super) async fn retry_edited(
         action.id()
     ));
     begin(&service, caller, action).await
+}
+
+/// Refuses an edit that breaks a JSON object or array. A body such as `42` may be plain text.
+fn check_stays_json(original: &Body, edited: &Body) -> ApiResult<()> {
+    let parse = |body| serde_json::from_str::<&RawValue>(text_of(body).unwrap_or_default());
+    let was_json = parse(original).is_ok_and(|json| json.get().starts_with(['{', '[']));
+    match parse(edited) {
+        Err(error) if was_json => Err(ApiError::bad_request(format!(
+            "the edited body is not valid JSON; check line {}, column {}",
+            error.line(),
+            error.column()
+        ))),
+        _ => Ok(()),
+    }
 }
 
 pub(super) async fn show(

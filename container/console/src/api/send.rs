@@ -8,6 +8,7 @@ use axum::{Extension, Json};
 use corriere_container::internal::ListenerContainerInternals;
 use corriere_container::listener_container::{ContainerSettings, ListenerContainer};
 use corriere_core::internal::ConnectionFactoryInternals;
+use corriere_core::provider::ProviderError;
 use corriere_core::text::error_chain;
 use corriere_core::{Destination, JmsError};
 use corriere_json::TypedValue;
@@ -110,7 +111,12 @@ pub(super) async fn send(
         send.convert_and_send(&payload).await
     };
     let id = sent.map_err(|error| match error {
-        TemplateError::Client(cause @ JmsError::Message(_)) => ApiError::bad_request(cause),
+        TemplateError::Client(
+            cause @ (JmsError::Message(_)
+            | JmsError::Provider(
+                ProviderError::InvalidMessage(_) | ProviderError::Remote { .. },
+            )),
+        ) => ApiError::bad_request(cause),
         TemplateError::Client(cause) => ApiError::unavailable(cause),
         error => ApiError::bad_request(error_chain(&error)),
     })?;

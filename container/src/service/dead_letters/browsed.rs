@@ -1,7 +1,7 @@
 //! Dead letters in queues that can be browsed: on Corriere's broker, ActiveMQ and PostgreSQL.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -91,7 +91,7 @@ impl LetterSource for BrowsedLetters {
         while let Some(letter) = scan.next().await? {
             if scan.position > after
                 && is_selected(&self.owner, filter, &letter)
-                && !visit(scan.position, id_of(&letter), &letter)
+                && !visit(scan.position, id_of(&self.owner, &letter), &letter)
             {
                 break;
             }
@@ -130,6 +130,8 @@ impl LetterSource for BrowsedLetters {
             consumer: None,
             ahead: None,
             has_taken: false,
+            seen: HashSet::new(),
+            seen_before: HashSet::new(),
             skipped: 0,
         }))
     }
@@ -137,16 +139,18 @@ impl LetterSource for BrowsedLetters {
 
 /// Returns an id for `letter`. If the same message is dead-lettered twice, the two letters get
 /// different ids.
-fn id_of(letter: &Message) -> String {
+fn id_of(owner: &Owner, letter: &Message) -> String {
     let id = letter
         .headers()
         .message_id
         .as_ref()
         .map_or_default(ToString::to_string);
-    format!(
-        "{id}@{}",
-        dead_letter::failed_at(letter).unwrap_or_default().0
-    )
+    let time = dead_letter::failed_at(letter).unwrap_or_default().0;
+    match letter.original_destination() {
+        // One send can reach several of the listener's destinations, and fail in them at once.
+        Some(origin) if !owner.destination.is_physical() => format!("{id}@{time}@{origin}"),
+        _ => format!("{id}@{time}"),
+    }
 }
 
 fn is_selected(owner: &Owner, filter: &Filter, letter: &Message) -> bool {
@@ -154,7 +158,7 @@ fn is_selected(owner: &Owner, filter: &Filter, letter: &Message) -> bool {
         && match filter {
             Filter::All => true,
             Filter::Cause(cause) => dead_letter::cause_group(letter) == *cause,
-            Filter::Ids(ids) => ids.contains(&id_of(letter)),
+            Filter::Ids(ids) => ids.contains(&id_of(owner, letter)),
         }
 }
 
@@ -187,6 +191,12 @@ impl Scan {
         })
     }
 
+    fn is_on_activemq(&self) -> bool {
+        let capabilities = self.session.connection().capabilities();
+        !capabilities.has(Capability::RemoveBrowsed)
+            && !capabilities.has(Capability::BrokerRedelivery)
+    }
+
     async fn next(&mut self) -> Result<Option<Message>> {
         loop {
             if let Some((browser, count)) = &mut self.browser {
@@ -199,10 +209,8 @@ impl Scan {
                     return Ok(Some(message));
                 }
 
-                let capabilities = self.session.connection().capabilities();
-                let is_activemq = !capabilities.has(Capability::RemoveBrowsed)
-                    && !capabilities.has(Capability::BrokerRedelivery);
-                self.is_truncated |= is_activemq && *count >= ACTIVEMQ_BROWSE_LIMIT;
+                let has_reached_limit = *count >= ACTIVEMQ_BROWSE_LIMIT;
+                self.is_truncated |= has_reached_limit && self.is_on_activemq();
                 self.browser = None;
             }
 
@@ -237,6 +245,10 @@ struct BrowsedReader {
     ahead: Option<Message>,
     /// Whether any letter has been taken since the current scan began.
     has_taken: bool,
+    /// The ids of the selected letters in the current scan, if a further scan may follow.
+    seen: HashSet<String>,
+    /// Those of the previous scan. A letter that the action has left in place is not taken again.
+    seen_before: HashSet<String>,
     skipped: u64,
 }
 
@@ -258,6 +270,7 @@ impl Reader for BrowsedReader {
                 let connection = self.scan.session.connection();
                 self.scan = Scan::begin(&connection, &self.owner).await?;
                 self.has_taken = false;
+                self.seen_before = std::mem::take(&mut self.seen);
                 continue;
             }
 
@@ -302,6 +315,14 @@ impl BrowsedReader {
             {
                 continue;
             }
+            if self.scan.is_on_activemq() {
+                let id = id_of(&self.owner, &letter);
+                let is_left_over = self.seen_before.contains(&id);
+                self.seen.insert(id);
+                if is_left_over {
+                    continue;
+                }
+            }
             if page
                 .first()
                 .is_some_and(|first| first.headers().destination != letter.headers().destination)
@@ -342,7 +363,7 @@ impl BrowsedReader {
         let options = consumer_options().with_selector(self.selector(page)?);
         let consumer = session.create_consumer_with(queue, &options).await?;
 
-        let mut wanted: Vec<_> = page.iter().map(id_of).collect();
+        let mut wanted = Vec::from_iter(page.iter().map(|letter| id_of(&self.owner, letter)));
         let mut held = Vec::<Box<dyn HeldLetter>>::new();
         let mut deadline = Instant::now() + DELIVERY_WAIT;
         // The waits use real time, because a test's manual clock stands still.
@@ -353,7 +374,7 @@ impl BrowsedReader {
             };
 
             deadline = Instant::now() + DELIVERY_WAIT;
-            let id = id_of(&delivery);
+            let id = id_of(&self.owner, &delivery);
             if let Some(position) = wanted.iter().position(|wanted| *wanted == id)
                 && self.owner.owns(&delivery)
             {

@@ -1,7 +1,8 @@
 //! The errors of operations on dead letters. `Problem::of` adds the listener's id and makes a
 //! `ServiceError`.
 
-use corriere_core::Destination;
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, JmsError};
 
 use crate::service::error::ServiceError;
 
@@ -14,6 +15,8 @@ pub(super) enum Problem {
     Shared(Destination),
     /// Another process is working on the letters.
     Busy,
+    /// The broker works, but has rejected a request, such as the return of an oversized letter.
+    Rejected(String),
     Unavailable(String),
 }
 
@@ -36,16 +39,21 @@ impl Problem {
             Self::Busy => ServiceError::Refused(about(
                 "another retry or deletion is in progress; wait for its end",
             )),
-            Self::Unavailable(reason) => ServiceError::Unavailable(format!(
-                "dead letters of listener `{listener}` are unavailable: {reason}"
-            )),
+            Self::Rejected(reason) | Self::Unavailable(reason) => ServiceError::Unavailable(
+                format!("dead letters of listener `{listener}` are unavailable: {reason}"),
+            ),
         }
     }
 }
 
-impl From<corriere_core::JmsError> for Problem {
-    fn from(error: corriere_core::JmsError) -> Self {
-        Self::Unavailable(error.to_string())
+impl From<JmsError> for Problem {
+    fn from(error: JmsError) -> Self {
+        match error {
+            JmsError::Provider(ProviderError::InvalidMessage(_) | ProviderError::Remote { .. }) => {
+                Self::Rejected(error.to_string())
+            }
+            _ => Self::Unavailable(error.to_string()),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use corriere_core::internal::MessageInternals;
-use corriere_core::message::{amqp_sections, set_amqp_sections};
+use corriere_core::message::{MAX_HEADER_BYTES, amqp_sections, set_amqp_sections};
 use corriere_core::{Body, Destination, Message, Timestamp, Value};
 use easy_ext::ext;
 
@@ -145,10 +145,14 @@ impl Edit {
         self
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.body.is_none() && self.properties.is_empty()
+    }
+
     /// Changes `letter`, which must be writable.
     pub(super) fn apply(&self, letter: &mut Message) -> Result<()> {
         let invalid = |error: corriere_core::MessageError| Problem::Invalid(error.to_string());
-        if amqp_sections(letter).is_some() && (self.body.is_some() || !self.properties.is_empty()) {
+        if amqp_sections(letter).is_some() && !self.is_empty() {
             // Remove the original AMQP encoding. Otherwise an AMQP consumer would get the message
             // as it was before the edit.
             set_amqp_sections(letter, None);
@@ -158,6 +162,8 @@ impl Edit {
             *letter.body_mut().map_err(invalid)? = body.clone();
         }
 
+        // The description of its failure can already have taken a letter over the limit.
+        let limit = MAX_HEADER_BYTES.max(letter.header_size());
         for (name, value) in &self.properties {
             // These properties must not be edited. The `dlq` properties identify the listener that
             // owns the letter. A listener may rely on `JMSXUserID` having been set by the broker.
@@ -173,6 +179,13 @@ impl Edit {
             }
         }
 
+        let size = letter.header_size();
+        if size > limit {
+            return Err(Problem::Invalid(format!(
+                "the edited headers and properties take {size} bytes, and the limit is \
+                 {MAX_HEADER_BYTES}; put large values in the body"
+            )));
+        }
         Ok(())
     }
 }

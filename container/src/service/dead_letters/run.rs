@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::{Problem, Result};
 use super::letters::Letters;
-use super::model::{Edit, Filter, LetterSelection};
+use super::model::{Access, Edit, Filter, LetterSelection};
 use super::owner::Owner;
 use super::source::{HeldLetter, LetterSource, Reader};
 use crate::internal::ListenerContainerInternals;
@@ -132,6 +132,7 @@ async fn execute(
         permits,
         shutdown_timeout,
         is_manual,
+        access: source.access(),
         progress,
         stop,
         problem: Mutex::default(),
@@ -208,6 +209,7 @@ struct RunningLetterAction<'a> {
     /// How long to wait for the running handlers after a stop.
     shutdown_timeout: Duration,
     is_manual: bool,
+    access: Access,
     progress: &'a Mutex<Progress>,
     stop: &'a CancellationToken,
     /// The first error, which has cancelled `stop`.
@@ -338,7 +340,7 @@ impl RunningLetterAction<'_> {
     }
 
     async fn retry_letter(&self, retry: &Retry, held: &dyn HeldLetter, edit: &Edit) -> Result<()> {
-        let mut letter = Arc::unwrap_or_clone(Arc::new(held.letter().clone()).unreceived());
+        let mut letter = writable_copy(held);
         edit.apply(&mut letter)?;
 
         match self
@@ -350,14 +352,13 @@ impl RunningLetterAction<'_> {
                 self.count(|progress| &mut progress.succeeded);
             }
             RetryOutcome::Failed { cause, failures } => {
-                dead_letter::record_retry(
-                    &mut letter,
-                    &self.id,
-                    &cause,
-                    failures,
-                    self.owner.clock.now(),
-                );
-                in_time(held.replace(letter)).await?;
+                if edit.is_empty() {
+                    let now = self.owner.clock.now();
+                    dead_letter::record_retry(&mut letter, &self.id, &cause, failures, now);
+                    self.replace(held, letter).await?;
+                } else {
+                    self.keep_original(held).await?;
+                }
                 self.count(|progress| &mut progress.failed);
             }
             // If an outage has left the letter unsettled, the action stops, so that later letters
@@ -371,6 +372,44 @@ impl RunningLetterAction<'_> {
             RetryOutcome::Stopped => {}
         }
         Ok(())
+    }
+
+    /// Keeps a letter whose edited copy has failed. That failure says nothing about the original.
+    async fn keep_original(&self, held: &dyn HeldLetter) -> Result<()> {
+        if self.access == Access::Full {
+            return Ok(());
+        }
+        // A letter that stayed at the front of its queue would hold back Kafka's offset, and would
+        // use up RabbitMQ's delivery limit.
+        let original = held.letter();
+        let mut letter = writable_copy(held);
+        dead_letter::record_retry(
+            &mut letter,
+            &self.id,
+            dead_letter::cause(original),
+            dead_letter::attempts(original).unwrap_or(0),
+            dead_letter::failed_at(original).unwrap_or_else(|| self.owner.clock.now()),
+        );
+        self.replace(held, letter).await
+    }
+
+    /// Replaces a letter that has failed again. If the broker rejects the replacement, the held
+    /// letter stays, so that one oversized letter does not end the action.
+    async fn replace(&self, held: &dyn HeldLetter, letter: Message) -> Result<()> {
+        // An offset cannot pass a letter that stays, so the later letters would be handled again.
+        let is_in_log = self.access == Access::Ordered && self.owner.log_group.is_some();
+        match in_time(held.replace(letter)).await {
+            Err(Problem::Rejected(error)) if !is_in_log => {
+                tracing::warn!(
+                    listener = self.owner.id,
+                    message_id = held.letter().headers().jms_message_id(),
+                    error,
+                    "a dead letter has failed again, but keeps its previous cause"
+                );
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Delivers `message` to the listener, and retries it according to the listener's redelivery
@@ -437,6 +476,10 @@ impl RunningLetterAction<'_> {
         };
         (self.action.report)(progress);
     }
+}
+
+fn writable_copy(held: &dyn HeldLetter) -> Message {
+    Arc::unwrap_or_clone(Arc::new(held.letter().clone()).unreceived())
 }
 
 /// Divides a page into sequences that can be processed concurrently: one for each message group,
