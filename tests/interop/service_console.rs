@@ -228,6 +228,8 @@ async fn operator_frees_a_store_that_an_abandoned_subscription_has_filled() {
         .unwrap();
     let reminder = template.to("reminders").delay(Duration::from_millis(1));
     reminder.convert_and_send("call back").await.unwrap();
+    let later = template.to("reminders").delay(secs(3_600));
+    later.convert_and_send("renew the contract").await.unwrap();
 
     let router = Router::new()
         .route("/publish", post(publish))

@@ -373,10 +373,9 @@ impl Run {
             conditions.split_at(self.random.between(0, conditions.len() as u64) as usize);
         let selection = narrow(narrow(self.all(), before).only(counted), after);
 
-        let can_run_now = self.place != Place::Broker || self.state == State::Retrying;
         let action = match (self.state, self.random.one_in(4)) {
             (State::Dead, true) => selection.retry(),
-            (State::Scheduled | State::Retrying, true) if can_run_now => selection.run_now(),
+            (State::Scheduled | State::Retrying, true) => selection.run_now(),
             _ => selection.delete(),
         };
         let touched = filter(&remaining, &conditions, false);

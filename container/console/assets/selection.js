@@ -28,14 +28,14 @@ export const readPage = (place, query) => get(url(place), parameters(place, quer
 export const readCount = (place, query) => get(url(place, "count"), parameters(place, query));
 
 const DIALOGS = {
-  "run-now": { title: "Run", confirm: "Run them now", lead: "This ends the delays of ", tail: "They keep their attempts." },
+  "run-now": { title: "Run", confirm: "Run them now", lead: "This ends the delays of ", tail: "A retry keeps its attempts." },
   retry: { title: "Retry", confirm: "Retry letters", lead: "The listener gets another try at ", tail: "A letter that fails again stays." },
   delete: { title: "Delete", confirm: "Delete permanently", lead: "This deletes ", tail: "It cannot be undone.", style: "destructive" },
 };
 
 /** Warns that free text is no exact condition, and demands a confirmation of its own. */
 function freeTextWarning(search) {
-  const example = ["This also deletes messages with a value such as ", h("code", `${search}0`), ", in any field. "];
+  const example = ["This also deletes messages with a value such as ", h("code", `${search}0`), ", in any field and in any letter case. "];
   const advice = "To match exactly, cancel, open a message and click the value.";
   return [
     notice("warning", "The text can be a part of another value", [example, advice]),
@@ -96,6 +96,7 @@ export function bulkButtons(place, filter, suffix, style) {
   return [
     place.can_run_now && action(`Run${suffix} now`, () => confirmMany(place, "run-now", filter), style),
     place.can_retry && action(`Retry${suffix}`, () => confirmMany(place, "retry", filter), style),
+    place.state === "dead" && place.can_list && button(`Download${suffix}`, () => downloadMany(place, filter)),
     place.can_delete && action(`Delete${suffix}`, () => confirmMany(place, "delete", filter), "caution"),
   ];
 }
@@ -135,10 +136,21 @@ function messageButtons(place, message, style) {
   ];
 }
 
-async function download(place, id) {
-  const href = URL.createObjectURL(await (await exchange("GET", withQuery(url(place, "file"), { ...scope(place), id }))).blob());
-  h("a", { href, download: `${place.listener}-dead-letter.json` }).click();
+/** Saves a file of the API under the name that the service has given it, and returns its content. */
+async function download(place, kind, query) {
+  const response = await exchange("GET", withQuery(url(place, kind), parameters(place, query)));
+  const content = await response.blob();
+  const href = URL.createObjectURL(content);
+  h("a", { href, download: response.headers.get("Content-Disposition")?.match(/filename="(.+)"/)?.[1] ?? "" }).click();
   URL.revokeObjectURL(href);
+  return content;
+}
+
+async function downloadMany(place, filter) {
+  const { letters, is_complete } = JSON.parse(await (await download(place, "files", filter)).text());
+  const count = plural(letters.length, "dead letter");
+  if (is_complete) toast(`Downloaded ${count}.`);
+  else toast(`Downloaded only the oldest ${count}. To reach others, download one cause or the matches of a search.`, "warning");
 }
 
 async function inspect(place, id) {
@@ -151,11 +163,11 @@ async function inspect(place, id) {
 
   showMessage(found.message, {
     title: capitalize(nounOf(place.state)),
-    actions: [messageButtons(place, found, "primary"), isDead && [session.maySend && button("Edit", edit), button("Download", () => download(place, id))]],
+    actions: [messageButtons(place, found, "primary"), isDead && [session.maySend && button("Edit", edit), button("Download", () => download(place, "file", { id }))]],
     lead: [
       found.last_error && notice("danger", isDead ? "Cause" : "Last error", withCode(found.last_error)),
       !found.is_body_verbatim && h("p.hint", "The body is shown redacted, or decoded with its schema. The listener gets the stored one."),
-      isDead && h("p.hint", "To reproduce it in a test, download it and call ", h("code", `app.replay("${place.listener}-dead-letter.json").await`), "."),
+      isDead && h("p.hint", "To reproduce it in a test, download it and call ", h("code", `app.replay("${found.file_name}").await`), "."),
       timelineSection(found.key),
       found.conditions.length > 0 && h("p.hint", "Click an underlined value to find the messages that have exactly that value."),
     ],

@@ -66,6 +66,22 @@ impl Amount {
         Some(total)
     }
 
+    /// Adds up the waiting and the retrying messages of the `queues` that nothing consumes.
+    fn unconsumed(queues: &[QueueSummary]) -> Option<Self> {
+        let mut total = None;
+        for queue in queues.iter().filter(|queue| queue.is_unconsumed) {
+            for count in [State::Waiting, State::Retrying]
+                .into_iter()
+                .filter_map(|state| queue.count(state))
+            {
+                let total = total.get_or_insert(Self::exactly(0));
+                total.count += count.messages;
+                total.is_complete &= count.is_complete;
+            }
+        }
+        total
+    }
+
     /// Adds up the messages of `queue` in `states`. Returns `None` if the count for one of the
     /// states is unknown.
     fn of(queue: &QueueSummary, states: &[State]) -> Option<Self> {
@@ -104,17 +120,20 @@ fn count_the_same(first: &Causes, second: &Causes) -> bool {
     !first.can_list && !second.can_list && first.queues == second.queues
 }
 
-/// The counts by listener id.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Counts(HashMap<&'static str, Count>);
+pub(crate) struct Counts {
+    by_listener: HashMap<&'static str, Count>,
+    /// The messages in the queues that nothing consumes, or `None` if there is no such queue.
+    pub(crate) unconsumed: Option<Amount>,
+}
 
 impl Counts {
     pub(crate) fn of(&self, listener: &str) -> Count {
-        self.0.get(listener).cloned().unwrap_or_default()
+        self.by_listener.get(listener).cloned().unwrap_or_default()
     }
 
     pub(crate) fn dead_letters_of(&self, listener: &str) -> Option<Amount> {
-        let summary = self.0.get(listener)?.known_summary()?;
+        let summary = self.by_listener.get(listener)?.known_summary()?;
         let is_shared = self
             .summaries()
             .filter(|other| count_the_same(summary, other))
@@ -129,7 +148,7 @@ impl Counts {
 
     pub(crate) fn total_dead_letters(&self) -> Amount {
         let mut total = Amount::exactly(0);
-        total.is_complete = self.summaries().count() == self.0.len();
+        total.is_complete = self.summaries().count() == self.by_listener.len();
         for (index, summary) in self.summaries().enumerate() {
             if !self
                 .summaries()
@@ -144,7 +163,7 @@ impl Counts {
     }
 
     fn summaries(&self) -> impl Iterator<Item = &Causes> {
-        self.0.values().filter_map(Count::known_summary)
+        self.by_listener.values().filter_map(Count::known_summary)
     }
 }
 
@@ -203,7 +222,7 @@ impl Counter {
             let containers = registry.all();
             self.counts
                 .lock()
-                .0
+                .by_listener
                 .retain(|id, _| containers.iter().any(|it| it.listener().id == *id));
 
             let queues = timeout(BROKER_TIMEOUT, service.queues())
@@ -211,6 +230,7 @@ impl Counter {
                 .ok()
                 .and_then(Result::ok)
                 .unwrap_or_default();
+            self.counts.lock().unconsumed = Amount::unconsumed(&queues);
             let mut counting = Vec::new();
             for container in &containers {
                 counting.push(self.count(container, service, &queues, &permits));
@@ -271,7 +291,7 @@ impl Counter {
             count.browsed_until = Some(Instant::now() + pause);
         }
 
-        self.counts.lock().0.insert(id, count);
+        self.counts.lock().by_listener.insert(id, count);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Carries out an action on selected messages, in bounded steps.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Weak};
@@ -274,7 +274,7 @@ impl RunningAction {
             .min()
             .unwrap_or(1);
         let mut progress = Progress::default();
-        for step in ids.chunks(step_size) {
+        for step in into_steps(&ids, step_size) {
             if self.stop.is_cancelled() {
                 return Ok(progress);
             }
@@ -282,14 +282,14 @@ impl RunningAction {
             let changes = sources.values().map(|source| {
                 let source = Arc::clone(source);
                 let operation = *operation;
-                let step = step.to_vec();
+                let step = step.clone();
                 components.locks.run(source.backend(), async move {
                     source.apply(operation, &step).await
                 })
             });
             let changed: u64 = try_join_all(changes)
                 .await
-                .map_err(unavailable)?
+                .map_err(|error| error.downcast().unwrap_or_else(unavailable))?
                 .into_iter()
                 .sum();
 
@@ -336,4 +336,19 @@ impl RunningAction {
             id.escape_debug()
         ))
     }
+}
+
+/// Divides `ids` into steps of `size` different ids. Equal ids stay in one step, because a source
+/// refuses to change only some of the messages that share an id.
+fn into_steps(ids: &[String], size: usize) -> Vec<Vec<String>> {
+    let mut steps = Vec::<Vec<_>>::new();
+    let mut step_of = HashMap::new();
+    for id in ids {
+        let latest = step_of.len() / size;
+        match steps.get_mut(*step_of.entry(id).or_insert(latest)) {
+            Some(step) => step.push(id.clone()),
+            None => steps.push(vec![id.clone()]),
+        }
+    }
+    steps
 }

@@ -90,7 +90,8 @@ impl Selection {
     }
 
     /// Keeps the messages that have `text` anywhere in their payload, or as their message id,
-    /// correlation id or group. The search is case-sensitive. The text must have 1 to 1,000 bytes.
+    /// correlation id, message key or group. The search ignores letter case, and decodes JSON's
+    /// escapes. The text must have 1 to 1,000 bytes.
     ///
     /// The search also finds a message by the id that an outbox or a delayed send has returned.
     ///
@@ -121,7 +122,8 @@ impl Selection {
     /// Keeps the messages with these [`QueuedMessage::id`]s.
     ///
     /// The embedded broker also accepts the JMS id of a waiting or retrying message, which a send
-    /// returns. It must read through the queue to find such a message.
+    /// returns. It must read through the queue to find such a message. If several messages have
+    /// that id, an action fails with [`ServiceError::Refused`], which lists them.
     pub fn ids(mut self, ids: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let mut ids = Vec::from_iter(ids.into_iter().map(Into::into));
         if let Some(earlier) = &self.criteria.ids {
@@ -298,7 +300,8 @@ impl Selection {
 
     /// Ends the delays of scheduled or retrying messages, so that they are due at once.
     ///
-    /// The number of attempts that each message has used does not change.
+    /// The number of attempts that each message has used does not change. A repeating schedule
+    /// makes its next delivery now, and continues from that time.
     pub fn run_now(self) -> Action {
         self.action(Operation::RunNow, Edit::default())
     }
@@ -326,7 +329,8 @@ impl Selection {
 
     /// Like [`Self::retry`], but applies `edit` to each letter before the listener gets it.
     ///
-    /// If a letter fails again, the edited letter replaces the original.
+    /// If an edited letter fails, the edit is discarded. The original remains a dead letter, with
+    /// its previous cause.
     pub fn retry_edited(self, edit: Edit) -> Action {
         self.action(Operation::Retry, edit)
     }

@@ -16,3 +16,13 @@ pub struct DeadLetterFile {
     /// The message as the listener received it, with its original destination.
     pub message: MessageData,
 }
+
+/// Several dead letters that the console offers as one download.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeadLetterBundle {
+    /// Whether the file has all selected letters.
+    pub is_complete: bool,
+    /// The letters, oldest first.
+    pub letters: Vec<DeadLetterFile>,
+}

@@ -4,6 +4,6 @@ mod letter;
 mod message;
 mod value;
 
-pub use letter::DeadLetterFile;
+pub use letter::{DeadLetterBundle, DeadLetterFile};
 pub use message::{BodyData, InvalidMessage, MessageData};
 pub use value::TypedValue;

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use corriere::console::Redactor;
 use corriere::prelude::*;
 use corriere_tests::admin_client::AdminClient;
 use corriere_tests::client_helpers::{queue, wait_until};
+use corriere_tests::databases::Database;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::{Outage, charge, encoded, payments, start};
+use super::{Outage, act_on, charge, encoded, payments, start, start_on_server};
 
 const REFUSED: &str = "the gateway refused payment #";
 const NO_CARD: &str = "payment # has no card";
@@ -38,18 +40,7 @@ async fn start_with_letters() -> (Application, AdminClient) {
 async fn act(client: &AdminClient, operation: &str, body: &Value) -> Value {
     let mut body = body.clone();
     body["listener"] = json!("charge");
-    let action = format!(
-        "actions/{}",
-        client.ok(
-            &format!("POST messages/dead/{operation}"),
-            &body.to_string()
-        )["id"]
-    );
-    wait_until("the action ends", || {
-        client.get(&action)["is_running"] == false
-    })
-    .await;
-    client.get(&action)
+    act_on(client, "dead", operation, &body).await
 }
 
 fn groups(summary: &Value) -> Value {
@@ -303,4 +294,151 @@ async fn downloaded_letter_fails_again_in_a_test_until_the_handler_is_repaired()
         test.take_one::<Value>("receipts").await,
         json!({ "id": 0, "card": "visa" })
     );
+}
+
+/// Makes a dead letter of `charge` for each of `payments`.
+async fn fail(app: &Application, client: &AdminClient, payments: &[Value]) {
+    let count = || client.get("causes/charge")["count"].as_u64().unwrap();
+    let expected = count() + payments.len() as u64;
+    let template = app.template().unwrap();
+    let sent = template.to("payments").convert_and_send_batch(payments);
+    sent.await.unwrap();
+    wait_until("they have failed", || count() == expected).await;
+}
+
+async fn failed_edits_leave_the_letter_as_it_was(app: &Application, client: &AdminClient) {
+    fail(app, client, &[json!({ "id": 1 })]).await;
+    let id = first_letter(client, NO_CARD)["id"].clone();
+    let path = format!("messages/dead/message?listener=charge&id={}", encoded(&id));
+    let original = client.get(&path);
+
+    for attempt in 0..3 {
+        let edit = json!({
+            "id": id,
+            "body": { "text": r#"{"id": 2, "card": "visa"}"# },
+            "set_properties": { "attempt": attempt },
+        });
+        assert_eq!(act(client, "retry-edited", &edit).await["failed"], 1);
+        let letter = client.get(&path);
+        for part in ["message", "last_error", "failed_at", "attempts"] {
+            assert_eq!(letter[part], original[part]);
+        }
+    }
+    assert_eq!(client.get("causes/charge")["count"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_edit_keeps_the_original_on_the_embedded_broker() {
+    let (app, client) = start(payments()).await;
+    failed_edits_leave_the_letter_as_it_was(&app, &client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_edit_keeps_the_original_on_a_server() {
+    let (_server, app, client) = start_on_server("failed-edit", payments()).await;
+    failed_edits_leave_the_letter_as_it_was(&app, &client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn failed_edit_keeps_the_original_on_postgres() {
+    let url = Database::shared_postgres().create_unique();
+    let (app, client) = start(payments().url(url)).await;
+    failed_edits_leave_the_letter_as_it_was(&app, &client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn broken_json_and_oversized_properties_are_bad_requests() {
+    let (app, client) = start(payments()).await;
+    fail(&app, &client, &[json!({ "id": 1 })]).await;
+    let id = first_letter(&client, NO_CARD)["id"].clone();
+    let large = json!({ "note": "x".repeat(140_000) });
+
+    for (path, request, reason) in [
+        (
+            "messages/dead/retry-edited",
+            json!({ "listener": "charge", "id": id, "body": { "text": r#"{"id": oops"# } }),
+            "not valid JSON",
+        ),
+        (
+            "messages/dead/retry-edited",
+            json!({ "listener": "charge", "id": id, "set_properties": large }),
+            "131072",
+        ),
+        (
+            "send",
+            json!({ "destination": "payments", "payload": 1, "properties": large }),
+            "131072",
+        ),
+    ] {
+        let (status, text) = client.call(&format!("POST {path}"), &request.to_string());
+        assert!(
+            status == 400 && text.contains(reason),
+            "{path}: {status} {text}"
+        );
+    }
+    assert_eq!(first_letter(&client, NO_CARD)["id"], id);
+}
+
+/// The description of the failure makes the first letter larger than the broker lets a client send.
+async fn retry_passes_an_oversized_letter(app: &Application, client: &AdminClient) {
+    let template = app.template().unwrap();
+    let large = template
+        .to("payments")
+        .property("note", "x".repeat(130_600));
+    large.convert_and_send(&json!({ "id": 0 })).await.unwrap();
+    wait_until("it has failed", || {
+        client.get("causes/charge")["count"] == 1
+    })
+    .await;
+    let repairable = Vec::from_iter((1..=60).map(|id| json!({ "id": id, "card": "visa" })));
+    fail(app, client, &repairable).await;
+
+    let outage = app.bean_by_type::<Bean<Outage>>().unwrap();
+    outage.0.store(false, Ordering::SeqCst);
+    let action = act(client, "retry", &json!({ "all": true })).await;
+    assert_eq!(
+        json!([action["succeeded"], action["failed"], action["error"]]),
+        json!([60, 1, null])
+    );
+    assert_eq!(groups(&client.get("causes/charge")), json!([[NO_CARD, 1]]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_letter_does_not_stop_a_retry_on_the_embedded_broker() {
+    let (app, client) = start(payments()).await;
+    retry_passes_an_oversized_letter(&app, &client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_letter_does_not_stop_a_retry_on_a_server() {
+    let (_server, app, client) = start_on_server("oversized-letter", payments()).await;
+    retry_passes_an_oversized_letter(&app, &client).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn selection_is_downloaded_as_one_redacted_file_that_a_test_replays() {
+    let builder = payments().set("management.console_read_only", true);
+    let (app, client) = start(builder.bean(Redactor::fields(["pin"]))).await;
+    let refused = (0..1_100).map(|id| json!({ "id": id, "card": "visa", "pin": "hunter2" }));
+    let letters = Vec::from_iter(refused.chain([json!({ "id": 1_100 })]));
+    fail(&app, &client, &letters).await;
+
+    let path = "messages/dead/files?listener=charge";
+    let all = client.get(&format!("{path}&cause={}", encoded(&json!(REFUSED))));
+    assert_eq!(all["letters"].as_array().unwrap().len(), 1_100);
+    assert_eq!(all["is_complete"], true);
+    assert!(!all.to_string().contains("hunter2"));
+    let guessed = client.get(&format!("{path}&search=hunter2"));
+    assert_eq!(guessed["letters"], json!([]));
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let two = client.get(&format!("{path}&search=visa&limit=2"));
+    std::fs::write(&file, two.to_string()).unwrap();
+    let test = TestApp::new().listeners([charge::DEF]);
+    let test = test.bean(Outage(AtomicBool::new(false))).start().await;
+    test.replay(&file).await;
+    test.idle().await;
+    let receipts = test.broker().counts(&queue("receipts")).unwrap();
+    assert_eq!(receipts.pending, 2);
 }

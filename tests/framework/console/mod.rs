@@ -10,11 +10,16 @@ mod instances;
 mod jobs;
 mod messages;
 mod pages;
+mod scheduled;
+mod search;
+mod twins;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere::prelude::*;
 use corriere_tests::admin_client::{AdminClient, with_console};
+use corriere_tests::application_helpers::start_application;
+use corriere_tests::client_helpers::wait_until;
 use serde_json::Value;
 
 /// Whether the payment gateway is down.
@@ -47,6 +52,28 @@ async fn start(builder: corriere::ApplicationBuilder) -> (Application, AdminClie
     let app = with_console(builder).start().await.unwrap();
     let client = AdminClient::console(&app);
     (app, client)
+}
+
+/// Starts `builder` as the client of a Corriere server. Returns the server first.
+async fn start_on_server(
+    name: &str,
+    builder: corriere::ApplicationBuilder,
+) -> (Application, Application, AdminClient) {
+    let config = format!("[broker]\nname = '{name}'\nlisten = ['tcp://127.0.0.1:0']");
+    let server = start_application(&config).await;
+    let (app, client) = start(builder.url(server.listen_urls().remove(0))).await;
+    (server, app, client)
+}
+
+/// Runs an action on the messages in `state` to its end, and returns its summary.
+async fn act_on(client: &AdminClient, state: &str, operation: &str, body: &Value) -> Value {
+    let line = format!("POST messages/{state}/{operation}");
+    let action = format!("actions/{}", client.ok(&line, &body.to_string())["id"]);
+    wait_until("the action ends", || {
+        client.get(&action)["is_running"] == false
+    })
+    .await;
+    client.get(&action)
 }
 
 fn encoded(text: &Value) -> String {

@@ -159,7 +159,7 @@ async fn broker_offers_what_it_can_browse_and_refuses_the_rest() {
             .map(|count| count.messages),
         Some(0)
     );
-    let error = select(&app.service(), State::Scheduled)
+    let error = select(&app.service(), State::Waiting)
         .run_now()
         .await
         .unwrap_err();

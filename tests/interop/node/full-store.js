@@ -20,6 +20,7 @@ async function fillStore(page) {
 }
 
 async function emptyAbandonedSubscription(page) {
+  await check("full-store-flow", /\d+ without a listener/);
   await open("Messages");
   await see("No consumer", row(ABANDONED));
   await checkOnPhone("full-store-messages", row(ABANDONED).getByText("No consumer"));
@@ -48,6 +49,16 @@ async function learnWhyRemindersStay() {
   await click("Close", dialog());
 }
 
+async function runReminderNow(page) {
+  await page.locator("a.tile", { hasText: "Scheduled" }).click();
+  await check("scheduled", "renew the contract");
+  await checkOnPhone("scheduled", page.getByRole("button", { name: "Run all now" }));
+  await page.locator("button.preview", { hasText: "renew the contract" }).click();
+  await check("scheduled-message", "Persistent");
+  await click("Run now", dialog());
+  await see("Released 1 scheduled message");
+}
+
 async function resumeAfterRateLimit(page) {
   await open("Listeners");
   await check("rate-limited", "Rate limited");
@@ -57,4 +68,4 @@ async function resumeAfterRateLimit(page) {
   await see("2 in total", page.locator(".tile", { hasText: "Failed" }));
 }
 
-drive([fillStore, emptyAbandonedSubscription, learnWhyRemindersStay, resumeAfterRateLimit]);
+drive([fillStore, emptyAbandonedSubscription, learnWhyRemindersStay, runReminderNow, resumeAfterRateLimit]);

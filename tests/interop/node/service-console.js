@@ -105,6 +105,7 @@ async function watchFlow(page) {
   await check("search", "Found 31 messages");
   await click("Show more");
   await see("Found 31 among");
+  assert.doesNotMatch(await card("Not searched completely").innerText(), /Running in queue:/);
   await cutSearchShort(page);
   await open("Listeners");
   await click("Resume");
@@ -171,6 +172,26 @@ async function inspectWithoutMaySend(page) {
   });
 }
 
+async function inspectReadOnly(page) {
+  const actions = page.getByRole("button", { name: /^(Retry|Run|Edit|Delete|Send|Pause|Resume)\b/ });
+  await withOverview(page, { read_only: true, may_send: false }, async () => {
+    await open("Messages");
+    await follow("queue://receipts");
+    await see("bounces");
+    assert.equal(await actions.count(), 0);
+    await open("Dead letters");
+    await follow("is not a customer");
+    await page.locator("button.preview").first().click();
+    await see("app.replay");
+    assert.equal(await actions.count(), 0);
+    await click("Close");
+
+    const [download] = await Promise.all([page.waitForEvent("download"), click("Download all")]);
+    assert.match(download.suggestedFilename(), /^charge_order-dead-letters-\d+\.json$/);
+    assert.equal(JSON.parse(readFileSync(await download.path(), "utf8")).letters.length, 30);
+  });
+}
+
 async function retryOneCause(page) {
   const others = await waitFor("listeners/count_order", (it) => it.handled === lastId - 48200);
   const before = await waitFor("listeners/charge_order", (it) => it.handled + it.failed === others.handled);
@@ -207,6 +228,8 @@ async function handleHostileLetters(page) {
   await check("letter", "app.replay");
   const [download] = await Promise.all([page.waitForEvent("download"), click("Download")]);
   const file = JSON.parse(readFileSync(await download.path(), "utf8"));
+  await see(download.suggestedFilename(), dialog());
+  assert.ok(download.suggestedFilename().includes(file.message.id.replace(/[^\w-]/g, "-")));
   assert.equal(file.message.destination, "topic://orders");
   assert.equal(JSON.parse(file.message.body.text).customer, ATTACK);
 
@@ -307,6 +330,16 @@ async function showHostileName(page) {
   await assertNoInjection(page);
 }
 
+/** Leaves the result of a retry on the page. It stays, because the letter has failed again. */
+async function failAgain() {
+  await order(1, { customer: "Nobody" });
+  await open("Dead letters");
+  await see("Nobody is not a customer");
+  await click("Retry all");
+  await click("Retry letters");
+  await see("1 failed again");
+}
+
 async function changeAppearance(page) {
   await page.emulateMedia({ colorScheme: "dark" });
   await open("Flow");
@@ -317,11 +350,12 @@ async function changeAppearance(page) {
   assert.ok(y <= 100, `the header is ${y} pixels high`);
   await click("Sign out");
   await page.getByLabel("Token").waitFor();
+  assert.equal(await page.locator("#action-panels").textContent(), "");
 }
 
 drive([
   visitEmptyPages, signIn, seed, watchFlow, chooseDestination, readBanner, inspectWithoutMaySend,
-  retryOneCause, withoutPolicy(handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga),
+  inspectReadOnly, retryOneCause, withoutPolicy(handleHostileLetters, runJobAndClearOutbox, retryAndAbortSaga),
   withoutPolicy(openHostileSearches, showHostileName, visitHostileLocations, refuseHandlersAsText),
-  changeAppearance,
+  failAgain, changeAppearance,
 ]);

@@ -36,7 +36,7 @@ function listenerCard(summary, listeners) {
   ];
   const place = is_collected ? "collected in the database" : queues.map((it) => it.replace(/^queue:\/\//, "")).join(", ");
   const title = [listenerWithHold(listener, listeners), " ", badge(letters(summary), "danger"), h("span.aside", place)];
-  const tools = h("div.actions", can_list && link("Browse", "dead-letters", listener), bulkButtons(deadPlace(listener), {}, " all"));
+  const tools = h("div.actions", can_list && link("Browse", "dead-letters", listener), bulkButtons({ ...deadPlace(listener), can_list }, {}, " all"));
   return card(
     title,
     tools,

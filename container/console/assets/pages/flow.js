@@ -37,7 +37,7 @@ async function showMermaid() {
   openDialog("prompt", "Mermaid", h("h2", "The flow as Mermaid"), h("div.fields", text, chart, buttons));
 }
 
-function tiles(listeners, overview) {
+function tiles({ listeners, unconsumed }, overview) {
   const total = (name) => sum(listeners, (it) => it[name]);
   // Listeners of one queue see the same messages, but each subscription has its own.
   const backlogs = new Map(listeners.map((it) => [it.destination.startsWith("topic:") ? it.id : it.destination, it.backlog]));
@@ -45,11 +45,13 @@ function tiles(listeners, overview) {
   // once.
   const added = addAmounts(listeners.map((it) => it.dead_letters));
   const deadLetters = added && !added.is_shared ? added : overview.dead_letters;
+  const hasUnconsumed = unconsumed?.count > 0;
+  const backlog = addAmounts([...backlogs.values(), ...(hasUnconsumed ? [unconsumed] : [])]);
   return [
     tile("Handled", rate(total("handled_per_s")), `${number(total("handled"))} in total`),
     tile("Failed", rate(total("failed_per_s")), `${number(total("failed"))} in total`),
     tile("Busy workers", `${total("busy")} of ${total("workers")}`, plural(listeners.length, "listener")),
-    tile(["Backlog", allInstances()], amount(addAmounts([...backlogs.values()])), link("Show messages", "messages")),
+    tile(["Backlog", allInstances()], amount(backlog), link(hasUnconsumed ? `${amount(unconsumed)} without a listener` : "Show messages", "messages")),
     tile(["Dead letters", allInstances()], amount(deadLetters), reviewNote(deadLetters, "dead-letters")),
   ];
 }
@@ -89,7 +91,7 @@ export function flowPage() {
       const [flow, summaries] = await Promise.all([get("flow"), get("causes")]);
       frame.hidden = flow.nodes.length === 0;
       patch(nothing, frame.hidden && blank("Nothing flows yet", "Add a ", h("code", "#[jms_listener]"), " function or send a message, and it appears here."));
-      patch(figures, tiles(flow.listeners, overview));
+      patch(figures, tiles(flow, overview));
       patch(held, heldCard(flow.listeners));
       if (!frame.hidden) picture.update(flow);
       patch(lists, flow.listeners.length > 0 && [causeCard(summaries), errorCard(flow.listeners)]);

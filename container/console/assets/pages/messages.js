@@ -26,6 +26,8 @@ const queueLink = (label, queue, state) => link(label, "messages", state, queue.
 const hasMessages = (queue, state) => queue[state].amount?.count > 0;
 /** Returns whether the row stands for one queue whose messages no listener of the service gets. */
 const lacksListener = (queue) => queue.listeners.length === 0 && (queue.waiting.can_list || queue.scheduled.can_list);
+/** Returns whether a state that has no list of its own appears among the waiting messages. */
+const isListedAsWaiting = (queue, state) => queue.waiting.can_list && ["retrying", "running"].includes(state);
 const explain = (reason, subjects) => [h("p", sentence(reason)), h("p.subjects", subjects.join(", "))];
 
 function stateColumn(state) {
@@ -143,7 +145,7 @@ async function placesToSearch(filter) {
     obstacle: !queue[state].can_list && (queue.advice ?? "the broker cannot list them"),
   });
   const ofListener = ({ listener }) => ({ ...deadPlace(listener), title: `Dead letters of ${listener}` });
-  const statesOf = (queue) => STATES.filter((state) => queue[state].can_list || !lacksListener(queue));
+  const statesOf = (queue) => STATES.filter((state) => queue[state].can_list || !(lacksListener(queue) || isListedAsWaiting(queue, state)));
   const live = queues.filter((it) => !it.is_dead_letter_queue).flatMap((queue) => statesOf(queue).map((state) => ofQueue(queue, state)));
   const unclaimed = unclaimedQueues(queues, summaries).map((queue) => ofQueue(queue, "waiting"));
   const histories = recording.map((listener) => ({ listener, isHistory: true, title: `History of ${listener}` }));

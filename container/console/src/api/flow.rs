@@ -57,6 +57,7 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
         "nodes": graph.nodes.iter().map(describe).collect::<Vec<_>>(),
         "edges": graph.edges,
         "listeners": summaries,
+        "unconsumed": counts.unconsumed,
     }))
 }
 

@@ -1,20 +1,19 @@
 //! Lists, counts and shows the messages of the service, in any state.
 
 use axum::extract::{Path, Query};
-use axum::http::header;
-use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use corriere_container::internal::QueueSummaryInternals;
 use corriere_container::service::{Operation, QueueSummary, QueuedMessage, State};
 use corriere_core::{Message, identity};
-use corriere_json::{DeadLetterFile, MessageData};
+use corriere_json::MessageData;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::downloads::file_name;
 use super::filter::{Filter, Selected, StatePath};
 use super::{WithCaller, WithService};
 use crate::audit::AuditKind;
-use crate::error::{ApiError, ApiResult};
+use crate::error::ApiResult;
 use crate::view::previews;
 
 pub(super) const PAGE_MESSAGES: u64 = 25;
@@ -24,11 +23,11 @@ pub(super) const PAGE_MESSAGES: u64 = 25;
 pub(super) struct OneMessage {
     listener: Option<String>,
     queue: Option<String>,
-    id: String,
+    pub(super) id: String,
 }
 
 impl OneMessage {
-    fn filter(&self) -> Filter {
+    pub(super) fn filter(&self) -> Filter {
         Filter {
             listener: self.listener.clone(),
             queue: self.queue.clone(),
@@ -119,38 +118,10 @@ pub(super) async fn show(
     let mut described = describe_message(&queued, &view, preview.as_deref());
     described["is_body_verbatim"] = json!(view.body() == queued.message.body());
     described["conditions"] = json!(conditions);
+    described["file_name"] = json!(file_name(&selected, &view));
     described["key"] = json!(identity::history_key(&queued.message));
     described["message"] = json!(MessageData::from(&view));
     Ok(Json(described))
-}
-
-/// Returns a message as the file that the test kit's `replay` reads.
-pub(super) async fn file(
-    Extension(service): WithService,
-    Extension(caller): WithCaller,
-    Path(path): Path<StatePath>,
-    Query(one): Query<OneMessage>,
-) -> ApiResult<impl IntoResponse> {
-    let selected = Selected::new(&service, &path, one.filter()).await?;
-    let queued = selected.selection.get(&one.id).await?;
-    caller.audit_as(AuditKind::Read, format!("download {selected}"));
-
-    let view = selected.viewer().view(&queued.message).await;
-    let file = DeadLetterFile {
-        listener: selected.listener.unwrap_or_default(),
-        cause: queued.last_error.unwrap_or_default(),
-        message: MessageData::from(&view),
-    };
-
-    let text = serde_json::to_string_pretty(&file).map_err(ApiError::unavailable)?;
-    let headers = [
-        (header::CONTENT_TYPE, "application/json"),
-        (
-            header::CONTENT_DISPOSITION,
-            "attachment; filename=\"dead-letter.json\"",
-        ),
-    ];
-    Ok((headers, text + "\n"))
 }
 
 fn describe_queue(queue: &QueueSummary) -> Value {

@@ -7,6 +7,7 @@
 mod actions;
 mod body;
 mod causes;
+mod downloads;
 mod filter;
 mod flow;
 mod history;
@@ -54,7 +55,8 @@ pub(crate) fn routes() -> Router {
         .route("/messages", get(messages::queues))
         .route("/messages/{state}", get(messages::list))
         .route("/messages/{state}/message", get(messages::show))
-        .route("/messages/{state}/file", get(messages::file))
+        .route("/messages/{state}/file", get(downloads::one))
+        .route("/messages/{state}/files", get(downloads::selection))
         .route("/messages/{state}/count", get(messages::count))
         .route("/messages/{state}/run-now", post(actions::run_now))
         .route("/messages/{state}/retry", post(actions::retry))

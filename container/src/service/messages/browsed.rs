@@ -1,22 +1,24 @@
 //! The messages that any client of a broker can see: those that it can browse, and the scheduled
 //! ones.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use async_trait::async_trait;
+use corriere_core::internal::MessageInternals;
 use corriere_core::provider::Capability;
 use corriere_core::schedule::{JOB_ID, ORIGINAL_JOB_ID};
 use corriere_core::text::error_chain;
 use corriere_core::{
-    AcknowledgeMode, ConnectionFactory, ConsumerOptions, Destination, DiscardReason, Message,
-    Selector, Session,
+    AcknowledgeMode, ConnectionFactory, ConsumerOptions, DeliveryMode, Destination, DiscardReason,
+    Message, Selector, Session, dead_letter,
 };
 use corriere_templates::JmsTemplate;
 use corriere_templates::internal::JmsTemplateScheduledInternals;
 use tokio::task::coop::consume_budget;
 
+use super::twins;
 use crate::internal::QueuedMessageInternals;
 use crate::service::model::{Operation, QueuedMessage};
 use crate::service::source::{
@@ -56,13 +58,16 @@ impl Browsed {
 
     /// Converts the listed `ids` to message ids. Leaves out the messages that have become retries
     /// since they were listed.
+    ///
+    /// Fails if `ids` name only some of the dead letters that share a message id, because a
+    /// selector would take any of them.
     async fn still_selected(&self, session: &Session, ids: &[String]) -> Result<Vec<String>> {
         let mut selected = Vec::new();
-        let mut unchecked = HashSet::new();
+        let mut unchecked = HashMap::<_, usize>::new();
         for id in ids {
             match id.strip_prefix(DELAYED_PREFIX) {
                 Some(message_id) => selected.push(message_id.to_owned()),
-                None => _ = unchecked.insert(id.clone()),
+                None => *unchecked.entry(id.clone()).or_default() += 1,
             }
         }
 
@@ -70,18 +75,38 @@ impl Browsed {
         let mut browser = session
             .create_browser_with_selector(&self.queue, &selector)
             .await?;
-        while !unchecked.is_empty()
+        let mut letters = HashMap::<_, Vec<_>>::new();
+        // Only dead letters are worth reading to the end of the queue, in search of their twins.
+        while !(unchecked.is_empty() && letters.is_empty())
             && let Some(message) = browser.next().await?
         {
             consume_budget().await;
-            if let Some(id) =
-                unchecked.take(&message.headers().jms_message_id().unwrap_or_default())
-                && !has_been_delayed(&message)
-            {
+            if !is_selected_by(self.selector.as_ref(), &message) {
+                continue;
+            }
+            let id = message.headers().jms_message_id().unwrap_or_default();
+            if message.original_destination().is_some() {
+                let origins = letters.entry(id.clone()).or_default();
+                origins.push(twins::origin_of(&message));
+            }
+            let Some(remaining) = unchecked.remove(&id) else {
+                continue;
+            };
+            if remaining > 1 {
+                unchecked.insert(id.clone(), remaining - 1);
+            }
+            if !has_been_delayed(&message) {
                 selected.push(id);
             }
         }
 
+        for (id, candidates) in &letters {
+            let wanted = selected.iter().filter(|it| *it == id).count();
+            if wanted > 0 && wanted < candidates.len() {
+                let advice = "select all of them, or use the broker's own console";
+                bail!(twins::ambiguous(id, candidates, advice));
+            }
+        }
         Ok(selected)
     }
 }
@@ -155,11 +180,13 @@ impl Source for Browsed {
 
     async fn apply(&self, _operation: Operation, ids: &[String]) -> Result<u64> {
         let session = self.open().await?;
-        let ids = self.still_selected(&session, ids).await?;
-        if ids.is_empty() {
-            session.connection().close().await?;
-            return Ok(0);
-        }
+        let ids = match self.still_selected(&session, ids).await {
+            Ok(ids) if !ids.is_empty() => ids,
+            nothing => {
+                session.connection().close().await?;
+                return nothing.map(|_| 0);
+            }
+        };
 
         let mut selector = select_by_ids(&ids);
         if let Some(own) = &self.selector {
@@ -191,7 +218,7 @@ impl Source for Browsed {
     }
 }
 
-/// The delayed messages in the broker's scheduler, or in the outbox.
+/// The delayed messages in the scheduler of a remote broker, or in the outbox.
 #[derive(Debug)]
 pub(super) struct Scheduled {
     pub(super) factory: ConnectionFactory,
@@ -235,7 +262,8 @@ impl Source for Scheduled {
 
         let is_truncated = scheduled.len() as u64 >= MAX_SCHEDULED_MESSAGES;
         let mut builder = ListingBuilder::new(query, MAX_PAGE_BYTES);
-        for (position, scheduled) in (1..).zip(scheduled) {
+        for (position, mut scheduled) in (1..).zip(scheduled) {
+            restore_headers(&mut scheduled.message, &scheduled.id, &self.destination);
             if !is_selected_by(self.selector.as_ref(), &scheduled.message) {
                 continue;
             }
@@ -270,4 +298,23 @@ impl Source for Scheduled {
     fn step_size(&self) -> usize {
         STEP_MESSAGES
     }
+}
+
+/// A scheduler lists each message as a non-persistent reply, with a new id, in a temporary queue.
+/// Gives such a reply the headers of the message that the scheduler has stored.
+fn restore_headers(reply: &mut Message, id: &str, destination: &Destination) {
+    let headers = reply.headers_mut();
+    if !headers
+        .destination
+        .as_ref()
+        .is_some_and(Destination::is_temporary)
+    {
+        return;
+    }
+    headers.preserved_id = Some(id.into());
+    headers.destination = Some(destination.clone());
+    headers.delivery_mode = DeliveryMode::Persistent;
+    reply
+        .properties_mut_unchecked()
+        .remove(dead_letter::ORIGINAL_DESTINATION);
 }

@@ -1,17 +1,20 @@
 //! The waiting and the retrying messages of a broker in this process.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use async_trait::async_trait;
 use corriere_core::internal::ConnectionFactoryInternals;
-use corriere_core::provider::{Capability, EmbeddedMessage, EmbeddedQueue, QueueChange, QueuePart};
+use corriere_core::provider::{
+    Capability, EmbeddedCounts, EmbeddedMessage, EmbeddedQueue, QueueChange, QueuePart,
+};
 use corriere_core::{Message, Selector};
 use parking_lot::Mutex;
 
 use super::browsed::{is_selected_by, was_scheduled};
 use super::summary::QueueSummary;
+use super::twins;
 use crate::internal::{ListenerContainerInternals, QueueSummaryInternals, QueuedMessageInternals};
 use crate::listener_container::ListenerContainer;
 use crate::service::error::ServiceError;
@@ -20,11 +23,11 @@ use crate::service::source::{Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Q
 
 /// The maximum number of ids that a count reads at once. The broker is locked meanwhile.
 const MAX_IDS: usize = 5_000;
-const QUEUE_ADVICE: &str = "the embedded broker shows running messages and due reminders as \
-    waiting; it can delete waiting, scheduled and retrying messages, and run retries now";
-const SUBSCRIPTION_ADVICE: &str = "the embedded broker shows running messages as waiting, and a \
-    scheduled message still belongs to all subscribers of its topic; it can delete waiting and \
-    retrying messages, and run retries now";
+const QUEUE_ADVICE: &str =
+    "the embedded broker shows running messages and due reminders as waiting";
+const SUBSCRIPTION_ADVICE: &str = "the embedded broker shows running messages as waiting; a \
+    scheduled message belongs to all subscribers of its topic, so it cannot be deleted here, and \
+    running it now delivers it to all of them";
 
 /// Describes the waiting and the retrying messages of `container` in `summary`. Returns `false` if
 /// its broker is not embedded, or if it has neither a physical queue nor a durable subscription.
@@ -74,7 +77,7 @@ pub(super) fn add_to(
     let can_browse = settings.factory.profile().may_have(Capability::Browse);
     summary.set(
         State::Waiting,
-        Some(exact_count(counts.waiting, counts.waiting)),
+        Some(waiting_count(&counts)),
         can_browse.then(|| source(QueuePart::Waiting)),
     );
     if can_browse {
@@ -96,11 +99,7 @@ pub(super) fn add_to(
             retries,
         );
     } else {
-        summary.set(
-            State::Retrying,
-            Some(exact_count(counts.retries, counts.due_retries)),
-            Some(retries),
-        );
+        summary.set(State::Retrying, Some(retry_count(&counts)), Some(retries));
     }
     true
 }
@@ -124,14 +123,28 @@ pub(super) fn add_without_listener(
     let counts = queue.counts();
     summary.set(
         State::Waiting,
-        Some(exact_count(counts.waiting, counts.waiting)),
+        Some(waiting_count(&counts)),
         source(QueuePart::Waiting),
     );
     summary.set(
         State::Retrying,
-        Some(exact_count(counts.retries, counts.due_retries)),
+        Some(retry_count(&counts)),
         source(QueuePart::Retries),
     );
+}
+
+fn waiting_count(counts: &EmbeddedCounts) -> Count {
+    Count {
+        due_for: counts.longest_wait,
+        ..exact_count(counts.waiting, counts.waiting)
+    }
+}
+
+fn retry_count(counts: &EmbeddedCounts) -> Count {
+    Count {
+        due_for: counts.longest_retry_wait,
+        ..exact_count(counts.retries, counts.due_retries)
+    }
 }
 
 pub(super) fn exact_count(messages: u64, due: u64) -> Count {
@@ -174,24 +187,39 @@ impl Embedded {
         }
     }
 
-    /// Returns `ids`, with the broker's own id in the place of each JMS id.
-    async fn resolve_jms_ids(&self, ids: &[String]) -> Vec<String> {
+    /// Returns `ids`, with the broker's own id in the place of each JMS id. Fails if a JMS id names
+    /// several messages.
+    async fn resolve_jms_ids(&self, ids: &[String]) -> Result<Vec<String>> {
         let mut resolved = ids.to_vec();
-        let mut jms_ids = jms_ids_among(ids);
+        let jms_ids = jms_ids_among(ids);
         if jms_ids.is_empty() {
-            return resolved;
+            return Ok(resolved);
         }
 
         resolved.retain(|id| !jms_ids.contains(id));
+        let mut candidates = HashMap::<_, Vec<_>>::new();
         let mut visit = |found: EmbeddedMessage| {
-            let jms_id = found.message.headers().jms_message_id();
-            if jms_id.is_some_and(|id| jms_ids.remove(&id)) {
+            if let Some(jms_id) = found.message.headers().jms_message_id()
+                && jms_ids.contains(&jms_id)
+                && is_selected_by(self.selector.as_ref(), &found.message)
+            {
+                let origin = twins::origin_of(&found.message);
+                let described = format!("`{}` ({origin})", found.id);
+                candidates.entry(jms_id).or_default().push(described);
                 resolved.push(found.id);
             }
-            !jms_ids.is_empty()
+            true
         };
         self.queue.scan(self.part, None, 0, &mut visit).await;
-        resolved
+
+        if let Some((id, all)) = candidates.iter().find(|(_, all)| all.len() > 1) {
+            bail!(twins::ambiguous(
+                id,
+                all,
+                "select one of them by its own id"
+            ));
+        }
+        Ok(resolved)
     }
 }
 
@@ -277,7 +305,7 @@ impl Source for Embedded {
             }
             is_selected
         };
-        let ids = self.resolve_jms_ids(ids).await;
+        let ids = self.resolve_jms_ids(ids).await?;
         let changed = self.queue.apply(change, &ids, &filter).await?;
 
         // A retry that a worker has just taken is forgotten too. Its next failure records it again.

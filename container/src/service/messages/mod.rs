@@ -9,6 +9,7 @@
 //! | The sources of a [`Catalog`] | All messages on PostgreSQL |
 //! | `browsed` | What any client of a broker can see: the messages that it can browse, and the scheduled ones |
 //! | `embedded` | The waiting and the retrying messages of a broker in this process |
+//! | `embedded_schedule` | The scheduled messages of a broker in this process |
 //! | `stored` | The retries that wait in a data source |
 //! | `in_memory` | The retries that wait in an instance |
 //!
@@ -18,10 +19,12 @@
 pub(super) mod blockers;
 mod browsed;
 mod embedded;
+mod embedded_schedule;
 mod in_memory;
 mod queues;
 mod stored;
 pub(crate) mod summary;
+mod twins;
 mod without_listener;
 
 pub(super) use self::queues::QueueFinder;

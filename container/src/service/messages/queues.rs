@@ -16,7 +16,7 @@ use super::browsed::{Browsed, Scheduled};
 use super::stored::{self, StoredRetries};
 use super::summary::{Catalog, CatalogProvider, QueueSummary};
 use super::without_listener::LocalBroker;
-use super::{embedded, in_memory};
+use super::{embedded, embedded_schedule, in_memory};
 use crate::internal::{ListenerContainerInternals, QueueSummaryInternals};
 use crate::listener_container::{ContainerSettings, ListenerContainer};
 use crate::service::instances::Member;
@@ -211,15 +211,7 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
     );
 
     if can_list_scheduled(&factory) && destination.is_physical() {
-        queue.set(
-            State::Scheduled,
-            None,
-            Some(Arc::new(Scheduled {
-                factory,
-                destination,
-                selector: settings.selector.clone(),
-            })),
-        );
+        add_scheduled(&mut queue, settings);
     }
 
     if let Some((table, owner)) = container.stored_retries() {
@@ -236,6 +228,28 @@ async fn describe(container: &ListenerContainer) -> Result<QueueSummary> {
     }
 
     Ok(queue)
+}
+
+fn add_scheduled(queue: &mut QueueSummary, settings: &ContainerSettings) {
+    let ContainerSettings {
+        factory,
+        destination,
+        selector,
+        ..
+    } = settings;
+    // Under the rules of another broker, a `TestApp` keeps its delayed messages in the outbox.
+    if factory.may_have(Capability::Scheduling)
+        && let Ok(provider) = factory.provider()
+        && embedded_schedule::add_to(queue, &*provider, destination, selector.as_ref())
+    {
+        return;
+    }
+    let source = Scheduled {
+        factory: factory.clone().without_client_id(),
+        destination: destination.clone(),
+        selector: selector.clone(),
+    };
+    queue.set(State::Scheduled, None, Some(Arc::new(source)));
 }
 
 /// Returns whether the messages that wait for their delivery time can be listed, in the broker or

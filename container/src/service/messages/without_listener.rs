@@ -4,7 +4,6 @@
 //! misspelled.
 
 use std::cmp::Reverse;
-use std::sync::Arc;
 
 use corriere_core::internal::ConnectionFactoryInternals;
 use corriere_core::provider::{
@@ -12,8 +11,8 @@ use corriere_core::provider::{
 };
 use corriere_core::{ConnectionFactory, Destination};
 
-use super::browsed::Scheduled;
 use super::embedded::{self, exact_count};
+use super::embedded_schedule;
 use super::summary::QueueSummary;
 use crate::internal::{ListenerContainerInternals, QueueSummaryInternals};
 use crate::listener_container::{ContainerSettings, ListenerContainer};
@@ -218,13 +217,7 @@ impl LocalBroker {
             embedded::add_without_listener(&mut summary, &queue, is_declared);
         }
         if summary.subscription.is_none() {
-            let source = Scheduled {
-                factory: self.factory.clone(),
-                destination: destination.clone(),
-                selector: None,
-            };
-            let count = exact_count(backlog.scheduled, 0);
-            summary.set(State::Scheduled, Some(count), Some(Arc::new(source)));
+            embedded_schedule::add_to(&mut summary, provider, destination, None);
         }
         summary
     }
