@@ -11,6 +11,7 @@ use corriere_core::provider::{EmbeddedMessage, EmbeddedSchedule, ProviderError};
 
 use super::browse::{PendingMessage, QueueCursor};
 use super::queue_admin::QueueAdmin;
+use super::queue_admin::QueueAdminInternals;
 use crate::internal::QueueCursorInternals;
 use crate::machine::{AdminAction, job};
 
