@@ -150,14 +150,19 @@ async fn refused_edit_leaves_the_dead_letter_as_it_was() {
 
     let slip = json!({ "id": id, "body": { "text": r#"{"order_id": oops"# } });
     let oversized = json!({ "id": id, "set_properties": { "note": "x".repeat(140_000) } });
-    for (request, reason) in [(slip, "not valid JSON"), (oversized, "131072")] {
+    let no_brace = json!({ "id": id, "body": { "text": r#""order_id": 7}"# } });
+    for (request, reason) in [
+        (slip, "not valid JSON"),
+        (no_brace, "not valid JSON"),
+        (oversized, "131072"),
+    ] {
         let (status, refusal) = post(&client, "retry-edited", &request);
         assert_eq!(status, 400, "{refusal}");
         assert!(refusal.to_string().contains(reason), "{refusal}");
     }
 
     client.ok("DELETE subscriptions/shop/billing", "");
-    let edit = json!({ "id": id, "body": { "text": "<order id='7'/>" } });
+    let edit = json!({ "id": id, "body": { "text": r#"{"order_id": 8}"# } });
     let (_, result) = post(&client, "retry-edited", &edit);
     assert_eq!(result["without_destination"], 1, "{result}");
     assert_eq!(letters(&client), [billing]);

@@ -10,7 +10,7 @@ use corriere_broker::{OperationCounts, PendingMessage, QueueAdmin};
 use corriere_broker_net::security::Permission;
 use corriere_core::internal::MessageInternals;
 use corriere_core::{Body, Message};
-use serde::de::IgnoredAny;
+use corriere_web::check_stays_json;
 
 use super::selection::{compile_filter, narrow, resolve_ids};
 use crate::body::JsonBody;
@@ -228,7 +228,8 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
         Some(body) => Body::try_from(body)?,
         None => original.body().clone(),
     });
-    check_json(original.body(), edited.body())?;
+    check_stays_json(bytes_of(original.body()), bytes_of(edited.body()))
+        .map_err(ApiError::bad_request)?;
     *edited.headers_mut() = original.headers().clone();
     *edited.properties_mut_unchecked() = original.properties().clone();
     for name in remove_properties {
@@ -245,28 +246,12 @@ fn edit(original: &Message, request: EditRequest) -> ApiResult<Message> {
     Ok(edited)
 }
 
-/// Refuses an edit that turns a JSON document into broken JSON. A body in another format passes,
-/// because a change of format can be the repair.
-fn check_json(original: &Body, edited: &Body) -> ApiResult<()> {
-    let (Some(Ok(_)), Some(Err(error))) = (parse_document(original), parse_document(edited)) else {
-        return Ok(());
-    };
-    Err(ApiError::bad_request(format!(
-        "the edited body is not valid JSON at line {} column {}, so nothing was changed",
-        error.line(),
-        error.column()
-    )))
-}
-
-/// Parses `body` if it starts like a JSON object or array.
-fn parse_document(body: &Body) -> Option<serde_json::Result<IgnoredAny>> {
-    let bytes = match body {
+fn bytes_of(body: &Body) -> &[u8] {
+    match body {
         Body::Text(Some(text)) => text.as_bytes(),
         Body::Bytes(bytes) => bytes.as_bytes(),
-        _ => return None,
-    };
-    let is_document = matches!(bytes.trim_ascii_start(), [b'{' | b'[', ..]);
-    is_document.then(|| serde_json::from_slice(bytes))
+        _ => &[],
+    }
 }
 
 /// Checks that the caller has read permission on the queue if the filter has a selector or a

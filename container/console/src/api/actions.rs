@@ -12,8 +12,8 @@ use corriere_container::internal::ServiceInternals;
 use corriere_container::service::{Action, ActionSummary, Edit, Operation, Progress, Selection};
 use corriere_core::Body;
 use corriere_json::{BodyData, TypedValue};
+use corriere_web::check_stays_json;
 use serde::Deserialize;
-use serde_json::value::RawValue;
 use tokio::time::{sleep, timeout};
 
 use super::body::LimitedJson;
@@ -22,7 +22,7 @@ use super::send::check_property_name;
 use super::{WithCaller, WithService};
 use crate::access::Caller;
 use crate::error::{ApiError, ApiResult};
-use crate::redactor::text_of;
+use crate::redactor::bytes_of;
 use crate::service::Service;
 
 /// How long a request waits for its action, before it answers with the progress so far.
@@ -204,7 +204,8 @@ pub(super) async fn retry_edited(
                 "the body is shown redacted or decoded, so only the properties can be edited",
             ));
         }
-        check_stays_json(original.body(), &body)?;
+        let bytes = |body| bytes_of(body).unwrap_or_default();
+        check_stays_json(bytes(original.body()), bytes(&body)).map_err(ApiError::bad_request)?;
         edit = edit.body(body);
     }
 
@@ -226,20 +227,6 @@ pub(super) async fn retry_edited(
         action.id()
     ));
     begin(&service, caller, action).await
-}
-
-/// Refuses an edit that breaks a JSON object or array. A body such as `42` may be plain text.
-fn check_stays_json(original: &Body, edited: &Body) -> ApiResult<()> {
-    let parse = |body| serde_json::from_str::<&RawValue>(text_of(body).unwrap_or_default());
-    let was_json = parse(original).is_ok_and(|json| json.get().starts_with(['{', '[']));
-    match parse(edited) {
-        Err(error) if was_json => Err(ApiError::bad_request(format!(
-            "the edited body is not valid JSON; check line {}, column {}",
-            error.line(),
-            error.column()
-        ))),
-        _ => Ok(()),
-    }
 }
 
 pub(super) async fn show(
