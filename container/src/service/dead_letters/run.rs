@@ -399,7 +399,16 @@ impl RunningLetterAction<'_> {
         // An offset cannot pass a letter that stays, so the later letters would be handled again.
         let is_in_log = self.access == Access::Ordered && self.owner.log_group.is_some();
         match in_time(held.replace(letter)).await {
-            Err(Problem::Rejected(error)) if !is_in_log => {
+            Err(Problem::Rejected(error)) if is_in_log => Err(Problem::Refused(format!(
+                "letter `{}` has failed again, and the broker rejects its copy: {error}; raise the \
+                 topic's `max.message.bytes`, or repair the handler",
+                held.letter()
+                    .headers()
+                    .jms_message_id()
+                    .unwrap_or_default()
+                    .escape_debug()
+            ))),
+            Err(Problem::Rejected(error)) => {
                 tracing::warn!(
                     listener = self.owner.id,
                     message_id = held.letter().headers().jms_message_id(),
