@@ -9,6 +9,7 @@ import { timelineSection } from "./history.js";
 import { action, capitalize, errorText, relativeTime, session } from "./parts.js";
 import { exchange, get, path, request, withQuery } from "./shared/api.js";
 import { h } from "./shared/dom.js";
+import { saveFile } from "./shared/download.js";
 import { dateTime, plural } from "./shared/format.js";
 import { askForEdit, showMessage } from "./shared/message.js";
 import { actionColumn, column, table } from "./shared/table.js";
@@ -140,9 +141,7 @@ function messageButtons(place, message, style) {
 async function download(place, kind, query) {
   const response = await exchange("GET", withQuery(url(place, kind), parameters(place, query)));
   const content = await response.blob();
-  const href = URL.createObjectURL(content);
-  h("a", { href, download: response.headers.get("Content-Disposition")?.match(/filename="(.+)"/)?.[1] ?? "" }).click();
-  URL.revokeObjectURL(href);
+  saveFile(content, response.headers.get("Content-Disposition")?.match(/filename="(.+)"/)?.[1] ?? "");
   return content;
 }
 

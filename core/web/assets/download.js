@@ -11,10 +11,15 @@ const MAX_SUBJECT_CHARS = 80;
  * own name.
  */
 export async function download(url, subject, extension) {
-  const href = URL.createObjectURL(await (await exchange("GET", url)).blob());
+  const content = await (await exchange("GET", url)).blob();
   const now = Date.now();
   const time = `${dateTime(now).replaceAll(/[-:]/g, "")} ${String(now % 1000).padStart(3, "0")}`;
   const name = `${subject.slice(0, MAX_SUBJECT_CHARS)} ${time}`.replaceAll(/[^\p{L}\p{N}._]+/gu, "-");
-  h("a", { href, download: `${name}.${extension}` }).click();
+  saveFile(content, `${name}.${extension}`);
+}
+
+export function saveFile(blob, name) {
+  const href = URL.createObjectURL(blob);
+  h("a", { href, download: name }).click();
   URL.revokeObjectURL(href);
 }

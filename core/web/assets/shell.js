@@ -62,9 +62,9 @@ async function keepingFocus(update) {
   const card = focused.closest(".card");
   await update();
   if (focused.isConnected || document.activeElement !== document.body) return;
-  const heir = card?.isConnected ? card : element("page");
-  heir.tabIndex = -1;
-  heir.focus({ preventScroll: true });
+  const target = card?.isConnected ? card : element("page");
+  target.tabIndex = -1;
+  target.focus({ preventScroll: true });
 }
 
 /**

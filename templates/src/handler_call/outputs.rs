@@ -149,7 +149,8 @@ fn kept_key(message: &Message, destination: &Destination) -> Option<String> {
     let key = key.and_then(Value::as_str)?;
     let is_returning = message.headers().destination.as_ref() == Some(destination)
         || message.original_destination().as_ref() == Some(destination);
-    // Any other history key is the id of the earlier send, which this send replaces.
+    // The history key outlasts this send only if it comes from the message key. It is then that
+    // whole key, or the end of a copy's key.
     let history_key = identity::history_key(message)?;
     (is_returning && key.ends_with(&history_key)).then_some(history_key)
 }

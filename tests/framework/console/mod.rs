@@ -12,7 +12,7 @@ mod messages;
 mod pages;
 mod scheduled;
 mod search;
-mod twins;
+mod shared_ids;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

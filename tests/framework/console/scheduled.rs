@@ -1,5 +1,7 @@
 //! The scheduled messages and the longest wait on the included broker.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use corriere::prelude::*;
 use corriere_core::{Clock, Timestamp};
 use corriere_tests::admin_client::AdminClient;
@@ -75,9 +77,11 @@ async fn scheduled_messages_are_counted_and_run_now() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn longest_wait_leaves_out_running_messages_and_delays() {
+    static RUNNING: AtomicUsize = AtomicUsize::new(0);
     let clock = Clock::manual(Timestamp(1_800_000_000_000));
     let work = async |text: String| {
         if text == "endless" {
+            RUNNING.fetch_add(1, Ordering::Relaxed);
             std::future::pending::<()>().await;
         }
         Err::<(), _>(ListenerError::retry_after(secs(3_600), "down"))
@@ -87,7 +91,6 @@ async fn longest_wait_leaves_out_running_messages_and_delays() {
     let builder = Application::without_config().clock(clock.clone());
     let (app, client) = start(builder.listeners([work])).await;
     let template = app.template().unwrap();
-    let status = || app.listener_registry().get("work").unwrap().status();
     let queue = || client.get("messages")[0].clone();
     let waits = || ["waiting", "retrying"].map(|state| queue()[state]["due_seconds"].clone());
 
@@ -98,7 +101,10 @@ async fn longest_wait_leaves_out_running_messages_and_delays() {
     .await;
     let endless = template.to("work").convert_and_send_batch(&["endless"; 2]);
     endless.await.unwrap();
-    wait_until("both workers are busy", || status().busy == 2).await;
+    wait_until("both workers are busy", || {
+        RUNNING.load(Ordering::Relaxed) == 2
+    })
+    .await;
     clock.advance(secs(600));
     assert_eq!(waits(), [Value::Null, Value::Null]);
 

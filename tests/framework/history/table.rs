@@ -312,7 +312,6 @@ async fn timeline_continues_through_the_copies_that_a_saga_stores(database: &str
     app.stop().await;
 }
 
-/// Two services can have their listeners in files with the same path, such as `src/main.rs`.
 async fn dead_letter_that_a_handler_sends_back_continues_its_timeline(database: &str) {
     let mails = async |_: Value, message: Message| match message.properties().get("isRepaired") {
         Some(_) => Ok(()),
@@ -346,6 +345,7 @@ async fn dead_letter_that_a_handler_sends_back_continues_its_timeline(database: 
     app.stop().await;
 }
 
+/// Two services can have their listeners in files with the same path, such as `src/main.rs`.
 async fn closure_listeners_of_two_services_keep_their_own_records(database: &str) {
     let app = shop(database, "1h").await;
     send(&app, "emails", &[json!("secret")]).await;

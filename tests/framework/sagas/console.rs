@@ -123,7 +123,9 @@ pub(super) async fn abort_leaves_a_completed_instance_and_its_failed_message(url
     shop.app.stop().await;
 }
 
-pub(super) async fn abort_names_the_step_that_hangs_and_works_after_its_cancellation(url: &str) {
+pub(super) async fn abort_is_refused_while_a_step_hangs_and_works_after_its_cancellation(
+    url: &str,
+) {
     let shop = Shop::start(url).await;
     let id = shop.send("calls", "7").await;
     wait_until("the step hangs", || {

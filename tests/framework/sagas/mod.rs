@@ -47,7 +47,7 @@ on_each_database! {
     // Some scenarios open the database twice, so the test kit must not choose a schema.
     postgres_options = "?postgres.schema=public";
     console::abort_leaves_a_completed_instance_and_its_failed_message,
-    console::abort_names_the_step_that_hangs_and_works_after_its_cancellation,
+    console::abort_is_refused_while_a_step_hangs_and_works_after_its_cancellation,
     console::pasted_space_hides_no_instance,
     deployments::interrupted_step_is_rolled_back_and_keeps_its_attempts_and_its_place,
     hard_cases::concurrent_starts_create_one_instance,

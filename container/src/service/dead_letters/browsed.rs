@@ -247,7 +247,8 @@ struct BrowsedReader {
     has_taken: bool,
     /// The ids of the selected letters in the current scan, if a further scan may follow.
     seen: HashSet<String>,
-    /// Those of the previous scan. A letter that the action has left in place is not taken again.
+    /// The ids of the selected letters in the previous scan. A letter that the action has left in
+    /// place is not taken again.
     seen_before: HashSet<String>,
     skipped: u64,
 }

@@ -18,7 +18,7 @@ use corriere_templates::JmsTemplate;
 use corriere_templates::internal::JmsTemplateScheduledInternals;
 use tokio::task::coop::consume_budget;
 
-use super::twins;
+use super::shared_ids;
 use crate::internal::QueuedMessageInternals;
 use crate::service::model::{Operation, QueuedMessage};
 use crate::service::source::{
@@ -76,7 +76,7 @@ impl Browsed {
             .create_browser_with_selector(&self.queue, &selector)
             .await?;
         let mut letters = HashMap::<_, Vec<_>>::new();
-        // Only dead letters are worth reading to the end of the queue, in search of their twins.
+        // Only dead letters often share an id, so only their queue is read to its end.
         while !(unchecked.is_empty() && letters.is_empty())
             && let Some(message) = browser.next().await?
         {
@@ -87,7 +87,7 @@ impl Browsed {
             let id = message.headers().jms_message_id().unwrap_or_default();
             if message.original_destination().is_some() {
                 let origins = letters.entry(id.clone()).or_default();
-                origins.push(twins::origin_of(&message));
+                origins.push(shared_ids::origin_of(&message));
             }
             let Some(remaining) = unchecked.remove(&id) else {
                 continue;
@@ -104,7 +104,7 @@ impl Browsed {
             let wanted = selected.iter().filter(|it| *it == id).count();
             if wanted > 0 && wanted < candidates.len() {
                 let advice = "select all of them, or use the broker's own console";
-                bail!(twins::ambiguous(id, candidates, advice));
+                bail!(shared_ids::ambiguous(id, candidates, advice));
             }
         }
         Ok(selected)

@@ -13,8 +13,8 @@ use corriere_core::{Message, Selector};
 use parking_lot::Mutex;
 
 use super::browsed::{is_selected_by, was_scheduled};
+use super::shared_ids;
 use super::summary::QueueSummary;
-use super::twins;
 use crate::internal::{ListenerContainerInternals, QueueSummaryInternals, QueuedMessageInternals};
 use crate::listener_container::ListenerContainer;
 use crate::service::error::ServiceError;
@@ -203,7 +203,7 @@ impl Embedded {
                 && jms_ids.contains(&jms_id)
                 && is_selected_by(self.selector.as_ref(), &found.message)
             {
-                let origin = twins::origin_of(&found.message);
+                let origin = shared_ids::origin_of(&found.message);
                 let described = format!("`{}` ({origin})", found.id);
                 candidates.entry(jms_id).or_default().push(described);
                 resolved.push(found.id);
@@ -213,7 +213,7 @@ impl Embedded {
         self.queue.scan(self.part, None, 0, &mut visit).await;
 
         if let Some((id, all)) = candidates.iter().find(|(_, all)| all.len() > 1) {
-            bail!(twins::ambiguous(
+            bail!(shared_ids::ambiguous(
                 id,
                 all,
                 "select one of them by its own id"

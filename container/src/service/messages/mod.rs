@@ -22,9 +22,9 @@ mod embedded;
 mod embedded_schedule;
 mod in_memory;
 mod queues;
+mod shared_ids;
 mod stored;
 pub(crate) mod summary;
-mod twins;
 mod without_listener;
 
 pub(super) use self::queues::QueueFinder;

@@ -215,7 +215,7 @@ impl SagaStore {
             let ending = instance.record.ending;
             if ending.is_some() && !instance.record.is_damaged {
                 return Err(
-                    "it has already ended; if it is failing, retry or dismiss its failures",
+                    "it has already ended; if it is failing, retry it, or dismiss its dead letters",
                 );
             }
             instance.end(ending.unwrap_or(Status::Aborted));

@@ -9,7 +9,7 @@ use crate::service::error::ServiceError;
 /// The number of candidates that a refusal names.
 const MAX_NAMED: usize = 10;
 
-/// Says where `message` comes from, so that an operator can tell it from its twins.
+/// Says where `message` comes from, so that an operator can tell it from others with its id.
 pub(super) fn origin_of(message: &Message) -> String {
     let text = |name| message.properties().get(name).and_then(Value::as_str);
     let origin = [

@@ -28,7 +28,7 @@ fn subscribers() -> corriere::ApplicationBuilder {
 }
 
 /// Sends one message to `destination`, and returns the two rows that `listing` then has.
-async fn twins(
+async fn rows_with_one_id(
     app: &Application,
     client: &AdminClient,
     destination: &str,
@@ -40,9 +40,9 @@ async fn twins(
     let rows = || client.get(listing)["messages"].clone();
     wait_until("it has failed twice", || rows()[1].is_object()).await;
 
-    let twins = [0, 1].map(|index| rows()[index].clone());
-    assert_eq!(twins[0]["message_id"], twins[1]["message_id"]);
-    twins
+    let pair = [0, 1].map(|index| rows()[index].clone());
+    assert_eq!(pair[0]["message_id"], pair[1]["message_id"]);
+    pair
 }
 
 async fn assert_refused(client: &AdminClient, id: &Value) {
@@ -68,7 +68,7 @@ async fn assert_refused(client: &AdminClient, id: &Value) {
 async fn subscriber_deletes_only_its_own_letter() {
     let (app, client) = start(subscribers()).await;
     let listing = "messages/waiting?listener=triage";
-    twins(&app, &client, "topic://orders", listing).await;
+    rows_with_one_id(&app, &client, "topic://orders", listing).await;
 
     let id = client.get("messages/dead?listener=shipping")["messages"][0]["id"].clone();
     let request = json!({ "listener": "shipping", "ids": [id] });
@@ -83,7 +83,7 @@ async fn letters_from_two_queues_of_one_listener_are_told_apart() {
     let builder = Application::without_config().clock(Clock::manual(Timestamp(1_800_000_000_000)));
     let (app, client) = start(builder.listeners([failing("regions").queue("orders.*")])).await;
     let listing = "messages/dead?listener=regions";
-    let [first, second] = twins(&app, &client, "orders.eu,orders.us", listing).await;
+    let [first, second] = rows_with_one_id(&app, &client, "orders.eu,orders.us", listing).await;
 
     let id = encoded(&second["id"]);
     let shown = client.get(&format!("messages/dead/message?listener=regions&id={id}"));
@@ -97,7 +97,7 @@ async fn letters_from_two_queues_of_one_listener_are_told_apart() {
 async fn ambiguous_message_id_is_refused_on_the_embedded_broker() {
     let (app, client) = start(subscribers()).await;
     let listing = "messages/waiting?listener=triage";
-    let [first, second] = twins(&app, &client, "topic://orders", listing).await;
+    let [first, second] = rows_with_one_id(&app, &client, "topic://orders", listing).await;
     assert_refused(&client, &second["message_id"]).await;
 
     let request = json!({ "listener": "triage", "ids": [second["id"]] });
@@ -107,12 +107,13 @@ async fn ambiguous_message_id_is_refused_on_the_embedded_broker() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ambiguous_message_id_is_refused_on_a_server() {
-    let (_server, app, client) = start_on_server("twins", subscribers()).await;
+    let (_server, app, client) = start_on_server("shared-ids", subscribers()).await;
     let listing = "messages/waiting?listener=triage";
-    let [_, second] = twins(&app, &client, "topic://orders", listing).await;
+    let [_, second] = rows_with_one_id(&app, &client, "topic://orders", listing).await;
     assert_refused(&client, &second["id"]).await;
 
-    // The twins of many messages are far enough apart to fall into different steps of an action.
+    // With many messages, two letters with one id are far enough apart to fall into different steps
+    // of an action.
     client.ok("POST listeners/shipping/pause", "");
     let template = app.template().unwrap();
     let orders = template.to("topic://orders");
