@@ -14,7 +14,7 @@ use axum::routing::get;
 use corriere_config::ManagementConfig;
 use corriere_container::application::Application;
 use corriere_core::provider::Password;
-use corriere_web::{Asset, add_security_headers, asset_router, embed};
+use corriere_web::{Asset, add_security_headers, asset_router, embed, explain_rejection};
 
 use crate::access::{Caller, Policy, authorize};
 use crate::api;
@@ -252,7 +252,8 @@ async fn answer(
     if text.is_empty() {
         return Err(ApiError::new(status, status));
     }
-    Err(ApiError::new(status, String::from_utf8_lossy(&text)))
+    let reason = explain_rejection(&String::from_utf8_lossy(&text));
+    Err(ApiError::new(status, reason))
 }
 
 fn challenge(error: ApiError) -> Response {
