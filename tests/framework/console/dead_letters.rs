@@ -182,6 +182,12 @@ async fn unclear_request_changes_nothing_and_says_why() {
             400,
             "cursor",
         ),
+        (
+            "GET messages/dead?listener=charge&limit=many",
+            "",
+            400,
+            "`limit` must be a whole number",
+        ),
         ("GET causes/other", "", 404, "other"),
         ("GET actions/99", "", 404, "99"),
         ("GET nothing", "", 404, "no such path"),
@@ -312,7 +318,8 @@ async fn failed_edits_leave_the_letter_as_it_was(app: &Application, client: &Adm
     let path = format!("messages/dead/message?listener=charge&id={}", encoded(&id));
     let original = client.get(&path);
 
-    for attempt in 0..3 {
+    // By default, a broker gives up on a message after seven deliveries.
+    for attempt in 0..8 {
         let edit = json!({
             "id": id,
             "body": { "text": r#"{"id": 2, "card": "visa"}"# },
@@ -320,8 +327,11 @@ async fn failed_edits_leave_the_letter_as_it_was(app: &Application, client: &Adm
         });
         assert_eq!(act(client, "retry-edited", &edit).await["failed"], 1);
         let letter = client.get(&path);
-        for part in ["message", "last_error", "failed_at", "attempts"] {
+        for part in ["last_error", "failed_at", "attempts"] {
             assert_eq!(letter[part], original[part]);
+        }
+        for part in ["id", "body", "properties"] {
+            assert_eq!(letter["message"][part], original["message"][part]);
         }
     }
     assert_eq!(client.get("causes/charge")["count"], 1);

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere::prelude::*;
 use corriere_tests::admin_client::{AdminClient, with_console};
-use corriere_tests::application_helpers::start_application;
+use corriere_tests::application_helpers::application_builder;
 use corriere_tests::client_helpers::wait_until;
 use serde_json::Value;
 
@@ -60,7 +60,9 @@ async fn start_on_server(
     builder: corriere::ApplicationBuilder,
 ) -> (Application, Application, AdminClient) {
     let config = format!("[broker]\nname = '{name}'\nlisten = ['tcp://127.0.0.1:0']");
-    let server = start_application(&config).await;
+    // Without an endpoint of its own, the server would write its gauges to the recorder that all
+    // tests of this process share.
+    let (server, _) = start(application_builder(&config)).await;
     let (app, client) = start(builder.url(server.listen_urls().remove(0))).await;
     (server, app, client)
 }

@@ -20,7 +20,8 @@ async function fillStore(page) {
 }
 
 async function emptyAbandonedSubscription(page) {
-  await check("full-store-flow", /\d+ without a listener/);
+  await see(/\d+ without a listener/);
+  await checkOnPhone("full-store-flow", page.getByText("without a listener"));
   await open("Messages");
   await see("No consumer", row(ABANDONED));
   await checkOnPhone("full-store-messages", row(ABANDONED).getByText("No consumer"));

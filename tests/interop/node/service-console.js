@@ -105,7 +105,7 @@ async function watchFlow(page) {
   await check("search", "Found 31 messages");
   await click("Show more");
   await see("Found 31 among");
-  assert.doesNotMatch(await card("Not searched completely").innerText(), /Running in queue:/);
+  assert.equal(await card("Not searched completely").count(), 0);
   await cutSearchShort(page);
   await open("Listeners");
   await click("Resume");
@@ -177,7 +177,8 @@ async function inspectReadOnly(page) {
   await withOverview(page, { read_only: true, may_send: false }, async () => {
     await open("Messages");
     await follow("queue://receipts");
-    await see("bounces");
+    await page.locator("a.tile", { hasText: "Retrying" }).click();
+    await see("bounces", card("Retrying messages"));
     assert.equal(await actions.count(), 0);
     await open("Dead letters");
     await follow("is not a customer");
@@ -331,13 +332,14 @@ async function showHostileName(page) {
 }
 
 /** Leaves the result of a retry on the page. It stays, because the letter has failed again. */
-async function failAgain() {
+async function failAgain(page) {
+  await page.emulateMedia({ colorScheme: "dark" });
   await order(1, { customer: "Nobody" });
   await open("Dead letters");
-  await see("Nobody is not a customer");
-  await click("Retry all");
+  await click("Retry", row("Nobody is not a customer"));
   await click("Retry letters");
-  await see("1 failed again");
+  await check("failed-again", "1 failed again");
+  await checkOnPhone("failed-again", page.getByRole("button", { name: /^Download/ }), row("Nobody").getByRole("button", { name: "Delete" }));
 }
 
 async function changeAppearance(page) {
