@@ -137,7 +137,7 @@ function messageButtons(place, message, style) {
   ];
 }
 
-/** Saves a file of the API under the name that the service has given it, and returns its content. */
+/** Saves a file of the API under the name that the service gives it, and returns its content. */
 async function download(place, kind, query) {
   const response = await exchange("GET", withQuery(url(place, kind), parameters(place, query)));
   const content = await response.blob();

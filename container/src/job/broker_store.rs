@@ -18,8 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::occurrence::{message_for, time_of};
-use super::result::RunResult;
-use super::store::{JobStore, Progress};
+use super::store::{JobStore, Progress, RunResult};
 use crate::lease::Lease;
 
 #[derive(Debug)]

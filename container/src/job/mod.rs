@@ -30,8 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) use self::broker_store::BrokerStore;
 pub use self::occurrence::{Occurrence, message_for};
 pub(crate) use self::recurrence::{Recurrence, time_zone};
-pub use self::result::RunResult;
-pub use self::store::{JobStore, JobStores, Progress};
+pub use self::store::{JobStore, JobStores, Progress, RunResult};
 
 /// How far the clock may be set back without repeating occurrences, as in Vixie cron.
 const MAX_SET_BACK: Duration = Duration::from_hours(3);

@@ -1,31 +1,13 @@
 //! The result of a job's latest run, which all instances show.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use async_trait::async_trait;
-use corriere_core::{Clock, Timestamp};
-use serde::{Deserialize, Serialize};
+use corriere_core::Clock;
 
-use super::store::{JobStore, Progress};
+use super::store::{JobStore, Progress, RunResult};
 use crate::listener::{Custody, FailedDelivery, Invocation, Participant};
-
-/// How a run has ended. The run may be scheduled, or started by an operator.
-///
-/// Different releases read the stored value, so every new field needs a default.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct RunResult {
-    /// The time at which the run ended.
-    pub at: Timestamp,
-    /// How long the run took.
-    pub elapsed: Duration,
-    /// The error of a failed run. It can contain private data, so health and metrics omit it.
-    pub error: Option<String>,
-    /// The end of the latest successful run, which may be this run.
-    pub(super) last_success: Option<Timestamp>,
-    /// The value of [`Progress::claimed`] when the run ended.
-    claimed: Timestamp,
-}
 
 impl Progress {
     /// Returns the stored result, unless a later run has ended without storing its own. The runs of

@@ -2,13 +2,31 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 use async_trait::async_trait;
 use corriere_core::{Destination, Timestamp};
+use serde::{Deserialize, Serialize};
 
-use super::result::RunResult;
 use crate::lease::Lease;
+
+/// How a run has ended. The run may be scheduled, or started by an operator.
+///
+/// Different releases read the stored value, so every new field needs a default.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RunResult {
+    /// The time at which the run ended.
+    pub at: Timestamp,
+    /// How long the run took.
+    pub elapsed: Duration,
+    /// The error of a failed run. It can contain private data, so health and metrics omit it.
+    pub error: Option<String>,
+    /// The end of the latest successful run, which may be this run.
+    pub(super) last_success: Option<Timestamp>,
+    /// The value of [`Progress::claimed`] when the run ended.
+    pub(super) claimed: Timestamp,
+}
 
 /// The progress of a job. A timestamp of zero means that the event has never happened.
 #[derive(Clone, Debug, Default)]

@@ -11,8 +11,7 @@ use corriere_core::{Clock, Message};
 use corriere_json::{DeadLetterBundle, DeadLetterFile, MessageData};
 use serde::Serialize;
 
-use super::filter::{Filter, Selected, StatePath};
-use super::messages::OneMessage;
+use super::filter::{Filter, OneMessage, Selected, StatePath};
 use super::{WithCaller, WithService};
 use crate::audit::AuditKind;
 use crate::error::{ApiError, ApiResult};

@@ -364,3 +364,22 @@ impl fmt::Display for Selected<'_> {
         Ok(())
     }
 }
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct OneMessage {
+    listener: Option<String>,
+    queue: Option<String>,
+    pub(super) id: String,
+}
+
+impl OneMessage {
+    pub(super) fn filter(&self) -> Filter {
+        Filter {
+            listener: self.listener.clone(),
+            queue: self.queue.clone(),
+            ids: Some(vec![self.id.clone()]),
+            ..Filter::default()
+        }
+    }
+}

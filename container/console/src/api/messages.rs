@@ -6,36 +6,16 @@ use corriere_container::internal::QueueSummaryInternals;
 use corriere_container::service::{Operation, QueueSummary, QueuedMessage, State};
 use corriere_core::{Message, identity};
 use corriere_json::MessageData;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::downloads::file_name;
-use super::filter::{Filter, Selected, StatePath};
+use super::filter::{Filter, OneMessage, Selected, StatePath};
 use super::{WithCaller, WithService};
 use crate::audit::AuditKind;
 use crate::error::ApiResult;
 use crate::view::previews;
 
 pub(super) const PAGE_MESSAGES: u64 = 25;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct OneMessage {
-    listener: Option<String>,
-    queue: Option<String>,
-    pub(super) id: String,
-}
-
-impl OneMessage {
-    pub(super) fn filter(&self) -> Filter {
-        Filter {
-            listener: self.listener.clone(),
-            queue: self.queue.clone(),
-            ids: Some(vec![self.id.clone()]),
-            ..Filter::default()
-        }
-    }
-}
 
 pub(super) async fn queues(Extension(service): WithService) -> ApiResult<Json<Vec<Value>>> {
     Ok(Json(

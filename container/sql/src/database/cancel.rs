@@ -16,11 +16,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use corriere_database::DataSource;
-use sqlx::{AssertSqlSafe, Connection, Executor, SqlSafeStr};
+use sqlx::{AssertSqlSafe, Connection, Executor};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-
-use super::driver::Driver;
 
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// An expression that identifies one run of a MySQL server, because connection ids start again at
@@ -45,18 +43,9 @@ impl Session {
         (Self::Postgres { lock }, column)
     }
 
-    /// Asks MySQL for the session of an open transaction. Returns `None` if the server lacks the
-    /// functions, as a server that merely speaks MySQL's protocol may.
-    pub(crate) async fn of_mysql<DB: Driver>(
-        connection: &mut DB::Connection,
-    ) -> sqlx::Result<Option<Self>> {
-        let select =
-            format!("SELECT CAST(CONNECTION_ID() AS SIGNED), CAST({MYSQL_SERVER} AS SIGNED)");
-        match DB::fetch_pair(connection, AssertSqlSafe(select).into_sql_str()).await {
-            Ok((id, server)) => Ok(Some(Self::MySql { id, server })),
-            Err(sqlx::Error::Database(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
+    /// Returns the query for the two fields of [`Self::MySql`].
+    pub(super) fn mysql_query() -> String {
+        format!("SELECT CAST(CONNECTION_ID() AS SIGNED), CAST({MYSQL_SERVER} AS SIGNED)")
     }
 
     fn cancel_request(self) -> String {

@@ -123,8 +123,20 @@ impl<DB: Driver> HandlerTransaction<DB> {
     }
 
     /// Tells the transaction how the server knows it, so that its statements can be cancelled.
-    pub(crate) fn set_session(&mut self, session: Option<Session>) {
-        self.session = session;
+    pub(crate) fn set_session(&mut self, session: Session) {
+        self.session = Some(session);
+    }
+
+    /// Asks MySQL how it knows the transaction. A server that merely speaks MySQL's protocol may
+    /// lack the functions, and its statements are then not cancelled.
+    pub(crate) async fn find_mysql_session(&mut self) -> sqlx::Result<()> {
+        let select = AssertSqlSafe(Session::mysql_query()).into_sql_str();
+        match DB::fetch_pair(self, select).await {
+            Ok((id, server)) => self.set_session(Session::MySql { id, server }),
+            Err(sqlx::Error::Database(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     pub(crate) async fn commit(mut self) -> sqlx::Result<()> {

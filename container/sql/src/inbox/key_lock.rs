@@ -257,8 +257,7 @@ impl KeyLock {
 
         let mut transaction = HandlerTransaction::begin(pool, failover, statement, permit).await?;
         if outbox.dialect() == Dialect::MySql {
-            let session = Session::of_mysql::<DB>(&mut transaction).await?;
-            transaction.set_session(session);
+            transaction.find_mysql_session().await?;
         }
 
         let insert =
@@ -308,7 +307,7 @@ impl KeyLock {
             let begin = format!("{begin} WHERE {enlist}");
             let mut transaction =
                 HandlerTransaction::begin(pool, failover, Some(&begin), permit).await?;
-            transaction.set_session(Some(session));
+            transaction.set_session(session);
             return Ok(Attempt::Locked(transaction));
         }
 
@@ -340,7 +339,7 @@ impl KeyLock {
             {
                 DUPLICATE_ROWS.. => Attempt::Refused(InboxError::Duplicate),
                 LOCKED_ROWS => {
-                    transaction.set_session(Some(session));
+                    transaction.set_session(session);
                     Attempt::Locked(transaction)
                 }
                 _ => Attempt::Busy(transaction),
