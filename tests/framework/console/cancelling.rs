@@ -9,6 +9,7 @@ use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::databases::Database;
 use corriere_tests::pgbouncer::PgBouncer;
+use futures_util::StreamExt;
 use serde_json::json;
 use sqlx::{AnyConnection, AnyPool, AssertSqlSafe, Executor};
 use tokio::sync::Semaphore;
@@ -145,6 +146,60 @@ async fn cancel_stops_only_the_handlers_statement_behind_a_pooler() {
         &format!(":{}/", pooler.port()),
     );
     cancel_stops_only_the_handlers_statement(&url, &direct_url).await;
+}
+
+/// The server's sessions that run a statement with the marker `/* endless */`.
+const ENDLESS_STATEMENTS: &str = "SELECT COUNT(*) FROM pg_stat_activity \
+    WHERE datname = current_database() AND state = 'active' AND query LIKE '/* endless */%'";
+
+#[jms_listener(id = "read", queue = "reads", shutdown_timeout = "100ms")]
+async fn read(statement: String, mut inbox: Inbox) {
+    let mut rows = inbox.fetch(AssertSqlSafe(format!("/* endless */ {statement}")));
+    rows.next().await;
+    std::future::pending::<()>().await;
+}
+
+fn reading(url: &str) -> corriere::ApplicationBuilder {
+    admin_application("persistent = false")
+        .listeners([read::DEF])
+        .set("data_sources.db.url", url)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn cancel_stops_a_statement_that_keeps_sending_rows_on_postgres() {
+    let url = Database::shared_postgres().create_unique();
+    let mut observer = DataSource::from_url(&url).unwrap().connect().await.unwrap();
+    let (app, console) = start(reading(&url)).await;
+    let template = app.template().unwrap();
+    let rows = "SELECT generate_series(1, 10000000000)";
+    let id = template.convert_and_send_to("reads", rows).await.unwrap();
+    wait_for_count(&mut observer, ENDLESS_STATEMENTS, 1).await;
+
+    cancel(&console, "read", &id.to_string());
+    wait_for_count(&mut observer, ENDLESS_STATEMENTS, 0).await;
+    or_timeout(app.stop()).await;
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+fn stop_ends_the_statement_of_an_aborted_handler_on_postgres() {
+    let url = Database::shared_postgres().create_unique();
+    let wait_for_statements = async |count| {
+        let mut observer = DataSource::from_url(&url).unwrap().connect().await.unwrap();
+        wait_for_count(&mut observer, ENDLESS_STATEMENTS, count).await;
+    };
+    // The end of this runtime stands for the end of the process.
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let app = reading(&url).start().await.unwrap();
+        let template = app.template().unwrap();
+        let sent = template.convert_and_send_to("reads", "SELECT pg_sleep(600)");
+        sent.await.unwrap();
+        wait_for_statements(1).await;
+        or_timeout(app.stop()).await;
+    });
+    let observer = tokio::runtime::Runtime::new().unwrap();
+    observer.block_on(wait_for_statements(0));
 }
 
 struct Printer {

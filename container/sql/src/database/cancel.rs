@@ -13,13 +13,21 @@
 //! SQLite has no such request, and the driver does not expose `sqlite3_interrupt`.
 
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_database::DataSource;
 use sqlx::{AssertSqlSafe, Connection, Executor};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 
+/// How long a statement may take to end by itself. Its answer may merely be in transit, and a
+/// cancellation costs two connections.
+const CANCEL_DELAY: Duration = Duration::from_millis(250);
+/// How often a cancellation is repeated. It can fail, or reach the server before the statement.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(3);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 /// An expression that identifies one run of a MySQL server, because connection ids start again at
 /// each restart. The upper bits of `UUID_SHORT` hold the server's id and its start time.
@@ -57,9 +65,9 @@ impl Session {
                  WHERE locktype = 'advisory' AND objsubid = 1 AND granted \
                  AND ((classid::bigint << 32) | objid::bigint) = {lock}"
             ),
-            // No session has the id 0.
+            // `KILL QUERY` would let the rest of a script run. No session has the id 0.
             Self::MySql { id, server } => {
-                format!("KILL QUERY IF({MYSQL_SERVER} = {server}, {id}, 0)")
+                format!("KILL CONNECTION IF({MYSQL_SERVER} = {server}, {id}, 0)")
             }
         }
     }
@@ -71,20 +79,72 @@ pub(super) struct Canceller {
     source: DataSource,
     /// Held during a request, so that requests never need more than one connection.
     turn: Mutex<()>,
+    tasks: TaskTracker,
+}
+
+/// The pending cancellation of a statement. Dropping it prevents further requests.
+pub(super) struct Cancellation {
+    has_ended: oneshot::Sender<()>,
+    task: JoinHandle<bool>,
+}
+
+impl Cancellation {
+    /// Waits for the answer to a request that is on its way. Returns whether a request was made.
+    pub(super) async fn withdraw(self) -> bool {
+        drop(self.has_ended);
+        self.task.await.unwrap_or(true)
+    }
 }
 
 impl Canceller {
     pub(super) fn new(source: DataSource) -> Self {
+        let tasks = TaskTracker::new();
+        // A closed tracker still takes tasks, and its `wait` ends whenever it has none.
+        tasks.close();
         Self {
             source,
             turn: Mutex::default(),
+            tasks,
         }
+    }
+
+    /// Cancels the statement of `session`, unless the result is withdrawn promptly.
+    ///
+    /// This needs a task of its own, because the driver does not yield while rows keep arriving.
+    pub(super) fn begin(self: &Arc<Self>, session: Session) -> Cancellation {
+        let (has_ended, mut ended) = oneshot::channel();
+        let canceller = Arc::clone(self);
+        let task = self.tasks.spawn(async move {
+            if timeout(CANCEL_DELAY, &mut ended).await.is_ok() {
+                return false;
+            }
+            let mut has_warned = false;
+            loop {
+                if let Err(error) = canceller.cancel(session).await
+                    && !std::mem::replace(&mut has_warned, true)
+                {
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "cannot cancel the statement of a handler that has ended; retrying"
+                    );
+                }
+                if timeout(CANCEL_INTERVAL, &mut ended).await.is_ok() {
+                    return true;
+                }
+            }
+        });
+        Cancellation { has_ended, task }
+    }
+
+    /// Waits until no cancellation is pending.
+    pub(super) async fn wait_until_idle(&self) {
+        self.tasks.wait().await;
     }
 
     /// Asks the server to cancel the running statement of `session`.
     ///
     /// The request opens its own connection, because all connections of a pool may be waiting.
-    pub(super) async fn cancel(&self, session: Session) -> anyhow::Result<()> {
+    async fn cancel(&self, session: Session) -> anyhow::Result<()> {
         let _turn = self.turn.lock().await;
         let request = async {
             let mut connection = self.source.connect().await?;

@@ -41,7 +41,7 @@ pub(super) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) struct Failover {
     activity: Arc<ServerActivity>,
-    canceller: Canceller,
+    canceller: Arc<Canceller>,
     state: Mutex<State>,
     /// The connections that were open at this time are dead. The time is set once a new connection
     /// works.
@@ -64,7 +64,7 @@ enum State {
 impl Failover {
     pub(super) fn new(source: DataSource) -> Self {
         let dialect = source.dialect();
-        let canceller = Canceller::new(source.clone());
+        let canceller = Arc::new(Canceller::new(source.clone()));
         let connect = move || {
             let source = source.clone();
             async move { source.connect().await.ok() }
@@ -82,7 +82,7 @@ impl Failover {
         &self.activity
     }
 
-    pub(super) fn canceller(&self) -> &Canceller {
+    pub(super) fn canceller(&self) -> &Arc<Canceller> {
         &self.canceller
     }
 

@@ -4,9 +4,8 @@ use std::any::TypeId;
 use std::collections::HashMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use corriere_core::client::BlockedTime;
 use corriere_database::Dialect;
@@ -18,18 +17,13 @@ use sqlx_core::transaction::TransactionManager;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::cancel::Session;
+use super::cancel::{Cancellation, Session};
 use super::driver::Driver;
 use super::failover::{Failover, PING_TIMEOUT, acquire_for_handler, in_time};
 
 /// Determines how many connections handlers must leave to the rest of the application. This reserve
 /// is the pool's size divided by this number.
 const RESERVE_DIVISOR: u32 = 5;
-/// How long a dropped transaction waits for an outstanding answer before it cancels the statement.
-/// The answer may merely be in transit, and a cancellation costs two connections.
-const CANCEL_DELAY: Duration = Duration::from_millis(250);
-/// How often a cancellation is repeated. It can fail, or reach the server before the statement.
-const CANCEL_INTERVAL: Duration = Duration::from_secs(3);
 const IN_USE: &str = "only dropping the transaction takes its connection";
 
 /// The connections that handlers may hold, for the pool of each driver.
@@ -163,39 +157,19 @@ impl<DB: Driver> HandlerTransaction<DB> {
         Ok(rows)
     }
 
-    /// Waits until no statement is running in `session`, and cancels a statement that does not end
-    /// promptly. The transaction is dropped, and so rolled back, only afterwards.
-    async fn end_statement(mut self, session: Session) {
-        let failover = Arc::clone(&self.failover);
+    /// Waits until the transaction's statement has ended, by itself or by its `cancellation`. The
+    /// transaction is dropped, and so rolled back, only afterwards.
+    async fn end_statement(mut self, cancellation: Cancellation) {
         let connection = self.connection.as_deref_mut().expect(IN_USE);
-        let stage = &mut self.stage;
-
         let ended = async {
             // Unlike a ping, this costs no round trip if no answer is outstanding.
-            let mut answer = pin!(connection.flush());
-            if timeout(CANCEL_DELAY, &mut answer).await.is_ok() {
-                return;
-            }
-
-            *stage = Stage::Abandoned;
-            let mut has_warned = false;
-            loop {
-                if let Err(error) = failover.canceller().cancel(session).await
-                    && !std::mem::replace(&mut has_warned, true)
-                {
-                    tracing::warn!(
-                        error = format!("{error:#}"),
-                        "cannot cancel the statement of a handler that has ended; retrying"
-                    );
-                }
-                if timeout(CANCEL_INTERVAL, &mut answer).await.is_ok() {
-                    return;
-                }
-            }
+            _ = connection.flush().await;
+            cancellation.withdraw().await
         };
 
-        let activity = failover.activity();
-        if activity.wait_for(self.acquired_at, ended).await.is_none() {
+        let activity = self.failover.activity();
+        let was_cancelled = activity.wait_for(self.acquired_at, ended).await;
+        if was_cancelled != Some(false) {
             self.stage = Stage::Abandoned;
         }
     }
@@ -210,6 +184,7 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
         let failover = Arc::clone(&self.failover);
 
         if let Some(session) = self.session.take() {
+            let cancellation = failover.canceller().begin(session);
             let transaction = Self {
                 connection: Some(connection),
                 acquired_at,
@@ -218,7 +193,7 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
                 session: None,
                 permit: self.permit.take(),
             };
-            tokio::spawn(transaction.end_statement(session));
+            tokio::spawn(transaction.end_statement(cancellation));
             return;
         }
 

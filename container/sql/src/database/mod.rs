@@ -302,7 +302,10 @@ impl Database {
 
     /// Releases the leases that are no longer used, ends the background tasks, and disconnects.
     pub(crate) async fn close(&self) {
-        _ = timeout(PING_TIMEOUT, self.delete_released_leases()).await;
+        // The statement of an aborted handler would outlast the process, together with its locks.
+        let cancelled = self.failover().canceller().wait_until_idle();
+        let finished = async { tokio::join!(self.delete_released_leases(), cancelled) };
+        _ = timeout(PING_TIMEOUT, finished).await;
         self.0.closed.cancel();
         self.failover()
             .activity()
