@@ -233,8 +233,10 @@ impl Job {
         status.last_run = progress.last_run();
         status.last_success = progress.last_success();
         status.last_result = result.cloned();
-        status.is_failing =
-            progress.failed > progress.completed || result.is_some_and(|it| it.error.is_some());
+        status.is_failing = match result {
+            Some(result) => result.error.is_some(),
+            None => progress.failed > progress.completed,
+        };
         status.is_running = progress.is_running;
         status.next_run = self.settings.recurrence.after(progress.claimed);
         Ok(progress)

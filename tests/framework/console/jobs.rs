@@ -168,6 +168,32 @@ async fn result_is_hidden_after_a_run_of_a_release_that_stores_none(url: &str) {
     service.broker.stop().await;
 }
 
+async fn manual_run_ends_the_failure_of_a_job_whose_runs_may_overlap(url: &str) {
+    let service = Deployment::new("overlap", url).await;
+    let (app, console) = start(
+        service
+            .instance()
+            .set("listeners.report.allow_overlap", true),
+    )
+    .await;
+    console.ok(RUN, "");
+    wait_for_error(&console, ERROR).await;
+    // A scheduled run has failed too.
+    let pool: AnyPool = app.bean("db").unwrap();
+    let failure = "UPDATE corriere_jobs SET failed = claimed";
+    pool.execute(failure).await.unwrap();
+
+    service.disk.is_repaired.store(true, Ordering::SeqCst);
+    console.ok(RUN, "");
+    wait_until("the job has recovered", || {
+        job(&console)["is_failing"] == false
+    })
+    .await;
+
+    app.stop().await;
+    service.broker.stop().await;
+}
+
 async fn run_of_a_paused_job_says_that_it_waits(url: &str) {
     let service = Deployment::new("paused", url).await;
     let (app, console) = start(service.instance()).await;
@@ -190,5 +216,6 @@ on_each_database! {
     postgres_options = "?postgres.schema=public";
     every_instance_shows_the_result_of_a_manual_run_also_after_a_restart,
     result_is_hidden_after_a_run_of_a_release_that_stores_none,
+    manual_run_ends_the_failure_of_a_job_whose_runs_may_overlap,
     run_of_a_paused_job_says_that_it_waits,
 }
