@@ -43,6 +43,7 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
     ("POST queues/work/move", r#"{"to": "orders.*"}"#, 400, "only consumers can use wildcards"),
     ("POST queues/work/move", r#"{"to": "/queue/x"}"#, 400, "write `queue://x`"),
     ("POST queues/work/move", r#"{"to": "a, /topic/x"}"#, 400, "write `topic://x`"),
+    ("POST queues/work/move", r#"{"to": "queue:x"}"#, 400, "write `queue://x`"),
     ("POST queues/work/move", r#"{"to": "topic:/x", "copy": true}"#, 400, "write `topic://x`"),
     ("POST queues/work/receive", r#"{"lease_ms": 18446744073709551615}"#, 400, "`lease_ms`"),
     (SEND, r#"{"messages": [{}, {"priority": 10}]}"#, 400, "`priority`"),

@@ -4,10 +4,11 @@ use corriere_core::{Destination, DestinationError};
 
 /// What operators write instead of `queue://` and `topic://`, with the intended scheme. The forms
 /// that start with a slash are STOMP's.
-const MISSPELT_PREFIXES: [(&str, &str); 7] = [
+const MISSPELT_PREFIXES: [(&str, &str); 8] = [
     ("/queue/", "queue"),
     ("queue:/", "queue"),
     ("queue//", "queue"),
+    ("queue:", "queue"),
     ("/topic/", "topic"),
     ("topic:/", "topic"),
     ("topic//", "topic"),
