@@ -91,7 +91,10 @@ async fn names_that_differ_by_a_backslash_have_their_own_series() {
             format!(r#"corriere_sent_messages_total{{kind="queue",destination="{label}"}}"#);
         assert_eq!(metrics.matches(&series).count(), 1, "{name}");
     }
-    let samples = metrics.lines().filter(|line| !line.starts_with('#'));
+    // The recorder is shared with the applications of other tests, whose series can coincide.
+    let samples = metrics
+        .lines()
+        .filter(|line| !line.starts_with('#') && line.contains('\\'));
     let mut series = Vec::from_iter(samples.filter_map(|line| Some(line.rsplit_once(' ')?.0)));
     series.sort_unstable();
     assert_eq!(series.windows(2).find(|pair| pair[0] == pair[1]), None);
