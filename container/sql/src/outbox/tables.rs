@@ -43,7 +43,7 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
          message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
          due_at BIGINT NOT NULL DEFAULT 0, attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, \
          last_error TEXT, headers {text} NOT NULL, body {blob} NOT NULL)",
-        // Lets `DUE_ROWS` check whether a group has a row that is waiting for a retry.
+        // Lets `due_rows` check whether a group has a row that is waiting for a retry.
         "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
         // Finds the row of a message that is being cancelled.
         "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
@@ -72,7 +72,7 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
     oldest_compatible: 1,
 };
 
-/// The `FROM` and `WHERE` clauses that select the rows that can be published now.
+/// Returns the `FROM` and `WHERE` clauses that select the rows that can be published now.
 ///
 /// The only parameter is the application's time. Callers may append conditions with `AND`. A row is
 /// selected if all of the following are true:
@@ -85,9 +85,26 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
 /// A row counts as waiting only if its `retry_at` is within the next minute. No retry is delayed
 /// for longer, so a later `retry_at` must have been written before the database's clock was set
 /// back.
-const DUE_ROWS: &str = "FROM corriere_outbox o WHERE due_at <= ? AND retry_at NOT BETWEEN {now} + 1 AND {now} + 60000 \
-    AND (message_group = '' OR NOT EXISTS (SELECT 1 FROM corriere_outbox b \
-    WHERE b.message_group = o.message_group AND b.retry_at BETWEEN {now} + 1 AND {now} + 60000))";
+fn due_rows(dialect: Dialect) -> String {
+    let group_is_free = match dialect {
+        // In a subquery, MySQL uses no index for a range, so it would read the whole group for each
+        // row. It goes straight to the latest retry, but only if the order names both columns.
+        Dialect::MySql => {
+            "COALESCE((SELECT b.retry_at FROM corriere_outbox b \
+             WHERE b.message_group = o.message_group AND b.retry_at <= {now} + 60000 \
+             ORDER BY b.message_group DESC, b.retry_at DESC LIMIT 1), 0) <= {now}"
+        }
+        _ => {
+            "NOT EXISTS (SELECT 1 FROM corriere_outbox b WHERE b.message_group = o.message_group \
+             AND b.retry_at BETWEEN {now} + 1 AND {now} + 60000)"
+        }
+    };
+    format!(
+        "FROM corriere_outbox o WHERE due_at <= ? \
+         AND retry_at NOT BETWEEN {{now}} + 1 AND {{now}} + 60000 \
+         AND (message_group = '' OR {group_is_free})"
+    )
+}
 
 /// The backlog of an outbox: the messages that are still waiting to be published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -237,7 +254,7 @@ impl Lease {
 ///   expires and the rows are published again. Delivery is therefore at least once.
 /// - While a row waits for a retry, no row of its message group is read. Otherwise, later
 ///   messages would overtake the failed message.
-/// - The retry backoff in `record` must not exceed the 60,000 ms in [`DUE_ROWS`]. A row with a
+/// - The retry backoff in `record` must not exceed the 60,000 ms in [`due_rows`]. A row with a
 ///   longer backoff would count as due immediately.
 /// - `record` matches rows by both parts of their [`RowIdentity`], so that it does not delete an
 ///   unpublished message after a failover.
@@ -262,9 +279,10 @@ impl Tables {
 
     /// Returns whether any row can be published now.
     pub(super) async fn has_due_rows(&self) -> sqlx::Result<bool> {
+        let due_rows = due_rows(self.database.dialect());
         let select = self
             .database
-            .statement(&format!("SELECT id {DUE_ROWS} ORDER BY due_at, id LIMIT 1"));
+            .statement(&format!("SELECT id {due_rows} ORDER BY due_at, id LIMIT 1"));
         Ok(self
             .database
             .fetch_optional(select.bind(self.now()))
@@ -348,10 +366,11 @@ impl Tables {
             count => format!("AND {column} NOT IN (?{})", ", ?".repeat(count - 1)),
         };
 
+        let due_rows = due_rows(self.database.dialect());
         // `read_batch_row` reads these columns by position.
         let mut select = format!(
             "SELECT id, message_group, {{now}} - created_at, due_at, headers, body, created_at, destination \
-             {DUE_ROWS} AND {} {} {} ORDER BY due_at, id LIMIT {}",
+             {due_rows} AND {} {} {} ORDER BY due_at, id LIMIT {}",
             match selection.delays {
                 Delays::None => "due_at = 0",
                 Delays::Elapsed => "due_at > 0",
@@ -392,7 +411,7 @@ impl Tables {
             self.database.execute(delete).await?;
         }
 
-        // Setting `due_at` hides a row from `DUE_ROWS` until that time. When the row is read
+        // Setting `due_at` hides a row from `due_rows` until that time. When the row is read
         // again, the nonzero value tells the relay that the delay is already over.
         for (row, due) in &result.delayed {
             let delay = self
