@@ -400,8 +400,8 @@ impl RunningLetterAction<'_> {
         let is_in_log = self.access == Access::Ordered && self.owner.log_group.is_some();
         match in_time(held.replace(letter)).await {
             Err(Problem::Rejected(error)) if is_in_log => Err(Problem::Refused(format!(
-                "letter `{}` has failed again, and the broker rejects its copy: {error}; raise the \
-                 topic's `max.message.bytes`, or repair the handler",
+                "letter `{}` has failed again, and the broker rejects its copy: {error}; repair the \
+                 handler, or set `collect_dead_letters`",
                 held.letter()
                     .headers()
                     .jms_message_id()
