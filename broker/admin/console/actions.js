@@ -90,10 +90,14 @@ export function remove(source, name, consequence) {
   });
 }
 
-export function editAndRetry(source, message, filter) {
+export function editAndRetry(source, name, message, filter) {
   const advice = ["Replace it with ", h("code", "corriere retry --file"), "."];
-  const lead = h("p", "The edited message replaces this dead letter, even if its consumer fails again. To keep the original, download or copy it first.");
+  const lead = h("p", "The edited message replaces this dead letter. The original is downloaded first, and ", h("code", "corriere import"), " puts it back.");
+  let isSaved = false;
   async function submit(edit) {
+    // The broker cannot know whether the consumer will accept the edit.
+    if (!isSaved) await save(source, name, filter);
+    isSaved = true;
     const result = await request("POST", `${source}/retry-edited`, { entry: filter.entries[0], id: message.id, ...edit });
     const reason = Object.keys(SKIP_REASONS).find((key) => result[key] > 0);
     // An error keeps the dialog open, and with it the user's edit.

@@ -59,7 +59,7 @@ function inspect(source, name, may, browsed) {
     title: ["Message ", badge(...STATES[state])],
     actions: [
       canRetry && button("Retry", () => retry(source, filter), "primary"),
-      canRetry && button("Edit", () => editAndRetry(source, message, filter)),
+      canRetry && button("Edit", () => editAndRetry(source, name, message, filter)),
       selectionButtons(source, name, may, () => filter, "Delete"),
     ],
     lead: cause != null && notice("danger", "Failure cause", typedValue(cause)[1]),

@@ -69,6 +69,9 @@ async fn operation_on_an_entry_spares_the_dead_letter_that_shares_its_id() {
         };
         let (_, result) = post(&client, operation, &request);
         assert_eq!(result["done"], 1, "{operation}: {result}");
+        if operation == "retry-edited" {
+            assert_eq!(result["original"], shipping["message"]);
+        }
 
         assert_eq!(letters(&client), [billing], "{operation}");
         let texts = |path: &str| page_texts(&client.get(&format!("{path}/messages")));

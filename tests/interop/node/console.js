@@ -298,8 +298,10 @@ async function editJson() {
   await click("Retry with changes");
   await check("edit", "The body is not valid JSON");
   await body.fill(indented.replace("1.0", "2.0"));
-  await click("Retry with changes");
+  const [original] = await Promise.all([page.waitForEvent("download"), click("Retry with changes")]);
   await see("Retried 1 message.");
+  await api("import", readFileSync(await original.path(), "utf8"));
+  assert.match((await browse("DLQ.edits"))[0].body.text, /"total":1\.0/);
   assert.deepEqual((await browse("edits")).map((it) => it.body.text), ['{"id":9007199254740993,"total":2.0,"name":"M\\u00fcller, A."}']);
 }
 
@@ -337,6 +339,21 @@ async function cancelBlockedSend() {
   await api("queues/narrow/purge", {});
   await send("queues/narrow", 1);
   assert.equal((await browse("narrow")).length, 1);
+}
+
+/** The broker stops an operation whose client has gone, so Cancel must abort the request. */
+async function cancelTransfersAndPurge() {
+  await openLetters("stopped", [{}]);
+  await page.route(/DLQ.stopped\/(move|purge)/, () => {});
+  for (const [action, confirm, verb] of [["Move", "Move messages", "moved"], ["Copy", "Copy messages", "copied"], ["Delete", "Delete permanently", "deleted"]]) {
+    await preview().click();
+    await click(action, dialog());
+    if (action !== "Delete") await page.getByLabel("Target").fill("archive");
+    const [request] = await Promise.all([page.waitForRequest(/move|purge/), click(confirm)]);
+    await Promise.all([page.waitForEvent("requestfailed", (it) => it === request), click("Cancel")]);
+    await see(`What it has ${verb} until then stays ${verb}.`);
+    await page.keyboard.press("Escape");
+  }
 }
 
 async function leaveRunningAction() {
@@ -442,8 +459,8 @@ const SCENARIOS = {
     changeAppearance,
   ],
   actions: [
-    signIn, deleteOneOfTwoLetters, keepTheFocus, editJson, clickTwice, cancelBlockedSend, leaveRunningAction,
-    copyAndDownload, retryVanishedLetter, filterWithPastedSpace, retryOnPhone, changeToReadOnlyUser,
+    signIn, deleteOneOfTwoLetters, keepTheFocus, editJson, clickTwice, cancelBlockedSend, cancelTransfersAndPurge,
+    leaveRunningAction, copyAndDownload, retryVanishedLetter, filterWithPastedSpace, retryOnPhone, changeToReadOnlyUser,
   ],
   cluster: [signIn, inspectMembers],
 };

@@ -17,7 +17,9 @@ use crate::body::JsonBody;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path};
-use crate::model::{EditRequest, MessageFilter, MoveRequest, OperationResult, parse_target};
+use crate::model::{
+    EditRequest, MessageData, MessageFilter, MoveRequest, OperationResult, parse_target,
+};
 
 /// Deletes messages from a queue. Messages that are in flight are skipped.
 #[utoipa::path(
@@ -132,7 +134,7 @@ pub(super) async fn retry(
 /// Changes the body or the properties of one dead letter and retries it, in one atomic step.
 ///
 /// The caller becomes the message's `JMSXUserID`. If the retry is not done, the dead letter is
-/// unchanged.
+/// unchanged. Otherwise the answer contains the original.
 #[utoipa::path(
     post, path = "/queues/{name}/retry-edited", tag = "queues", request_body = EditRequest,
     responses((status = 200, body = OperationResult)),
@@ -174,8 +176,11 @@ pub(super) async fn retry_edited(
     // Consumers trust this property to name the author of the content.
     corriere_broker_net::set_user_id(&mut edited, caller.principal.user());
     caller.pay_for(&target).await?;
+    let original = MessageData::from(&*pending.message);
     let counts = queue.retry_edited(pending, edited).await?;
-    Ok(report(&caller, counts, 0))
+    let Json(mut result) = report(&caller, counts, 0);
+    result.original = (result.done > 0).then_some(original);
+    Ok(Json(result))
 }
 
 async fn find_letter(
@@ -284,5 +289,6 @@ fn report(caller: &Caller, counts: OperationCounts, denied: u64) -> Json<Operati
         rejected_full,
         denied,
         unreadable,
+        original: None,
     })
 }

@@ -220,6 +220,9 @@ pub struct OperationResult {
     pub denied: u64,
     /// The number of messages that the store could not read.
     pub unreadable: u64,
+    /// The dead letter that an edit has replaced. The broker keeps no copy of it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub original: Option<MessageData>,
 }
 
 /// The messages of a dead-letter queue, grouped by failure cause.

@@ -209,13 +209,15 @@ pub(super) fn execute(
     let spinner = progress("Waiting for the broker", None);
     let result: OperationResult = api.post(path, request)?;
     drop(spinner);
-    terminal.print(
-        &result,
-        format!(
-            "{verb} {} of {} matching message(s).",
-            result.done, result.matched
-        ),
-    )?;
+    let mut summary = format!(
+        "{verb} {} of {} matching message(s).",
+        result.done, result.matched
+    );
+    if let Some(original) = &result.original {
+        summary += "\nKeep the original until the edited message has succeeded:\n";
+        summary += &serde_json::to_string(original)?;
+    }
+    terminal.print(&result, summary)?;
     let reasons: Vec<_> = [
         (
             filter

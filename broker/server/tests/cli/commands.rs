@@ -355,7 +355,11 @@ fn dead_letter_can_be_edited_and_the_audit_log_omits_the_content() {
             .run(&format!("{edit} -p dlqOriginalDestination=other"), 2)
             .contains("cannot be edited")
     );
-    server.run(&format!("{edit} -p total:=5 --remove-property stale"), 0);
+    let output = server.run(&format!("{edit} -p total:=5 --remove-property stale"), 0);
+    assert!(
+        output.contains(r#""text":"broken""#) && output.contains(r#""stale":"1""#),
+        "{output}"
+    );
 
     assert_eq!(server.json("browse DLQ.orders"), json!([]));
     let message = server.json("receive orders --timeout 1m");
