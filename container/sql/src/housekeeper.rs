@@ -4,7 +4,7 @@
 //! seconds.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use crate::database::{Bound, columns, placeholders};
 use crate::job_tables::{ALL_STATES, JobTables, MAX_IDS, POLL_INTERVAL};
 use crate::schedules::Schedules;
-use crate::tracked::Tracked;
+use crate::tracked::{MAX_SILENCE, Tracked};
 
 /// The wait for work that is due, but that another transaction has locked.
 const LOCKED_DELAY: Duration = Duration::from_secs(1);
@@ -56,6 +56,9 @@ pub(crate) struct Housekeeper {
     /// waits for the round that the task has begun.
     is_failing: Mutex<bool>,
     failing_schedules: AtomicU64,
+    /// The time since which the database has answered, or `i64::MAX`. An outage or a restart has
+    /// also silenced the other instances.
+    connected_since: AtomicI64,
 }
 
 impl Housekeeper {
@@ -66,6 +69,7 @@ impl Housekeeper {
             tracked,
             is_failing: Mutex::default(),
             failing_schedules: AtomicU64::new(0),
+            connected_since: AtomicI64::new(i64::MAX),
         }
     }
 
@@ -88,7 +92,10 @@ impl Housekeeper {
         let mut was_failing = self.is_failing.lock().await;
         let (results, delay) = match self.do_due_work().await {
             Ok(round) => round,
-            Err(error) => (vec![Err(error)], POLL_INTERVAL),
+            Err(error) => {
+                self.connected_since.store(i64::MAX, Ordering::Relaxed);
+                (vec![Err(error)], POLL_INTERVAL)
+            }
         };
 
         let failure = results.iter().find_map(|result| result.as_ref().err());
@@ -106,6 +113,7 @@ impl Housekeeper {
 
     /// Returns whether each kind of due work has changed a row, and the time until more is due.
     async fn do_due_work(&self) -> Result<(Vec<Result<bool>>, Duration)> {
+        self.tracked.renew_last_attempts().await?;
         let expired = expired_rows();
         let row = self
             .tables
@@ -121,6 +129,7 @@ impl Housekeeper {
             deadline,
             failing,
             closable,
+            silent_attempts,
             has_old_fan_outs,
             ref old_rows @ ..,
         ] = values[..]
@@ -137,6 +146,10 @@ impl Housekeeper {
         }
         if retry_at <= now {
             results.push(self.schedules.retry_failing(now).await);
+        }
+        let connected_since = self.connected_since.fetch_min(now, Ordering::Relaxed);
+        if silent_attempts > 0 && connected_since < now - columns::millis(MAX_SILENCE) {
+            results.push(self.tracked.end_silent_attempts().await);
         }
         if closable > 0 {
             results.push(self.tracked.close_fan_outs().await);
@@ -177,6 +190,7 @@ impl Housekeeper {
             earliest("deadline_at", "corriere_fan_outs WHERE expires_at = 0"),
             "(SELECT COUNT(*) FROM corriere_schedules WHERE retry_at > 0)".to_owned(),
             any(&Tracked::closable_fan_outs()),
+            any(&Tracked::silent_last_attempts()),
             any(&old_fan_outs().clauses()),
         ];
         columns.extend(expired.iter().map(|rows| any(&rows.clauses())));

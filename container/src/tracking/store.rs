@@ -1,6 +1,7 @@
 //! The interface of the rows that record tracked messages.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
@@ -48,6 +49,10 @@ pub trait TrackedStore: Debug + Send + Sync {
         is_dead_letter: bool,
     ) -> Result<Vec<StartedRow>>;
 
+    /// Makes the started messages `ids` fail if this process ends without recording an outcome. The
+    /// caller keeps `ids` while the handler runs.
+    async fn watch_last_attempt(&self, ids: &Arc<[String]>) -> Result<()>;
+
     /// Returns whether the handler of `listener` runs in a database transaction.
     fn has_transaction(&self, listener: &ListenerDef) -> bool;
 
@@ -57,6 +62,9 @@ pub trait TrackedStore: Debug + Send + Sync {
 
     /// Records `success` at once.
     async fn succeed(&self, success: &Success) -> Result<()>;
+
+    /// Deletes the unique key of a message that has succeeded.
+    async fn free_key(&self, id: &str) -> Result<()>;
 
     /// Records that the running messages among `ids` get another attempt.
     async fn retry_later(&self, ids: &[String], error: Option<&str>) -> Result<()>;

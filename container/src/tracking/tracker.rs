@@ -97,7 +97,11 @@ impl Tracker {
     }
 
     /// Returns the rows of the call's messages, for each store that has any.
-    async fn start(&self, invocation: &Invocation) -> Result<Vec<(Store, Vec<StartedRow>)>> {
+    async fn start(
+        &self,
+        invocation: &Invocation,
+        last_attempts: &Arc<[String]>,
+    ) -> Result<Vec<(Store, Vec<StartedRow>)>> {
         let mut by_attempt = BTreeMap::<u32, Vec<String>>::new();
         for delivery in invocation.deliveries() {
             if let Some(id) = id_of(delivery) {
@@ -116,9 +120,13 @@ impl Tracker {
                         .await?,
                 );
             }
-            if !rows.is_empty() {
-                started.push((Arc::clone(store), rows));
+            if rows.is_empty() {
+                continue;
             }
+            if !last_attempts.is_empty() {
+                store.watch_last_attempt(last_attempts).await?;
+            }
+            started.push((Arc::clone(store), rows));
         }
         Ok(started)
     }
@@ -137,7 +145,10 @@ impl Tracker {
 #[async_trait]
 impl Middleware for Tracker {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        let mut started = match self.start(invocation).await {
+        let deliveries = invocation.deliveries().iter();
+        let last_attempts = deliveries.filter(|it| it.is_last_attempt());
+        let last_attempts = last_attempts.filter_map(|it| id_of(it)).collect();
+        let mut started = match self.start(invocation, &last_attempts).await {
             Ok(started) => started,
             Err(error) => {
                 invocation.is_deferred = true;
@@ -182,6 +193,9 @@ impl Middleware for Tracker {
                         .push((Arc::clone(&store), row.id, delivery.was_given_up()));
                 }
             }
+            let holders = rows.iter().filter(|row| row.holds_key);
+            end.holders
+                .extend(holders.map(|row| (Arc::clone(&store), row.id.clone())));
             let result = reply.as_ref().map(|reply| reply.message.clone());
             let success = Success { rows, result };
             if !success.rows.is_empty() && !store.succeed_with_transaction(invocation, &success) {
@@ -190,7 +204,7 @@ impl Middleware for Tracker {
         }
         // The handler's transaction has joined earlier, so it commits first. On SQLite, a write
         // before that commit would wait for the transaction's lock.
-        if !end.successes.is_empty() || !end.unhandled.is_empty() {
+        if !end.successes.is_empty() || !end.holders.is_empty() || !end.unhandled.is_empty() {
             invocation.join(end);
         }
 
@@ -206,6 +220,9 @@ impl Middleware for Tracker {
 #[derive(Debug, Default)]
 struct End {
     successes: Vec<(Store, Success)>,
+    /// The messages whose success frees a key. Within the handler's transaction, that could
+    /// deadlock with a sender that has locked the key.
+    holders: Vec<(Store, String)>,
     /// The id of each message that was released or stored, and whether it was given up.
     unhandled: Vec<(Store, String, bool)>,
 }
@@ -219,6 +236,10 @@ impl Participant for End {
     async fn commit(&mut self, invocation: &Invocation) -> Result<(), ListenerError> {
         for (store, success) in &self.successes {
             record_success(store, success, invocation).await?;
+        }
+        for (store, id) in &self.holders {
+            // A send also takes a key whose holder has ended.
+            _ = store.free_key(id).await;
         }
         for (store, id, is_given_up) in &self.unhandled {
             let ids = std::slice::from_ref(id);

@@ -11,7 +11,7 @@ use corriere_sql::harness::keep_house;
 use corriere_tests::client_helpers::or_timeout;
 use sqlx::Executor;
 
-use super::support::Fixture;
+use super::support::{Fixture, builder};
 
 /// Thursday, 25 March 2027, 00:00 UTC. Rome changes to summer time three days later.
 const START: Timestamp = Timestamp(1_805_932_800_000);
@@ -36,6 +36,16 @@ impl Timed {
         let fixture = Fixture::start_with(url, |it| it.listeners(listeners).clock(clock.clone()));
         Self {
             fixture: fixture.await,
+            clock,
+        }
+    }
+
+    /// Starts an instance without listeners, which has a clock of its own.
+    pub(super) async fn start_second_instance(&self, url: &str) -> Self {
+        let clock = Clock::manual(self.clock.now());
+        let app = builder(&self.broker, url).clock(clock.clone()).start();
+        Self {
+            fixture: Fixture::new(app.await.unwrap(), self.broker.clone()).await,
             clock,
         }
     }

@@ -281,6 +281,83 @@ pub(crate) async fn start_waits_for_a_sender_that_has_found_the_key_taken(url: &
     assert_eq!(result.unwrap().text(), Some("1"));
 }
 
+pub(crate) async fn holder_commits_while_a_sender_has_locked_its_key(url: &str) {
+    // On SQLite, the holder's transaction and the sender's cannot overlap.
+    if url.starts_with("sqlite") {
+        return;
+    }
+    let (gate, calls) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicU32::new(0)));
+    let (inner_gate, started) = (Arc::clone(&gate), Arc::clone(&calls));
+    let update = "UPDATE effects SET id = id + 1";
+    let export = listener("exports", async move |mut inbox: Inbox| {
+        sqlx::query(update).execute(&mut *inbox).await?;
+        started.fetch_add(1, Ordering::Relaxed);
+        _ = inner_gate.acquire().await;
+        Ok::<_, sqlx::Error>(())
+    });
+    let shop = Fixture::start_with(url, |it| it.listeners([export])).await;
+    shop.pool
+        .execute("INSERT INTO effects VALUES (0)")
+        .await
+        .unwrap();
+    let holder = shop.send_unique("exports", false).await;
+    wait_until("it runs", || calls.load(Ordering::Relaxed) == 1).await;
+
+    let send = || shop.template.to("exports").unique_until_end("vinet", HOUR);
+    let mut open = shop.pool.begin_write().await.unwrap();
+    let sent = send().convert_and_send_in(&mut open, &0).await;
+    assert!(!sent.unwrap().is_new);
+    gate.add_permits(1);
+    or_timeout(open.execute(update)).await.unwrap();
+    assert_eq!(
+        shop.reach(&holder.id, TrackedState::Succeeded)
+            .await
+            .attempts,
+        1
+    );
+    // The worker still waits to delete the key. MySQL reads the snapshot of the first send.
+    let sent = send().convert_and_send_in(&mut open, &0).await;
+    assert_eq!(sent.unwrap().is_new, url.starts_with("postgres"));
+    open.commit().await.unwrap();
+}
+
+pub(crate) async fn message_fails_if_its_process_dies_during_the_last_attempt(url: &str) {
+    let gate = Arc::new(Semaphore::new(0));
+    let inner_gate = Arc::clone(&gate);
+    let export = listener("exports", async move |_: i64| {
+        _ = inner_gate.acquire().await
+    })
+    .set("redelivery.maximum_redeliveries", "0");
+    let worker = Timed::start(url, [export]).await;
+    let id = worker.send_unique("exports", false).await.id;
+    worker
+        .wait_for_count("corriere_service WHERE kind = 'last_attempt'", 1)
+        .await;
+    let other = worker.start_second_instance(url).await;
+    other.pass(Duration::ZERO).await;
+
+    for instance in [&worker, &other] {
+        instance.pass(secs(600)).await;
+    }
+    assert_eq!(
+        other.status(&id).await.unwrap().state,
+        TrackedState::Running
+    );
+
+    // The worker's clock stands still, so its signs of life grow old.
+    other.pass(secs(61)).await;
+    let status = other.status(&id).await.unwrap();
+    assert_eq!(status.state, TrackedState::Failed);
+    assert!(status.error.unwrap().contains("during the last attempt"));
+    other.wait_for_count("corriere_unique_keys", 0).await;
+    other
+        .wait_for_count("corriere_service WHERE kind = 'last_attempt'", 0)
+        .await;
+
+    gate.add_permits(1);
+    other.reach(&id, TrackedState::Succeeded).await;
+}
+
 pub(crate) async fn fan_out_gets_one_summary_and_is_pruned_with_its_rows(url: &str) {
     let summaries = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&summaries);

@@ -52,6 +52,7 @@ use self::handler_transaction::HandlerShares;
 pub(crate) use self::handler_transaction::HandlerTransaction;
 use self::leases::HeldLeases;
 pub(crate) use self::leases::LEASE_ROWS;
+pub(crate) use self::service_store::FOREVER_MILLIS;
 pub(crate) use self::write_lock::HeldWriteLock;
 use self::write_lock::WriteLock;
 

@@ -15,7 +15,7 @@ use super::{Database, insert_if_new};
 use crate::database::columns::{bounded, duration, millis, text};
 
 /// The lifetime of an entry that does not expire.
-pub(super) const FOREVER_MILLIS: i64 = i64::MAX / 2;
+pub(crate) const FOREVER_MILLIS: i64 = i64::MAX / 2;
 const NEW_ROW: &str = "INTO corriere_service (version, content, expires_at, kind, name) VALUES (1, ?, {now} + ?, ?, ?)";
 
 #[async_trait]

@@ -14,7 +14,7 @@ use crate::housekeeper::Housekeeper;
 use crate::job_tables::JobTables;
 use crate::outbox::Route;
 use crate::schedules::Schedules;
-use crate::tracked::Tracked;
+use crate::tracked::{LastAttempts, Tracked};
 
 pub(super) fn add_to(
     bean: BeanInstance,
@@ -31,6 +31,7 @@ pub(super) fn add_to(
         tables: Arc::clone(&tables),
         route: Arc::clone(route),
         pool: pool.clone(),
+        last_attempts: LastAttempts::default(),
     });
     let rates = Bean::new(GroupRateTable { tables, pool });
     let housekeeper = Housekeeper::new(schedules.clone().into_arc(), tracked.clone().into_arc());

@@ -39,8 +39,7 @@ impl JobTables {
 
     /// Frees the unique key of the message `id`, if that message still holds it.
     ///
-    /// Run this statement before the end is recorded. In the other order, a crash would leave a key
-    /// that drops sends, although no message will run.
+    /// This waits for a sender that has locked the key, so run it outside any transaction.
     pub(crate) fn free_key(&self, id: &str) -> Bound {
         let delete = "DELETE FROM corriere_unique_keys WHERE holder = ? \
                       AND id = (SELECT unique_key FROM corriere_tracked WHERE id = ?)";
@@ -131,8 +130,7 @@ impl JobTables {
         update.bind_all(ids)
     }
 
-    /// Returns the statements that record `success`, in their order.
-    pub(crate) fn succeed(&self, Success { rows, result }: &Success) -> Vec<Bound> {
+    pub(crate) fn succeed(&self, Success { rows, result }: &Success) -> Bound {
         let update = |result: &str| {
             self.statement(&format!(
                 "UPDATE corriere_tracked SET state = 'succeeded', error = NULL, {result}{} \
@@ -150,10 +148,6 @@ impl JobTables {
                 .bind(headers)
                 .bind(body.to_vec()),
         };
-
-        let holders = rows.iter().filter(|row| row.holds_key);
-        let mut statements = Vec::from_iter(holders.map(|row| self.free_key(&row.id)));
-        statements.push(update.bind_all(rows.iter().map(|row| &row.id)));
-        statements
+        update.bind_all(rows.iter().map(|row| &row.id))
     }
 }

@@ -1,6 +1,7 @@
 //! Reads and changes the rows of tracked messages and fan-outs. The outbox's sends insert them.
 
 mod fan_outs;
+mod last_attempts;
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use corriere_database::Dialect;
 use sqlx::any::AnyRow;
 use sqlx::{AnyPool, Row};
 
+pub(crate) use self::last_attempts::{LastAttempts, MAX_SILENCE};
 use crate::database::{Bound, columns, placeholders};
 use crate::inbox::{UnitOfWork, transaction_arguments};
 use crate::job_tables::{JobTables, MAX_IDS, UNFINISHED_STATES, error_column, timestamp};
@@ -31,6 +33,7 @@ pub(crate) struct Tracked {
     pub(crate) route: Arc<Route>,
     /// The application's pool. The data source's own pool is too small for all workers.
     pub(crate) pool: AnyPool,
+    pub(crate) last_attempts: LastAttempts,
 }
 
 impl Tracked {
@@ -106,7 +109,7 @@ impl TrackedStore for Tracked {
                 let frees_key = row.try_get::<i64, _>(3)? != 0;
                 if frees_key {
                     // This waits for each sender that has found the key taken, until it commits.
-                    self.execute(&self.tables.free_key(&id)).await?;
+                    self.free_key(&id).await?;
                 }
                 started.push(StartedRow {
                     id,
@@ -119,6 +122,10 @@ impl TrackedStore for Tracked {
         Ok(started)
     }
 
+    async fn watch_last_attempt(&self, ids: &Arc<[String]>) -> Result<()> {
+        Ok(self.insert_last_attempts(ids).await?)
+    }
+
     fn has_transaction(&self, listener: &ListenerDef) -> bool {
         transaction_arguments(listener).next().is_some()
     }
@@ -128,16 +135,19 @@ impl TrackedStore for Tracked {
         let Some(lock) = lock else {
             return false;
         };
-        lock.run_at_commit(self.tables.succeed(success));
+        lock.run_at_commit(vec![self.tables.succeed(success)]);
         self.expect_fan_out_end(success);
         true
     }
 
     async fn succeed(&self, success: &Success) -> Result<()> {
-        for statement in self.tables.succeed(success) {
-            self.execute(&statement).await?;
-        }
+        self.execute(&self.tables.succeed(success)).await?;
         self.expect_fan_out_end(success);
+        Ok(())
+    }
+
+    async fn free_key(&self, id: &str) -> Result<()> {
+        self.execute(&self.tables.free_key(id)).await?;
         Ok(())
     }
 

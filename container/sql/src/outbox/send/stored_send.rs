@@ -209,15 +209,26 @@ async fn take_key<DB: Driver>(
     );
     let select = tables.statement(&select).bind(&key.id);
     let (holder, time_left) = select.fetch_entry::<DB>(connection).await?;
-    if holder == row.id || time_left > 0 {
+    if holder == row.id {
         return Ok(holder);
     }
 
-    tracing::warn!(
-        destination = row.destination,
-        message_id = holder,
-        "a message has held its unique key beyond the limit, so another message takes the key"
-    );
+    // A success frees its key only after it has committed. This read takes no lock, for which the
+    // holder's transaction could be waiting.
+    let select = "SELECT '', COUNT(*) FROM corriere_tracked WHERE id = ? \
+                  AND state NOT IN ('waiting', 'running', 'retrying')";
+    let select = tables.statement(select).bind(&holder);
+    let (_, ended) = select.fetch_entry::<DB>(connection).await?;
+    if ended == 0 {
+        if time_left > 0 {
+            return Ok(holder);
+        }
+        tracing::warn!(
+            destination = row.destination,
+            message_id = holder,
+            "a message has held its unique key beyond the limit, so another message takes the key"
+        );
+    }
     upsert("holder = VALUES(holder), expires_at = VALUES(expires_at)")
         .execute::<DB>(connection)
         .await?;

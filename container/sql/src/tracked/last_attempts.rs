@@ -1,0 +1,105 @@
+//! Fails the row of a message whose process has died during the last attempt.
+//!
+//! The broker dead-letters such a message, and no listener sees that. A last attempt therefore has
+//! a row in `corriere_service`, whose `version` is the latest time at which its process was alive.
+//! The message's own row cannot hold that time, because a write to it would fail the handler's
+//! transaction under REPEATABLE READ.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::Result;
+use parking_lot::Mutex;
+
+use super::Tracked;
+use crate::database::{FOREVER_MILLIS, columns, insert_if_new, placeholders};
+use crate::job_tables::MAX_IDS;
+
+/// How long a process may be silent. This also covers the time from the end of a handler until its
+/// outcome is recorded, and a broker that grants one more attempt after a restart.
+pub(crate) const MAX_SILENCE: Duration = Duration::from_mins(1);
+const CRASHED: &str = "the process has ended during the last attempt";
+
+/// The ids of the last attempts that run in this process.
+#[derive(Debug, Default)]
+pub(crate) struct LastAttempts(Mutex<Vec<Weak<[String]>>>);
+
+impl Tracked {
+    pub(super) async fn insert_last_attempts(&self, ids: &Arc<[String]>) -> sqlx::Result<()> {
+        self.last_attempts.0.lock().push(Arc::downgrade(ids));
+        for ids in ids.chunks(MAX_IDS) {
+            let row = format!("('last_attempt', ?, ?, {{now}}, {FOREVER_MILLIS})");
+            let rows = format!(
+                "INTO corriere_service (kind, name, content, version, expires_at) VALUES {}",
+                vec![row; ids.len()].join(", ")
+            );
+            let insert = insert_if_new(self.tables.dialect(), &rows);
+            let mut insert = self.tables.statement(&insert);
+            for id in ids {
+                insert = insert.bind(id).bind(Vec::new());
+            }
+            // A postponed last attempt has left its row.
+            if self.execute(&insert).await? < ids.len() as u64 {
+                self.renew(ids).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn renew_last_attempts(&self) -> sqlx::Result<()> {
+        let mut ids = Vec::new();
+        self.last_attempts.0.lock().retain(|attempt| {
+            let running = attempt.upgrade();
+            running.map(|it| ids.extend_from_slice(&it)).is_some()
+        });
+        for ids in ids.chunks(MAX_IDS) {
+            self.renew(ids).await?;
+        }
+        Ok(())
+    }
+
+    async fn renew(&self, ids: &[String]) -> sqlx::Result<u64> {
+        let update = self.tables.statement(&format!(
+            "UPDATE corriere_service SET version = {{now}} \
+             WHERE kind = 'last_attempt' AND name IN ({})",
+            placeholders(ids.len())
+        ));
+        let update = update.bind_all(ids);
+        self.tables.database.execute(update.query()).await
+    }
+
+    /// Returns the `FROM` and `WHERE` clauses for the last attempts that have ended in any way.
+    pub(crate) fn silent_last_attempts() -> String {
+        format!(
+            "FROM corriere_service WHERE kind = 'last_attempt' AND version < {{now}} - {}",
+            MAX_SILENCE.as_millis()
+        )
+    }
+
+    /// Forgets some silent attempts, and fails those without an outcome. Returns whether there was
+    /// any.
+    pub(crate) async fn end_silent_attempts(&self) -> Result<bool> {
+        let (tables, silent) = (&self.tables, Self::silent_last_attempts());
+        // A row that has changed since then belongs to a later attempt.
+        let select = tables.statement(&format!(
+            "SELECT name, (SELECT t.id FROM corriere_tracked t WHERE t.id = name \
+             AND t.state NOT IN ('waiting', 'retrying', 'succeeded', 'failed', 'cancelled') \
+             AND t.changed_at <= version) {silent} LIMIT {MAX_IDS}"
+        ));
+        let (mut ended, mut crashed) = (Vec::new(), Vec::new());
+        for row in tables.database.fetch_all(select.query()).await? {
+            ended.push(columns::text(&row, 0)?);
+            crashed.extend(columns::optional_text(&row, 1));
+        }
+        if ended.is_empty() {
+            return Ok(false);
+        }
+
+        let fail = |ids: &[String]| tables.fail(ids, CRASHED, false);
+        tables.end(&crashed, None, fail).await?;
+        let listed = placeholders(ended.len());
+        let delete = tables.statement(&format!("DELETE {silent} AND name IN ({listed})"));
+        let delete = delete.bind_all(ended);
+        Ok(tables.database.execute(delete.query()).await? > 0)
+    }
+}
