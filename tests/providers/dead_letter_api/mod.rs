@@ -248,13 +248,20 @@ async fn dead_letters_on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and Kafka; run `cargo xtask interop`"]
 async fn dead_letters_on_kafka() {
-    let partitioned = |count: u32| {
+    let with_options = |options: &str| {
         let url = Kafka::shared().url_for(corriere_core::ConnectionId::unique().as_str());
-        Setup::remote(&format!("{url}&kafka.partitions={count}"))
+        Setup::remote(&format!("{url}&{options}"))
     };
+    let partitioned = |count: u32| with_options(&format!("kafka.partitions={count}"));
     let setup = || partitioned(1);
     run_all(vec![
         Box::pin(without_browser(setup)),
+        Box::pin(
+            scenarios::letter_without_room_for_its_new_cause_does_not_end_a_retry(
+                setup(),
+                with_options("kafka.partitions=1&kafka.message.max.bytes=2000000"),
+            ),
+        ),
         Box::pin(scenarios::letters_of_another_service_are_left_alone(
             partitioned(3),
         )),

@@ -1,5 +1,6 @@
 //! What must hold on each broker.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -346,6 +347,52 @@ pub(super) async fn failed_edit_keeps_the_original_without_a_table(setup: Setup)
     wait_for_count(&letters, "orders", 1).await;
     assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [1, 0]);
     assert_eq!(handler.handled(), [1]);
+    or_timeout(app.stop()).await;
+}
+
+/// `large` is a setup that may send more than a Kafka topic takes by default.
+pub(super) async fn letter_without_room_for_its_new_cause_does_not_end_a_retry(
+    usual: Setup,
+    large: Setup,
+) {
+    const TOPIC_LIMIT: usize = 1_048_588;
+    let (setup, handler) = (
+        large.without_groups().with_named_queue(),
+        Handler::failing(outage),
+    );
+    // A reader creates the dead-letter topic without the room that a listener would give it.
+    let reader = usual.start([]).await;
+    let template = reader.template().unwrap();
+    let template = template.with_receive_timeout(ReceiveTimeout::NoWait);
+    let failed = format!("{}.failed", setup.name);
+    template.from(&*failed).receive().await.unwrap();
+    or_timeout(reader.stop()).await;
+
+    let inner = handler.clone();
+    let listener = ListenerDef::new("orders", async move |message: Message| {
+        let number = message.text().map_or(0, |text| text.parse().unwrap());
+        inner.call(number, 0)
+    });
+    let app = setup.start([listener.queue(&setup.name)]).await;
+    let (letters, template) = (app.service(), app.template().unwrap());
+    // The limit applies after compression.
+    let hasher = BuildHasherDefault::<DefaultHasher>::new();
+    let noise = |bytes: usize| (0..bytes).map(|index| hasher.hash_one(index) as u8);
+    let large = Message::from_bytes(Vec::from_iter(noise(TOPIC_LIMIT - 3_000)));
+    template.to(&*setup.name).send(&large).await.unwrap();
+    setup.send(&app, &setup.name, 1..4).await;
+    wait_for_count(&letters, "orders", 4).await;
+
+    let cause = String::from_iter(noise(4_000).map(|byte| char::from(b'!' + byte % 90)));
+    handler.fail(move |number| (number == 0).then(|| cause.clone()));
+    let progress = letters.dead("orders").retry().await.unwrap();
+    assert_eq!([progress.succeeded, progress.failed], [3, 1]);
+    assert!(!progress.is_complete, "Kafka has not rejected the copy");
+    wait_for_count(&letters, "orders", 1).await;
+
+    handler.repair();
+    assert_eq!(tally(letters.dead("orders").retry().await.unwrap()), [1, 0]);
+    assert_eq!(sorted(handler.handled()), [0, 1, 2, 3]);
     or_timeout(app.stop()).await;
 }
 
