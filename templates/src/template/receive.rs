@@ -232,10 +232,11 @@ impl JmsTemplate {
         selector: &str,
     ) -> Result<(Lease<'_>, Consumer), TemplateError> {
         let selector = Selector::parse_optional(selector).map_err(JmsError::from)?;
-        let options = ConsumerOptions::default()
+        let mut options = ConsumerOptions::default()
             .with_prefetch(0)
             .with_selector(selector)
             .with_no_local(self.settings.no_local);
+        options.receives_at_once = true;
         let destination = self.settings.destination(target.as_ref(), "receive from")?;
 
         let lease = self

@@ -16,6 +16,7 @@ use corriere_core::{Clock, ConnectionFactory, Timestamp};
 use corriere_templates::JsonConverter;
 use corriere_tests::broker_helpers::{start_unique_broker, vm_factory};
 use corriere_tests::client_helpers::{or_timeout, queue, wait_until};
+use corriere_tests::fault_proxy::FaultProxy;
 
 use crate::frame_counter::FrameCounter;
 use crate::{MEASURING, MESSAGES, PAYLOAD_BYTES};
@@ -93,5 +94,34 @@ async fn worker_does_not_wait_for_a_round_trip_per_message() {
             round_trips <= MAX_ROUND_TRIPS,
             "{id}, {mode:?}: {round_trips}"
         );
+    }
+}
+
+#[tokio::test]
+async fn template_pulls_before_the_broker_has_confirmed_its_consumer() {
+    let _alone = MEASURING.lock().await;
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let store = Arc::new(MemoryStore);
+    let broker = start_unique_broker(BrokerConfig::default(), store, clock.clone());
+    let options = AcceptorOptions::default();
+    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", Arc::new(broker.clone()), options);
+    let acceptor = acceptor.await.unwrap();
+    let proxy = FaultProxy::start(&format!("tcp://{}", acceptor.local_address())).await;
+    let address = proxy.url().trim_start_matches("tcp://").parse().unwrap();
+    let frames = Arc::new(FrameCounter::default());
+    let url = Arc::clone(&frames).start(address).await;
+    let factory = ConnectionFactory::from_url(&url).unwrap().with_clock(clock);
+    let template = JmsTemplate::builder(factory).build().unwrap();
+    // The first receive opens a session. The last send follows all of its commands.
+    template.convert_and_send_to("in", &1).await.unwrap();
+    template.from("in").receive().await.unwrap();
+    template.convert_and_send_to("in", &2).await.unwrap();
+
+    proxy.blackhole();
+    let before = frames.commands.load(Ordering::Relaxed);
+    let has_pulled = || frames.commands.load(Ordering::Relaxed) == before + 2;
+    tokio::select! {
+        received = template.from("in").receive() => panic!("{received:?}"),
+        () = wait_until("the client has opened a consumer and pulled", has_pulled) => {}
     }
 }

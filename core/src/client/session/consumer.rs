@@ -295,6 +295,10 @@ impl Consumer {
         confirm_close(receipt).await
     }
 
+    pub(super) fn pull_ahead(&self) {
+        self.receiver.pull_ahead(self.session.inner());
+    }
+
     fn is_auto_ack(&self) -> bool {
         matches!(
             self.session.mode(),

@@ -194,6 +194,15 @@ impl Receiver {
         }
     }
 
+    /// Grants the credit of a `receive` call that is about to begin.
+    pub(super) fn pull_ahead(&self, session: &SessionInner) {
+        if let Some(pull) = self.pull.as_deref() {
+            pull.lock().waiting += 1;
+            self.grant(session);
+            pull.lock().waiting -= 1;
+        }
+    }
+
     /// Like [`Self::wait_for_message`], but a pull consumer also asks the broker for a message.
     pub(super) async fn request_message(
         &self,

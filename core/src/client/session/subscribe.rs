@@ -81,6 +81,9 @@ pub struct ConsumerOptions {
     /// The options that a listener passes to its provider.
     #[doc(hidden)]
     pub subscription: SubscriptionOptions,
+    /// Whether a receive follows at once, so that a pull consumer can already ask for its message.
+    #[doc(hidden)]
+    pub receives_at_once: bool,
 }
 
 impl ConsumerOptions {
@@ -372,6 +375,10 @@ impl Session {
         let opened = inner
             .connection
             .submit(Command::OpenSubscription(Box::new(subscribe)));
+        // Only Corriere's broker is known to ignore the pull of a consumer that it has refused.
+        if options.receives_at_once && self.check_supported(Capability::BrokerRedelivery).is_ok() {
+            consumer.pull_ahead();
+        }
         opened
             .await
             .map_err(|error| JmsError::from_provider(operation, error))?;
