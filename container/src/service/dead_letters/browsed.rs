@@ -371,7 +371,10 @@ impl BrowsedReader {
             .connection()
             .create_session(AcknowledgeMode::Individual)
             .await?;
-        let options = consumer_options().with_selector(self.selector(page)?);
+        let mut options = consumer_options().with_selector(self.selector(page)?);
+        if !self.scan.is_on_activemq() {
+            options = options.with_prefetch(page.len() as u32);
+        }
         let consumer = session.create_consumer_with(queue, &options).await?;
 
         let mut wanted = Vec::from_iter(page.iter().map(|letter| id_of(&self.owner, letter)));

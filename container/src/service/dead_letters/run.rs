@@ -240,7 +240,11 @@ impl RunningLetterAction<'_> {
     /// taken.
     async fn take_all(&self, reader: &mut dyn Reader) -> Result<u64> {
         let mut taken = 0;
-        let mut size = FIRST_PAGE_LETTERS;
+        // Only a handler can make a page slow.
+        let mut size = match self.retry {
+            Some(_) => FIRST_PAGE_LETTERS,
+            None => MAX_PAGE_LETTERS,
+        };
         while taken < self.action.selection.limit {
             let wanted = usize::try_from(self.action.selection.limit - taken)
                 .unwrap_or(size)
