@@ -76,6 +76,21 @@ async fn leased_messages_are_redelivered_if_the_lease_expires_or_is_released() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn messages_behind_a_lease_stay_untouched() {
+    let (_app, client) = start("").await;
+    client.send("queues/work", 6);
+    for first in ["m0", "m2", "m4"] {
+        let response = client.ok("POST queues/work/receive", r#"{"limit": 2}"#);
+        let messages = response["messages"].as_array().unwrap();
+        assert_eq!(
+            (messages.len(), &messages[0]["body"]["text"]),
+            (2, &json!(first))
+        );
+        assert!(messages.iter().all(|it| it["delivery_count"] == 1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn browse_cursor_is_unaffected_by_removals_and_new_messages() {
     let (_app, client) = start("").await;
     client.send("queues/work", 6);

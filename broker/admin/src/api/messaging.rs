@@ -139,8 +139,10 @@ pub(super) async fn receive(
         .jms
         .create_session(AcknowledgeMode::Client)
         .await?;
+    // A pull for each of many messages would cost far more than returning a surplus.
+    let prefetch = if limit == 1 { 0 } else { limit as u32 };
     let options = ConsumerOptions::default()
-        .with_prefetch(0)
+        .with_prefetch(prefetch)
         .with_selector(selector);
     let consumer = session.create_consumer_with(&queue, &options).await?;
     let (mut messages, mut bytes) = (Vec::new(), 0);
