@@ -469,7 +469,8 @@ async fn service_on_a_server_pages_through_scheduled_messages_and_deletes_a_floo
     let pages = mail.messages(State::Scheduled).limit(2);
     let mut page = pages.list().await.unwrap();
     let mut listed = page.messages.clone();
-    while let Some(cursor) = page.next.filter(|_| listed.len() < 10) {
+    while let Some(cursor) = page.next {
+        assert!(listed.len() < sent.len(), "the pages do not end");
         page = pages.list_after(&cursor).await.unwrap();
         listed.extend(page.messages.clone());
     }

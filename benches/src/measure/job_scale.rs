@@ -88,7 +88,8 @@ async fn costs_at(options: &Options, size: u64) -> Result<[f64; 3]> {
     // With yesterday's clock, all schedules are due when the service starts again.
     let yesterday = Timestamp(Clock::system().now().0 - DAY.as_millis() as u64 - 1_000);
     let app = builder().clock(Clock::manual(yesterday)).start().await?;
-    let (template, pool) = (app.template()?, app.bean::<AnyPool>("db")?);
+    let template = app.template()?;
+    let pool = app.bean::<AnyPool>("db")?;
     let mut transaction = pool.begin_write().await?;
     for key in 0..size {
         let send = template
@@ -101,7 +102,8 @@ async fn costs_at(options: &Options, size: u64) -> Result<[f64; 3]> {
     let app = builder().start().await?;
     let schedule = cost_since(Instant::now(), size).await?;
 
-    let (template, pool) = (app.template()?, app.bean::<AnyPool>("db")?);
+    let template = app.template()?;
+    let pool = app.bean::<AnyPool>("db")?;
     let start = Instant::now();
     let mut fan_out = FanOut::new(&template, "import", "summaries", DAY);
     for row in 0..size {

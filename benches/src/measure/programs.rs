@@ -53,7 +53,7 @@ impl Server {
         };
         match kind {
             ServerKind::Corriere => command
-                .env("RUST_LOG", "warn")
+                .env("RUST_LOG", "warn,corriere::audit=off")
                 .args([
                     "broker",
                     "--listen",

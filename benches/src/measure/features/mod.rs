@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use self::site::{Place, Site};
-use self::table::ROWS;
+use self::table::{ROWS, Row};
 use crate::databases::Database;
 
 #[derive(Debug, clap::Args)]
@@ -50,7 +50,8 @@ pub(super) async fn measure(options: &Options, directory: &Path) -> Result<Value
                 database: &database,
                 directory,
             };
-            let (name, on, floor) = (row.name, format!("{place:?}").to_lowercase(), row.floor);
+            let Row { name, floor, .. } = *row;
+            let on = format!("{place:?}").to_lowercase();
             let mut figures = Vec::new();
             for factor in factors {
                 let figure = (row.measure)(site, row.size * factor).await;

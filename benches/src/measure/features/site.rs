@@ -141,7 +141,8 @@ impl Stage {
 
     /// Starts the listener, and returns the seconds until `is_done`.
     pub(super) async fn drain(&self, is_done: impl Fn(ContainerStatus) -> bool) -> Result<f64> {
-        let (listener, start) = (self.app.listener_registry().get(JOBS)?, Instant::now());
+        let listener = self.app.listener_registry().get(JOBS)?;
+        let start = Instant::now();
         self.app.listener_registry().start(JOBS).await?;
         while !is_done(listener.status()) {
             ensure!(
