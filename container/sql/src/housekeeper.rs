@@ -56,8 +56,8 @@ pub(crate) struct Housekeeper {
     /// waits for the round that the task has begun.
     is_failing: Mutex<bool>,
     failing_schedules: AtomicU64,
-    /// The time since which the database has answered, or `i64::MAX`. An outage or a restart has
-    /// also silenced the other instances.
+    /// The time since which the database has answered, or `i64::MAX`. No attempt is failed before
+    /// [`MAX_SILENCE`] has passed since then, because an outage silences the other instances too.
     connected_since: AtomicI64,
 }
 
@@ -83,6 +83,21 @@ impl Housekeeper {
             if let Some(delay) = self.work().await {
                 self.tables.sleep(delay).await;
             }
+        }
+    }
+
+    /// Replaces [`Self::run`] during a shutdown, in which last attempts can still be running.
+    pub(crate) async fn keep_renewing(&self) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            _ = self.tracked.renew_last_attempts(true).await;
+        }
+    }
+
+    /// Ends a shutdown, after the listeners have stopped.
+    pub(crate) async fn stop(&self) {
+        if let Err(error) = self.tracked.release_last_attempts().await {
+            tracing::warn!(%error, "an interrupted tracked message may count as failed until it runs");
         }
     }
 
@@ -113,7 +128,7 @@ impl Housekeeper {
 
     /// Returns whether each kind of due work has changed a row, and the time until more is due.
     async fn do_due_work(&self) -> Result<(Vec<Result<bool>>, Duration)> {
-        self.tracked.renew_last_attempts().await?;
+        self.tracked.renew_last_attempts(false).await?;
         let expired = expired_rows();
         let row = self
             .tables

@@ -181,7 +181,10 @@ impl Middleware for Tracker {
 
         let comes_again = self.has_stored(invocation)
             || invocation.session().redelivery_requests() != redelivery_requests;
-        let mut end = End::default();
+        let mut end = End {
+            last_attempts,
+            ..End::default()
+        };
         for (store, mut rows) in started {
             for delivery in deliveries
                 .iter()
@@ -204,7 +207,7 @@ impl Middleware for Tracker {
         }
         // The handler's transaction has joined earlier, so it commits first. On SQLite, a write
         // before that commit would wait for the transaction's lock.
-        if !end.successes.is_empty() || !end.holders.is_empty() || !end.unhandled.is_empty() {
+        if !end.is_empty() {
             invocation.join(end);
         }
 
@@ -225,6 +228,17 @@ struct End {
     holders: Vec<(Store, String)>,
     /// The id of each message that was released or stored, and whether it was given up.
     unhandled: Vec<(Store, String, bool)>,
+    /// The ids that the store watches until the outcome is written.
+    last_attempts: Arc<[String]>,
+}
+
+impl End {
+    fn is_empty(&self) -> bool {
+        self.successes.is_empty()
+            && self.holders.is_empty()
+            && self.unhandled.is_empty()
+            && self.last_attempts.is_empty()
+    }
 }
 
 #[async_trait]
@@ -239,7 +253,14 @@ impl Participant for End {
         }
         for (store, id) in &self.holders {
             // A send also takes a key whose holder has ended.
-            _ = store.free_key(id).await;
+            if let Err(error) = store.free_key(id).await {
+                tracing::warn!(
+                    listener = invocation.listener(),
+                    message_id = id,
+                    error = format!("{error:#}"),
+                    "cannot delete the unique key of a message that has succeeded"
+                );
+            }
         }
         for (store, id, is_given_up) in &self.unhandled {
             let ids = std::slice::from_ref(id);

@@ -348,7 +348,12 @@ pub(crate) async fn message_fails_if_its_process_dies_during_the_last_attempt(ur
     other.pass(secs(61)).await;
     let status = other.status(&id).await.unwrap();
     assert_eq!(status.state, TrackedState::Failed);
-    assert!(status.error.unwrap().contains("during the last attempt"));
+    assert!(
+        status
+            .error
+            .unwrap()
+            .contains("no outcome of the last attempt")
+    );
     other.wait_for_count("corriere_unique_keys", 0).await;
     other
         .wait_for_count("corriere_service WHERE kind = 'last_attempt'", 0)
@@ -356,6 +361,50 @@ pub(crate) async fn message_fails_if_its_process_dies_during_the_last_attempt(ur
 
     gate.add_permits(1);
     other.reach(&id, TrackedState::Succeeded).await;
+}
+
+pub(crate) async fn last_attempt_that_a_shutdown_interrupts_has_not_failed(url: &str) {
+    let export = listener("exports", async |_: i64| std::future::pending::<()>().await)
+        .set("redelivery.maximum_redeliveries", "0")
+        .set("shutdown_timeout", "0s");
+    let worker = Timed::start(url, [export]).await;
+    let id = worker.track("exports", 1).await;
+    worker
+        .wait_for_count("corriere_service WHERE kind = 'last_attempt'", 1)
+        .await;
+    let other = worker.start_second_instance(url).await;
+    other.pass(Duration::ZERO).await;
+
+    or_timeout(worker.fixture.app.stop()).await;
+    other.pass(secs(600)).await;
+    let status = other.status(&id).await.unwrap();
+    assert!(!status.state.has_ended(), "{status:?}");
+}
+
+pub(crate) async fn attempt_after_a_crash_is_not_failed_for_that_crash(url: &str) {
+    let (gate, calls) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicU32::new(0)));
+    let (inner_gate, started) = (Arc::clone(&gate), Arc::clone(&calls));
+    let export = listener("exports", async move |_: i64| {
+        started.fetch_add(1, Ordering::Relaxed);
+        _ = inner_gate.acquire().await;
+    });
+    let shop = Timed::start(url, [export.set("auto_start", "false")]).await;
+    shop.pass(Duration::ZERO).await;
+    let id = shop.track("exports", 1).await;
+    // The rows that a crash in the last attempt leaves.
+    for statement in [
+        "UPDATE corriere_tracked SET state = 'running'",
+        "INSERT INTO corriere_service (kind, name, content, version, expires_at) \
+         SELECT 'last_attempt', id, '', changed_at, expires_at FROM corriere_tracked",
+    ] {
+        shop.pool.execute(statement).await.unwrap();
+    }
+
+    shop.resume("exports").await;
+    wait_until("it runs", || calls.load(Ordering::Relaxed) == 1).await;
+    shop.pass(secs(600)).await;
+    assert_eq!(shop.status(&id).await.unwrap().state, TrackedState::Running);
+    gate.add_permits(1);
 }
 
 pub(crate) async fn fan_out_gets_one_summary_and_is_pruned_with_its_rows(url: &str) {

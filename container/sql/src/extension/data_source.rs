@@ -29,6 +29,7 @@ use super::{job_features, schema, target};
 use crate::database::Database;
 use crate::dead_letters::DeadLetterTable;
 use crate::history::SqlHistory;
+use crate::housekeeper::Housekeeper;
 use crate::inbox::transaction_arguments;
 use crate::job_tables::JobTables;
 use crate::jobs::Jobs;
@@ -256,11 +257,14 @@ fn define_valid(
             bean = bean.and_interface::<_, dyn RetryStore>(&Bean::new(retries), Some(|it| it));
         }
 
+        let mut housekeeper = None;
         let job_tables = JobTables::open(&database, &clock, table.tracked_retention).await;
         if let Some(tables) = job_tables.map_err(build_error)?
             && let Some(pool) = bean.cloned::<sqlx::AnyPool>()
         {
-            bean = job_features::add_to(bean, tables, outbox.route(), pool);
+            let (extended, added) = job_features::add_to(bean, tables, outbox.route(), pool);
+            bean = extended;
+            housekeeper = Some(added);
         }
 
         let mut store = None;
@@ -279,6 +283,7 @@ fn define_valid(
         let running = Running {
             outbox,
             store,
+            housekeeper,
             is_send_only,
             _tasks: tasks,
         };
@@ -300,12 +305,16 @@ fn define_valid(
 struct Running {
     outbox: Bean<Outbox>,
     store: Option<Bean<SagaStore>>,
+    housekeeper: Option<Bean<Housekeeper>>,
     is_send_only: bool,
     _tasks: DropGuard,
 }
 
 impl Running {
     async fn stop(&self) {
+        if let Some(housekeeper) = &self.housekeeper {
+            housekeeper.stop().await;
+        }
         if let Some(store) = &self.store {
             store.stop();
         }

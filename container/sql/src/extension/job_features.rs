@@ -21,7 +21,7 @@ pub(super) fn add_to(
     tables: Arc<JobTables>,
     route: &Arc<Route>,
     pool: AnyPool,
-) -> BeanInstance {
+) -> (BeanInstance, Bean<Housekeeper>) {
     route.job_tables.get_or_init(|| Arc::clone(&tables));
     let schedules = Bean::new(Schedules {
         tables: Arc::clone(&tables),
@@ -35,9 +35,12 @@ pub(super) fn add_to(
     });
     let rates = Bean::new(GroupRateTable { tables, pool });
     let housekeeper = Housekeeper::new(schedules.clone().into_arc(), tracked.clone().into_arc());
+    let housekeeper = Bean::new(housekeeper);
 
-    bean.and(Bean::new(housekeeper))
+    let bean = bean
+        .and(housekeeper.clone())
         .and_interface::<_, dyn ScheduleStore>(&schedules, Some(|it| it))
         .and_interface::<_, dyn TrackedStore>(&tracked, Some(|it| it))
-        .and_interface::<_, dyn GroupRateStore>(&rates, Some(|it| it))
+        .and_interface::<_, dyn GroupRateStore>(&rates, Some(|it| it));
+    (bean, housekeeper)
 }

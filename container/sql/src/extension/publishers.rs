@@ -28,6 +28,7 @@ const WARNING_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct Publishers {
     tasks: Mutex<Vec<AbortOnDropHandle<()>>>,
     stores: Mutex<Vec<Bean<SagaStore>>>,
+    housekeepers: Mutex<Vec<Bean<Housekeeper>>>,
 }
 
 impl Publishers {
@@ -48,6 +49,7 @@ impl RunningExtension for Publishers {
             self.spawn(open_when_subscribed(outbox, registry.clone()));
         }
         for housekeeper in beans.all::<Housekeeper>() {
+            self.housekeepers.lock().push(housekeeper.clone());
             self.spawn(async move { housekeeper.run().await });
         }
         for store in beans.all::<SagaStore>() {
@@ -81,11 +83,16 @@ impl RunningExtension for Publishers {
         for store in self.stores.lock().drain(..) {
             store.stop();
         }
+        for housekeeper in self.housekeepers.lock().drain(..) {
+            self.spawn(async move { housekeeper.keep_renewing().await });
+        }
     }
 
     /// Waits until the tasks have released the database.
     async fn stop(self: Box<Self>) {
-        join_all(self.tasks.into_inner()).await;
+        let tasks = self.tasks.into_inner();
+        tasks.iter().for_each(AbortOnDropHandle::abort);
+        join_all(tasks).await;
     }
 }
 

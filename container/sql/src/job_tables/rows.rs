@@ -49,6 +49,8 @@ impl JobTables {
     /// Frees the keys of the messages `ids`, runs the statement `end` on their rows, and returns
     /// the number of changed rows.
     ///
+    /// The keys go first, because a key that outlasted its pruned row would drop sends.
+    ///
     /// A worker passes the application's `pool`, because freeing a key can wait for a sender. Other
     /// callers pass none, because they can be handlers that hold all of its connections.
     pub(crate) async fn end(

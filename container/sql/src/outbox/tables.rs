@@ -60,8 +60,8 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
          processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
         // Finds the keys that are older than the retention time.
         "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
-        // The state that the instances of a service share (see `database::service_store` and
-        // `database::leases`).
+        // The state that the instances of a service share (see `database::service_store`,
+        // `database::leases` and `tracked::last_attempts`).
         "CREATE TABLE IF NOT EXISTS corriere_service (kind {key} NOT NULL, name {key} NOT NULL, version BIGINT NOT NULL, \
          content {blob} NOT NULL, expires_at BIGINT NOT NULL, PRIMARY KEY (kind, name))",
         // The progress of each recurring job (see `jobs`).

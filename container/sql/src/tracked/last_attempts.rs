@@ -5,28 +5,34 @@
 //! The message's own row cannot hold that time, because a write to it would fail the handler's
 //! transaction under REPEATABLE READ.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use parking_lot::Mutex;
 
 use super::Tracked;
-use crate::database::{FOREVER_MILLIS, columns, insert_if_new, placeholders};
+use crate::database::{Bound, FOREVER_MILLIS, columns, insert_if_new, placeholders};
 use crate::job_tables::MAX_IDS;
 
-/// How long a process may be silent. This also covers the time from the end of a handler until its
-/// outcome is recorded, and a broker that grants one more attempt after a restart.
+/// How long a process may be silent. This also gives a broker time to grant one more attempt.
 pub(crate) const MAX_SILENCE: Duration = Duration::from_mins(1);
-const CRASHED: &str = "the process has ended during the last attempt";
+const CRASHED: &str =
+    "the process has recorded no outcome of the last attempt; it may have crashed";
 
-/// The ids of the last attempts that run in this process.
+/// The ids of this process's last attempts. An attempt runs while its worker shares the ids.
 #[derive(Debug, Default)]
-pub(crate) struct LastAttempts(Mutex<Vec<Weak<[String]>>>);
+pub(crate) struct LastAttempts(Mutex<Vec<Arc<[String]>>>);
+
+impl LastAttempts {
+    fn ids(&self) -> Vec<String> {
+        self.0.lock().concat()
+    }
+}
 
 impl Tracked {
     pub(super) async fn insert_last_attempts(&self, ids: &Arc<[String]>) -> sqlx::Result<()> {
-        self.last_attempts.0.lock().push(Arc::downgrade(ids));
+        self.last_attempts.0.lock().push(Arc::clone(ids));
         for ids in ids.chunks(MAX_IDS) {
             let row = format!("('last_attempt', ?, ?, {{now}}, {FOREVER_MILLIS})");
             let rows = format!(
@@ -46,14 +52,31 @@ impl Tracked {
         Ok(())
     }
 
-    pub(crate) async fn renew_last_attempts(&self) -> sqlx::Result<()> {
-        let mut ids = Vec::new();
-        self.last_attempts.0.lock().retain(|attempt| {
-            let running = attempt.upgrade();
-            running.map(|it| ids.extend_from_slice(&it)).is_some()
-        });
-        for ids in ids.chunks(MAX_IDS) {
+    pub(super) fn delete_last_attempts(&self, ids: &[String]) -> Bound {
+        let delete = self.tables.statement(&format!(
+            "DELETE FROM corriere_service WHERE kind = 'last_attempt' AND name IN ({})",
+            placeholders(ids.len())
+        ));
+        delete.bind_all(ids)
+    }
+
+    /// Renews the attempts that still run. During a shutdown, the others are remembered too.
+    pub(crate) async fn renew_last_attempts(&self, is_stopping: bool) -> sqlx::Result<()> {
+        if !is_stopping {
+            let mut attempts = self.last_attempts.0.lock();
+            attempts.retain(|ids| Arc::strong_count(ids) > 1);
+        }
+        for ids in self.last_attempts.ids().chunks(MAX_IDS) {
             self.renew(ids).await?;
+        }
+        Ok(())
+    }
+
+    /// Stops watching this process's attempts, because a shutdown returns their messages.
+    pub(crate) async fn release_last_attempts(&self) -> sqlx::Result<()> {
+        for ids in self.last_attempts.ids().chunks(MAX_IDS) {
+            let delete = self.delete_last_attempts(ids);
+            self.tables.database.execute(delete.query()).await?;
         }
         Ok(())
     }
@@ -68,7 +91,7 @@ impl Tracked {
         self.tables.database.execute(update.query()).await
     }
 
-    /// Returns the `FROM` and `WHERE` clauses for the last attempts that have ended in any way.
+    /// Returns the `FROM` and `WHERE` clauses for the last attempts that nobody renews.
     pub(crate) fn silent_last_attempts() -> String {
         format!(
             "FROM corriere_service WHERE kind = 'last_attempt' AND version < {{now}} - {}",
@@ -76,17 +99,19 @@ impl Tracked {
         )
     }
 
-    /// Forgets some silent attempts, and fails those without an outcome. Returns whether there was
-    /// any.
+    /// Forgets some silent attempts, and fails those without an outcome. Returns whether there is
+    /// more to do at once.
     pub(crate) async fn end_silent_attempts(&self) -> Result<bool> {
-        let (tables, silent) = (&self.tables, Self::silent_last_attempts());
+        let tables = &self.tables;
+        let silent = Self::silent_last_attempts();
         // A row that has changed since then belongs to a later attempt.
         let select = tables.statement(&format!(
             "SELECT name, (SELECT t.id FROM corriere_tracked t WHERE t.id = name \
              AND t.state NOT IN ('waiting', 'retrying', 'succeeded', 'failed', 'cancelled') \
              AND t.changed_at <= version) {silent} LIMIT {MAX_IDS}"
         ));
-        let (mut ended, mut crashed) = (Vec::new(), Vec::new());
+        let mut ended = Vec::new();
+        let mut crashed = Vec::new();
         for row in tables.database.fetch_all(select.query()).await? {
             ended.push(columns::text(&row, 0)?);
             crashed.extend(columns::optional_text(&row, 1));
@@ -97,9 +122,20 @@ impl Tracked {
 
         let fail = |ids: &[String]| tables.fail(ids, CRASHED, false);
         tables.end(&crashed, None, fail).await?;
+        for id in &crashed {
+            tracing::warn!(
+                message_id = id,
+                error = CRASHED,
+                "a tracked message has failed"
+            );
+        }
+
         let listed = placeholders(ended.len());
         let delete = tables.statement(&format!("DELETE {silent} AND name IN ({listed})"));
-        let delete = delete.bind_all(ended);
-        Ok(tables.database.execute(delete.query()).await? > 0)
+        tables
+            .database
+            .execute(delete.bind_all(&ended).query())
+            .await?;
+        Ok(!crashed.is_empty() || ended.len() == MAX_IDS)
     }
 }

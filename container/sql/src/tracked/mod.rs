@@ -74,11 +74,19 @@ impl Tracked {
              AND state NOT IN ('running', 'succeeded', 'cancelled'{kept}) {ending}",
             self.tables.touch_unfinished()
         ));
-        let rows = self
-            .fetch(&update.bind(i64::from(attempt)).bind_all(ids))
-            .await?;
-        if rows.len() == ids.len() {
-            return Ok(rows);
+        let update = update.bind(i64::from(attempt)).bind_all(ids);
+        let changed = if self.tables.dialect() == Dialect::MySql {
+            self.execute(&update).await?
+        } else {
+            let rows = self.fetch(&update).await?;
+            if rows.len() == ids.len() {
+                return Ok(rows);
+            }
+            rows.len() as u64
+        };
+        // After a crash, a row is still running, and must not fail during this attempt.
+        if changed < ids.len() as u64 {
+            self.execute(&self.delete_last_attempts(ids)).await?;
         }
 
         let select = format!("SELECT {STARTED} FROM corriere_tracked WHERE id IN ({listed})");

@@ -372,6 +372,7 @@ impl BrowsedReader {
             .create_session(AcknowledgeMode::Individual)
             .await?;
         let mut options = consumer_options().with_selector(self.selector(page)?);
+        // ActiveMQ can count an attempt for a namesake that was only prefetched.
         if !self.scan.is_on_activemq() {
             options = options.with_prefetch(page.len() as u32);
         }

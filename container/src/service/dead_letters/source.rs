@@ -125,8 +125,8 @@ pub(super) async fn send_back(session: &Session, mut letter: Message) -> Result<
     Ok(())
 }
 
-/// Returns the options for a consumer of dead letters. The consumer has no prefetch, and never
-/// dead-letters a message that it gives back.
+/// Returns the options for a consumer that pulls dead letters, and never dead-letters a message
+/// that it gives back.
 pub(super) fn consumer_options() -> ConsumerOptions {
     let unlimited = RedeliveryOverrides::default().with_maximum_redeliveries(None);
     ConsumerOptions::default()

@@ -197,7 +197,7 @@ async fn take_key<DB: Driver>(
         upsert.bind(&key.id).bind(&row.id).bind(hold)
     };
     let lock = match tables.dialect() {
-        // A write would make the holder's `Inbox` fail under REPEATABLE READ.
+        // A write would make the key's other senders fail under REPEATABLE READ.
         Dialect::Postgres => "holder = existing.holder WHERE false",
         Dialect::MySql | Dialect::Sqlite => "holder = existing.holder",
     };
@@ -213,8 +213,8 @@ async fn take_key<DB: Driver>(
         return Ok(holder);
     }
 
-    // A success frees its key only after it has committed. This read takes no lock, for which the
-    // holder's transaction could be waiting.
+    // A success frees its key only after it has committed. This read takes no lock, because the
+    // holder's transaction could be waiting for this sender.
     let select = "SELECT '', COUNT(*) FROM corriere_tracked WHERE id = ? \
                   AND state NOT IN ('waiting', 'running', 'retrying')";
     let select = tables.statement(select).bind(&holder);
