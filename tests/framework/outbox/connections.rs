@@ -1,7 +1,7 @@
 //! Tests how handlers share a data source's connections, and what happens when those die silently.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
@@ -173,6 +173,54 @@ async fn waiting_handlers_leave_a_reserve_write_nothing_and_exclude_duplicates()
         (vec![1, 2, 3, 4, 5], 5)
     );
     fixture.app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn consecutive_handlers_share_no_transaction_and_skip_no_hook_of_an_own_pool() {
+    const MESSAGES: i64 = 40;
+    async fn book(id: i64, mut inbox: Inbox<Postgres>) -> Result<(), ListenerError> {
+        let inherited = "SELECT COALESCE(current_setting('shop.tenant', true), '')";
+        let inherited: String = sqlx::query_scalar(inherited).fetch_one(&mut *inbox).await?;
+        assert_eq!(inherited, "");
+        let insert =
+            "INSERT INTO effects SELECT $1 WHERE set_config('shop.tenant', 'a', true) = 'a'";
+        sqlx::query(insert).bind(id).execute(&mut *inbox).await?;
+        match id % 4 {
+            0 => Err(ListenerError::discard("void")),
+            _ => Ok(()),
+        }
+    }
+
+    for is_own_pool in [false, true] {
+        let url = Database::shared_postgres().create_unique();
+        let releases = Arc::new(AtomicI64::new(0));
+        let counter = Arc::clone(&releases);
+        let own_pool = PgPoolOptions::new().after_release(move |_, _| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            Box::pin(async { Ok(true) })
+        });
+        let fixture = Fixture::start_with(&url, |mut builder| {
+            if is_own_pool {
+                builder = builder.data_source("db", own_pool.connect_lazy(&url).unwrap());
+            }
+            builder.add_listener(ListenerDef::new("book", book).queue("orders"))
+        })
+        .await;
+        let ids = Vec::from_iter(0..MESSAGES);
+        let send = fixture.template.to("orders");
+        send.convert_and_send_batch(&ids).await.unwrap();
+        fixture.wait_until_consumed("orders").await;
+
+        let committed = Vec::from_iter(ids.into_iter().filter(|id| id % 4 != 0));
+        assert_eq!(fixture.effects().await, committed);
+        let open = "pg_stat_activity WHERE datname = current_database() \
+                    AND state = 'idle in transaction'";
+        fixture.wait_for_count(open, 0).await;
+        let has_run_hooks = || !is_own_pool || releases.load(Ordering::Relaxed) >= MESSAGES;
+        wait_until("each connection has returned", has_run_hooks).await;
+        fixture.app.stop().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

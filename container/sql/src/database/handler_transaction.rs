@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corriere_core::client::BlockedTime;
 use corriere_database::Dialect;
@@ -17,13 +17,18 @@ use sqlx_core::transaction::TransactionManager;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use super::Database;
 use super::cancel::{Cancellation, Session};
 use super::driver::Driver;
 use super::failover::{Failover, PING_TIMEOUT, acquire_for_handler, in_time};
+use super::handover::Handover;
 
 /// Determines how many connections handlers must leave to the rest of the application. This reserve
 /// is the pool's size divided by this number.
-const RESERVE_DIVISOR: u32 = 5;
+pub(super) const RESERVE_DIVISOR: u32 = 5;
+const BEGIN_EMPTY: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
+/// After this time, a connection returns to its pool, which checks its age and its server.
+const MAX_HANDOVER_AGE: Duration = Duration::from_millis(250);
 const IN_USE: &str = "only dropping the transaction takes its connection";
 
 /// The connections that handlers may hold, for the pool of each driver.
@@ -72,6 +77,8 @@ pub(crate) struct HandlerTransaction<DB: Driver> {
     /// The server's session, while its statement may be cancelled.
     session: Option<Session>,
     permit: Option<OwnedSemaphorePermit>,
+    /// Where the connection goes after its commit, and its pool.
+    handover: Option<(Arc<Handover>, Pool<DB>)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,6 +107,7 @@ impl<DB: Driver> HandlerTransaction<DB> {
             stage: Stage::Beginning,
             session: None,
             permit,
+            handover: None,
         };
 
         let statement = statement.map(|statement| AssertSqlSafe(statement).into_sql_str());
@@ -113,6 +121,31 @@ impl<DB: Driver> HandlerTransaction<DB> {
         }
 
         this.stage = Stage::Open;
+        Ok(this)
+    }
+
+    /// Like [`Self::begin`], but prefers the connection of a handler that has just committed.
+    ///
+    /// Without a `script` that begins it, the transaction is READ COMMITTED, and may have begun
+    /// earlier. The caller must then commit it before a handler runs.
+    pub(crate) async fn begin_on_postgres(
+        pool: &Pool<DB>,
+        database: &Database,
+        script: Option<&str>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> sqlx::Result<Self> {
+        let Some(mut this) = database.handover().take::<DB>() else {
+            let begin = script.unwrap_or(BEGIN_EMPTY);
+            let mut this = Self::begin(pool, database.failover(), Some(begin), permit).await?;
+            this.handover = Some((Arc::clone(database.handover()), pool.clone()));
+            return Ok(this);
+        };
+
+        this.permit = permit;
+        if let Some(script) = script {
+            let script = AssertSqlSafe(format!("COMMIT; {script}")).into_sql_str();
+            DB::execute_script(&mut this, script).await?;
+        }
         Ok(this)
     }
 
@@ -149,12 +182,29 @@ impl<DB: Driver> HandlerTransaction<DB> {
         self.session = None;
         // The driver does not notice this commit, so the script begins an empty transaction for the
         // driver to end.
-        let script = AssertSqlSafe(format!("{statements}COMMIT; BEGIN")).into_sql_str();
+        let script = AssertSqlSafe(format!("{statements}COMMIT; {BEGIN_EMPTY}")).into_sql_str();
         let rows = DB::execute_script(&mut self, script).await?;
+
+        match &self.handover {
+            Some((handover, pool))
+                if handover.is_possible(pool)
+                    && self.acquired_at.elapsed() < MAX_HANDOVER_AGE
+                    && DB::TransactionManager::get_transaction_depth(&*self) == 1 =>
+            {
+                // The handler that gets the permit must find the offer.
+                let _permit = self.permit.take();
+                Arc::clone(handover).offer(self);
+            }
+            _ => _ = tokio::spawn(self.end_empty()),
+        }
+        Ok(rows)
+    }
+
+    /// Ends the transaction that [`Self::commit_after`] has left.
+    pub(super) async fn end_empty(self) {
         // Rolling the empty transaction back would save a round trip. However, the server would
         // count the rollback, and monitoring systems alert on a high share of rollbacks.
-        tokio::spawn(timeout(PING_TIMEOUT, self.commit()));
-        Ok(rows)
+        _ = timeout(PING_TIMEOUT, self.commit()).await;
     }
 
     /// Waits until the transaction's statement has ended, by itself or by its `cancellation`. The
@@ -192,6 +242,7 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
                 stage,
                 session: None,
                 permit: self.permit.take(),
+                handover: None,
             };
             tokio::spawn(transaction.end_statement(cancellation));
             return;

@@ -20,6 +20,7 @@ pub(crate) mod columns;
 mod driver;
 pub(crate) mod failover;
 mod handler_transaction;
+mod handover;
 mod leases;
 mod message_statements;
 mod service_store;
@@ -50,6 +51,7 @@ pub use self::driver::{Driver, SqlConnection};
 use self::failover::{Failover, PING_TIMEOUT, in_time};
 use self::handler_transaction::HandlerShares;
 pub(crate) use self::handler_transaction::HandlerTransaction;
+use self::handover::Handover;
 use self::leases::HeldLeases;
 pub(crate) use self::leases::LEASE_ROWS;
 pub(crate) use self::service_store::FOREVER_MILLIS;
@@ -78,6 +80,7 @@ struct DatabaseInner {
     lease: Duration,
     leases: HeldLeases,
     handler_shares: HandlerShares,
+    handover: Arc<Handover>,
     write_lock: Arc<WriteLock>,
     /// The token whose cancellation ends the background tasks.
     closed: CancellationToken,
@@ -106,6 +109,7 @@ impl Database {
             lease,
             leases: HeldLeases::default(),
             handler_shares: HandlerShares::default(),
+            handover: Arc::default(),
             write_lock: Arc::default(),
             closed: closed.clone(),
         };
@@ -123,6 +127,10 @@ impl Database {
 
     pub(crate) fn namespace(&self) -> &Namespace {
         self.source().namespace()
+    }
+
+    pub(crate) fn handover(&self) -> &Arc<Handover> {
+        &self.0.handover
     }
 
     pub(crate) fn failover(&self) -> &Arc<Failover> {

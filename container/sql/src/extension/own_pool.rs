@@ -84,6 +84,7 @@ impl OwnPool {
             Arc::downgrade(database.failover()),
         ));
         database.watch_pool(&self.pool);
+        database.handover().turn_off();
         Ok(bean.and(Bean::new(self.pool)))
     }
 }

@@ -18,7 +18,6 @@
 //! only if the same message could also arrive in a second row.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -35,8 +34,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::InboxError;
 use crate::database::begin::BeginStatement;
-use crate::database::failover::Failover;
-use crate::database::{Bound, Driver, HandlerTransaction, Session, literal};
+use crate::database::{Bound, Database, Driver, HandlerTransaction, Session, literal};
 use crate::internal::OutboxInternals;
 use crate::outbox::{Claimed, Outbox, Refusal, keys};
 
@@ -54,7 +52,6 @@ const REMEMBERED_EVICTIONS: usize = 1_000;
 /// must expire first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
-const BEGIN_LOOKUP: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// The row count with which the lookup script reports that a key is locked. The script encodes its
 /// result as a row count, because the drivers return only the total number of rows for a script.
 const LOCKED_ROWS: u64 = 2;
@@ -249,7 +246,7 @@ impl KeyLock {
         if outbox.dialect() == Dialect::Postgres {
             let begin = statement.unwrap_or("BEGIN");
             return match self
-                .begin_on_postgres(pool, failover, begin, permit, invocation.timeout())
+                .begin_on_postgres(pool, outbox.database(), begin, permit, invocation.timeout())
                 .await
             {
                 Ok(attempt) => Ok(attempt),
@@ -287,12 +284,12 @@ impl KeyLock {
         Ok(Attempt::Locked(transaction))
     }
 
-    /// Begins the handler's transaction with the statement `begin`. This takes one round trip if no
-    /// keys are stored, and two round trips otherwise.
+    /// Begins the handler's transaction with the statement `begin`. This takes one round trip. If
+    /// keys are stored, a connection that comes from the pool needs a second one.
     async fn begin_on_postgres<DB: Driver>(
         &self,
         pool: &Pool<DB>,
-        failover: &Arc<Failover>,
+        database: &Database,
         begin: &str,
         permit: Option<OwnedSemaphorePermit>,
         timeout: Option<Duration>,
@@ -313,7 +310,7 @@ impl KeyLock {
         if self.is_keyless {
             let begin = format!("{begin} WHERE {enlist}");
             let mut transaction =
-                HandlerTransaction::begin(pool, failover, Some(&begin), permit).await?;
+                HandlerTransaction::begin_on_postgres(pool, database, Some(&begin), permit).await?;
             transaction.set_session(session);
             return Ok(Attempt::Locked(transaction));
         }
@@ -340,7 +337,7 @@ impl KeyLock {
         );
 
         let mut transaction =
-            HandlerTransaction::begin(pool, failover, Some(BEGIN_LOOKUP), permit).await?;
+            HandlerTransaction::begin_on_postgres(pool, database, None, permit).await?;
         Ok(
             match DB::execute_script(&mut transaction, AssertSqlSafe(script).into_sql_str()).await?
             {
