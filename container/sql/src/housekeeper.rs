@@ -10,7 +10,9 @@ use std::time::Duration;
 use anyhow::Result;
 use sqlx::Row;
 use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
 
+use crate::database::failover::PING_TIMEOUT;
 use crate::database::{Bound, columns, placeholders};
 use crate::job_tables::{ALL_STATES, JobTables, MAX_IDS, POLL_INTERVAL};
 use crate::schedules::Schedules;
@@ -89,15 +91,18 @@ impl Housekeeper {
     /// Replaces [`Self::run`] during a shutdown, in which last attempts can still be running.
     pub(crate) async fn keep_renewing(&self) {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             _ = self.tracked.renew_last_attempts(true).await;
         }
     }
 
     /// Ends a shutdown, after the listeners have stopped.
     pub(crate) async fn stop(&self) {
-        if let Err(error) = self.tracked.release_last_attempts().await {
-            tracing::warn!(%error, "an interrupted tracked message may count as failed until it runs");
+        let released = timeout(PING_TIMEOUT, self.tracked.release_last_attempts()).await;
+        if !matches!(released, Ok(Ok(()))) {
+            tracing::warn!(
+                "the database is unavailable, so an interrupted tracked message may count as failed until it runs"
+            );
         }
     }
 

@@ -50,7 +50,7 @@ pub trait TrackedStore: Debug + Send + Sync {
     ) -> Result<Vec<StartedRow>>;
 
     /// Makes the started messages `ids` fail if this process ends without recording an outcome. The
-    /// caller keeps `ids` while it works on that outcome.
+    /// caller keeps `ids` while the handler and its commit run.
     async fn watch_last_attempt(&self, ids: &Arc<[String]>) -> Result<()>;
 
     /// Returns whether the handler of `listener` runs in a database transaction.

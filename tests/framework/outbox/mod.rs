@@ -70,6 +70,7 @@ on_each_database! {
     tracked::message_fails_if_its_process_dies_during_the_last_attempt,
     tracked::attempt_after_a_crash_is_not_failed_for_that_crash,
     tracked::last_attempt_that_a_shutdown_interrupts_has_not_failed,
+    tracked::workers_that_start_together_each_get_their_own_row,
     tracked::start_waits_for_a_sender_that_has_found_the_key_taken,
     tracked::fan_out_gets_one_summary_and_is_pruned_with_its_rows,
     tracked::ended_rows_are_pruned_before_cancelled_and_delayed_rows,

@@ -381,6 +381,30 @@ pub(crate) async fn last_attempt_that_a_shutdown_interrupts_has_not_failed(url: 
     assert!(!status.state.has_ended(), "{status:?}");
 }
 
+pub(crate) async fn workers_that_start_together_each_get_their_own_row(url: &str) {
+    let export = listener("exports", async |value: i64| value)
+        .set("concurrency", "8-8")
+        .set("auto_start", "false");
+    let shop = Fixture::start_with(url, |it| it.listeners([export])).await;
+    let mut ids = Vec::new();
+    for value in 0..32 {
+        ids.push(shop.track("exports", value).await);
+    }
+    for id in ids.iter().step_by(4) {
+        assert!(shop.app.service().tracked(id).cancel().await.unwrap());
+    }
+    shop.wait_for_count("corriere_outbox", 0).await;
+    shop.resume("exports").await;
+    shop.wait_until_consumed("exports").await;
+
+    for (value, id) in ids.iter().enumerate() {
+        let status = shop.status(id).await.unwrap();
+        let result = status.result.as_ref().and_then(|it| it.text());
+        let expected = (value % 4 != 0).then(|| value.to_string());
+        assert_eq!(result, expected.as_deref(), "{status:?}");
+    }
+}
+
 pub(crate) async fn attempt_after_a_crash_is_not_failed_for_that_crash(url: &str) {
     let (gate, calls) = (Arc::new(Semaphore::new(0)), Arc::new(AtomicU32::new(0)));
     let (inner_gate, started) = (Arc::clone(&gate), Arc::clone(&calls));
@@ -896,6 +920,27 @@ async fn dropped_send_does_not_fail_the_holders_inbox_under_repeatable_read_on_p
     let result = shop.reach(&holder.id, TrackedState::Succeeded).await.result;
     assert_eq!(result.unwrap().text(), Some("\"repeatable read\""));
     assert_eq!(calls.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+async fn locked_row_holds_back_no_other_start_on_postgres() {
+    let export = listener("exports", async |_: i64| {}).set("auto_start", "false");
+    let listeners = [export, listener("reports", async |_: i64| {})];
+    let shop = Fixture::start_with(&super::postgres_url(), |it| it.listeners(listeners)).await;
+    let locked = shop.track("exports", 1).await;
+    let mut open = shop.pool.begin_write().await.unwrap();
+    let lock = "SELECT 1 FROM corriere_tracked FOR UPDATE";
+    open.execute(lock).await.unwrap();
+    shop.resume("exports").await;
+    let blocked =
+        "pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    shop.wait_for_count(blocked, 1).await;
+
+    let other = shop.track("reports", 1).await;
+    shop.reach(&other, TrackedState::Succeeded).await;
+    open.commit().await.unwrap();
+    shop.reach(&locked, TrackedState::Succeeded).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

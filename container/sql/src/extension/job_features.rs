@@ -14,7 +14,7 @@ use crate::housekeeper::Housekeeper;
 use crate::job_tables::JobTables;
 use crate::outbox::Route;
 use crate::schedules::Schedules;
-use crate::tracked::{LastAttempts, Tracked};
+use crate::tracked::{FirstStarts, LastAttempts, Tracked};
 
 pub(super) fn add_to(
     bean: BeanInstance,
@@ -31,6 +31,7 @@ pub(super) fn add_to(
         tables: Arc::clone(&tables),
         route: Arc::clone(route),
         pool: pool.clone(),
+        first_starts: FirstStarts::default(),
         last_attempts: LastAttempts::default(),
     });
     let rates = Bean::new(GroupRateTable { tables, pool });

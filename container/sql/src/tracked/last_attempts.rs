@@ -5,69 +5,56 @@
 //! The message's own row cannot hold that time, because a write to it would fail the handler's
 //! transaction under REPEATABLE READ.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Result;
+use corriere_database::Dialect;
 use parking_lot::Mutex;
 
 use super::Tracked;
-use crate::database::{Bound, FOREVER_MILLIS, columns, insert_if_new, placeholders};
+use crate::database::{Bound, FOREVER_MILLIS, columns, placeholders};
 use crate::job_tables::MAX_IDS;
 
-/// How long a process may be silent. This also gives a broker time to grant one more attempt.
+/// How long a process may be silent. This also gives a worker time to record a failure, and a
+/// broker time to grant one more attempt.
 pub(crate) const MAX_SILENCE: Duration = Duration::from_mins(1);
 const CRASHED: &str =
     "the process has recorded no outcome of the last attempt; it may have crashed";
 
-/// The ids of this process's last attempts. An attempt runs while its worker shares the ids.
+/// The ids of this process's last attempts. An attempt runs while its worker keeps the `Arc`.
 #[derive(Debug, Default)]
-pub(crate) struct LastAttempts(Mutex<Vec<Arc<[String]>>>);
+pub(crate) struct LastAttempts(Mutex<BTreeMap<String, Weak<[String]>>>);
 
 impl LastAttempts {
     fn ids(&self) -> Vec<String> {
-        self.0.lock().concat()
+        self.0.lock().keys().cloned().collect()
     }
 }
 
 impl Tracked {
     pub(super) async fn insert_last_attempts(&self, ids: &Arc<[String]>) -> sqlx::Result<()> {
-        self.last_attempts.0.lock().push(Arc::clone(ids));
-        for ids in ids.chunks(MAX_IDS) {
-            let row = format!("('last_attempt', ?, ?, {{now}}, {FOREVER_MILLIS})");
-            let rows = format!(
-                "INTO corriere_service (kind, name, content, version, expires_at) VALUES {}",
-                vec![row; ids.len()].join(", ")
-            );
-            let insert = insert_if_new(self.tables.dialect(), &rows);
-            let mut insert = self.tables.statement(&insert);
-            for id in ids {
-                insert = insert.bind(id).bind(Vec::new());
-            }
-            // A postponed last attempt has left its row.
-            if self.execute(&insert).await? < ids.len() as u64 {
-                self.renew(ids).await?;
-            }
+        let attempts = ids.iter().map(|id| (id.clone(), Arc::downgrade(ids)));
+        let attempts = BTreeMap::from_iter(attempts);
+        let distinct = Vec::from_iter(attempts.keys().cloned());
+        self.last_attempts.0.lock().extend(attempts);
+        for ids in distinct.chunks(MAX_IDS) {
+            self.execute(&self.upsert_last_attempts(ids)).await?;
         }
         Ok(())
-    }
-
-    pub(super) fn delete_last_attempts(&self, ids: &[String]) -> Bound {
-        let delete = self.tables.statement(&format!(
-            "DELETE FROM corriere_service WHERE kind = 'last_attempt' AND name IN ({})",
-            placeholders(ids.len())
-        ));
-        delete.bind_all(ids)
     }
 
     /// Renews the attempts that still run. During a shutdown, the others are remembered too.
     pub(crate) async fn renew_last_attempts(&self, is_stopping: bool) -> sqlx::Result<()> {
         if !is_stopping {
             let mut attempts = self.last_attempts.0.lock();
-            attempts.retain(|ids| Arc::strong_count(ids) > 1);
+            attempts.retain(|_, attempt| attempt.strong_count() > 0);
         }
         for ids in self.last_attempts.ids().chunks(MAX_IDS) {
-            self.renew(ids).await?;
+            // Another instance may have deleted a row, together with its own attempt.
+            let upsert = self.upsert_last_attempts(ids);
+            self.tables.database.execute(upsert.query()).await?;
         }
         Ok(())
     }
@@ -81,14 +68,26 @@ impl Tracked {
         Ok(())
     }
 
-    async fn renew(&self, ids: &[String]) -> sqlx::Result<u64> {
-        let update = self.tables.statement(&format!(
-            "UPDATE corriere_service SET version = {{now}} \
-             WHERE kind = 'last_attempt' AND name IN ({})",
+    fn upsert_last_attempts(&self, ids: &[String]) -> Bound {
+        let row = format!("('last_attempt', ?, '', {{now}}, {FOREVER_MILLIS})");
+        let on_conflict = match self.tables.dialect() {
+            Dialect::MySql => "ON DUPLICATE KEY UPDATE",
+            Dialect::Postgres | Dialect::Sqlite => "ON CONFLICT (kind, name) DO UPDATE SET",
+        };
+        let upsert = self.tables.statement(&format!(
+            "INSERT INTO corriere_service (kind, name, content, version, expires_at) VALUES {} \
+             {on_conflict} version = {{now}}",
+            vec![row; ids.len()].join(", ")
+        ));
+        upsert.bind_all(ids)
+    }
+
+    pub(super) fn delete_last_attempts(&self, ids: &[String]) -> Bound {
+        let delete = self.tables.statement(&format!(
+            "DELETE FROM corriere_service WHERE kind = 'last_attempt' AND name IN ({})",
             placeholders(ids.len())
         ));
-        let update = update.bind_all(ids);
-        self.tables.database.execute(update.query()).await
+        delete.bind_all(ids)
     }
 
     /// Returns the `FROM` and `WHERE` clauses for the last attempts that nobody renews.

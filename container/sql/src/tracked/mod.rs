@@ -1,6 +1,7 @@
 //! Reads and changes the rows of tracked messages and fan-outs. The outbox's sends insert them.
 
 mod fan_outs;
+mod first_starts;
 mod last_attempts;
 
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use corriere_database::Dialect;
 use sqlx::any::AnyRow;
 use sqlx::{AnyPool, Row};
 
+pub(crate) use self::first_starts::FirstStarts;
 pub(crate) use self::last_attempts::{LastAttempts, MAX_SILENCE};
 use crate::database::{Bound, columns, placeholders};
 use crate::inbox::{UnitOfWork, transaction_arguments};
@@ -33,6 +35,7 @@ pub(crate) struct Tracked {
     pub(crate) route: Arc<Route>,
     /// The application's pool. The data source's own pool is too small for all workers.
     pub(crate) pool: AnyPool,
+    pub(crate) first_starts: FirstStarts,
     pub(crate) last_attempts: LastAttempts,
 }
 
@@ -51,13 +54,8 @@ impl Tracked {
             .await
     }
 
-    /// Marks the rows as running, and returns them.
-    async fn mark_running(
-        &self,
-        ids: &[String],
-        attempt: u32,
-        is_dead_letter: bool,
-    ) -> sqlx::Result<Vec<AnyRow>> {
+    /// Returns the statement that marks the rows that `condition` selects as running.
+    fn update_to_running(&self, condition: &str, attempt: u32, is_dead_letter: bool) -> Bound {
         // A write to a running row would fail its handler's transaction under REPEATABLE READ.
         let kept = if is_dead_letter { ", 'failed'" } else { "" };
         let ending = match self.tables.dialect() {
@@ -68,14 +66,32 @@ impl Tracked {
             Dialect::Sqlite => format!("RETURNING {STARTED}"),
             Dialect::MySql => String::new(),
         };
-        let listed = placeholders(ids.len());
         let update = self.tables.statement(&format!(
-            "UPDATE corriere_tracked SET state = 'running', attempts = ?, {} WHERE id IN ({listed}) \
+            "UPDATE corriere_tracked SET state = 'running', attempts = ?, {} WHERE {condition} \
              AND state NOT IN ('running', 'succeeded', 'cancelled'{kept}) {ending}",
             self.tables.touch_unfinished()
         ));
-        let update = update.bind(i64::from(attempt)).bind_all(ids);
-        let changed = if self.tables.dialect() == Dialect::MySql {
+        update.bind(i64::from(attempt))
+    }
+
+    /// Marks the rows as running, and returns them.
+    async fn mark_running(
+        &self,
+        ids: &[String],
+        attempt: u32,
+        is_dead_letter: bool,
+    ) -> sqlx::Result<Vec<AnyRow>> {
+        let dialect = self.tables.dialect();
+        if let ([id], 1, false, Dialect::Postgres) = (ids, attempt, is_dead_letter, dialect)
+            && let Some(row) = self.mark_first_start(id).await?
+        {
+            return Ok(vec![row]);
+        }
+
+        let listed = format!("id IN ({})", placeholders(ids.len()));
+        let update = self.update_to_running(&listed, attempt, is_dead_letter);
+        let update = update.bind_all(ids);
+        let changed = if dialect == Dialect::MySql {
             self.execute(&update).await?
         } else {
             let rows = self.fetch(&update).await?;
@@ -84,14 +100,15 @@ impl Tracked {
             }
             rows.len() as u64
         };
+
+        let select = format!("SELECT {STARTED} FROM corriere_tracked WHERE {listed}");
+        let select = self.tables.statement(&select).bind_all(ids);
+        let rows = self.fetch(&select).await?;
         // After a crash, a row is still running, and must not fail during this attempt.
-        if changed < ids.len() as u64 {
+        if changed < rows.len() as u64 {
             self.execute(&self.delete_last_attempts(ids)).await?;
         }
-
-        let select = format!("SELECT {STARTED} FROM corriere_tracked WHERE id IN ({listed})");
-        self.fetch(&self.tables.statement(&select).bind_all(ids))
-            .await
+        Ok(rows)
     }
 
     fn expect_fan_out_end(&self, success: &Success) {
