@@ -7,10 +7,11 @@ mod site;
 mod table;
 mod templates;
 
+use std::fmt::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 
 use self::site::{Place, Site};
 use self::table::{ROWS, Row};
@@ -31,8 +32,9 @@ pub(crate) struct Options {
 
 pub(super) async fn measure(options: &Options, directory: &Path) -> Result<Value> {
     let database = Database::postgres();
-    let factors: &[u32] = if options.small { &[1] } else { &[1, 10] };
-    let mut results = Vec::new();
+    let sizes = [("small", 1), ("large", 10)];
+    let sizes = if options.small { &sizes[..1] } else { &sizes };
+    let mut results = Map::new();
     eprintln!(
         "{:<76} {:<9} {:>7} {:>7} {:>6}",
         "", "on", "small", "large", "floor"
@@ -52,15 +54,15 @@ pub(super) async fn measure(options: &Options, directory: &Path) -> Result<Value
             };
             let Row { name, floor, .. } = *row;
             let on = format!("{place:?}").to_lowercase();
-            let mut figures = Vec::new();
-            for factor in factors {
+            let mut columns = String::new();
+            for (size, factor) in sizes {
                 let figure = (row.measure)(site, row.size * factor).await;
-                figures.push(figure.with_context(|| format!("cannot measure `{name}` on {on}"))?);
+                let figure = figure.with_context(|| format!("cannot measure `{name}` on {on}"))?;
+                write!(columns, " {figure:>7.2}")?;
+                results.insert(format!("{name} ({on}, {size})"), figure.into());
             }
-            let columns = String::from_iter(figures.iter().map(|it| format!(" {it:>7.2}")));
             eprintln!("{name:<76} {on:<9}{columns:<16} {floor:>6}");
-            results.push(json!({ "row": name, "on": on, "figures": figures, "floor": floor }));
         }
     }
-    Ok(json!({ "rows": results }))
+    Ok(results.into())
 }
