@@ -53,7 +53,6 @@ impl Server {
         };
         match kind {
             ServerKind::Corriere => command
-                .env("RUST_LOG", "warn,corriere::audit=off")
                 .args([
                     "broker",
                     "--listen",
@@ -161,7 +160,7 @@ impl Server {
 /// it took.
 pub(super) fn launch(command: &mut Command, address: SocketAddr) -> Result<(Background, Duration)> {
     let start = Instant::now();
-    let mut process = Background::spawn(command.env("RUST_LOG", "error"))?;
+    let mut process = Background::spawn(command.env("RUST_LOG", "error,corriere::audit=off"))?;
     while TcpStream::connect(address).is_err() {
         let is_starting = process.0.try_wait()?.is_none() && start.elapsed() < STARTUP_TIMEOUT;
         ensure!(
