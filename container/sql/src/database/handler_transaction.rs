@@ -25,7 +25,7 @@ use super::handover::Handover;
 
 /// Determines how many connections handlers must leave to the rest of the application. This reserve
 /// is the pool's size divided by this number.
-pub(super) const RESERVE_DIVISOR: u32 = 5;
+const RESERVE_DIVISOR: u32 = 5;
 const BEGIN_EMPTY: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// After this time, a connection returns to its pool, which checks its age and its server.
 const MAX_HANDOVER_AGE: Duration = Duration::from_millis(250);
@@ -59,6 +59,12 @@ impl HandlerShares {
             Ok(Err(_)) | Err(_) => Err(sqlx::Error::PoolTimedOut),
         }
     }
+}
+
+fn is_reserve_free<DB: Driver>(pool: &Pool<DB>) -> bool {
+    let size = pool.options().get_max_connections();
+    let free = size.saturating_sub(pool.size()) + pool.num_idle() as u32;
+    free >= size.div_ceil(RESERVE_DIVISOR)
 }
 
 /// The database transaction of a handler.
@@ -134,7 +140,7 @@ impl<DB: Driver> HandlerTransaction<DB> {
         script: Option<&str>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> sqlx::Result<Self> {
-        let Some(mut this) = database.handover().take::<DB>() else {
+        let Some(mut this) = database.handover().take::<Self>() else {
             let begin = script.unwrap_or(BEGIN_EMPTY);
             let mut this = Self::begin(pool, database.failover(), Some(begin), permit).await?;
             this.handover = Some((Arc::clone(database.handover()), pool.clone()));
@@ -187,13 +193,14 @@ impl<DB: Driver> HandlerTransaction<DB> {
 
         match &self.handover {
             Some((handover, pool))
-                if handover.is_possible(pool)
+                if handover.is_on()
+                    && is_reserve_free(pool)
                     && self.acquired_at.elapsed() < MAX_HANDOVER_AGE
                     && DB::TransactionManager::get_transaction_depth(&*self) == 1 =>
             {
                 // The handler that gets the permit must find the offer.
                 let _permit = self.permit.take();
-                Arc::clone(handover).offer(self);
+                Arc::clone(handover).offer(self, Self::end_empty);
             }
             _ => _ = tokio::spawn(self.end_empty()),
         }
@@ -201,7 +208,7 @@ impl<DB: Driver> HandlerTransaction<DB> {
     }
 
     /// Ends the transaction that [`Self::commit_after`] has left.
-    pub(super) async fn end_empty(self) {
+    async fn end_empty(self) {
         // Rolling the empty transaction back would save a round trip. However, the server would
         // count the rollback, and monitoring systems alert on a high share of rollbacks.
         _ = timeout(PING_TIMEOUT, self.commit()).await;

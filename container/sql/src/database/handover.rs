@@ -10,16 +10,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sqlx::Pool;
 use tokio::time::sleep;
-
-use super::driver::Driver;
-use super::handler_transaction::{HandlerTransaction, RESERVE_DIVISOR};
 
 const MAX_WAIT: Duration = Duration::from_millis(5);
 
 /// The task that times an offer is its only owner, because dropping a transaction needs a runtime.
-type Offer<DB> = Mutex<Option<HandlerTransaction<DB>>>;
+type Offer<T> = Mutex<Option<T>>;
 
 /// The empty transactions that wait for a handler, for the pools of all drivers.
 #[derive(Debug, Default)]
@@ -35,15 +31,17 @@ impl Handover {
         self.is_off.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether a connection of `pool` may wait, which needs the pool's reserve to be free.
-    pub(super) fn is_possible<DB: Driver>(&self, pool: &Pool<DB>) -> bool {
-        let size = pool.options().get_max_connections();
-        let free = size.saturating_sub(pool.size()) + pool.num_idle() as u32;
-        free >= size.div_ceil(RESERVE_DIVISOR) && !self.is_off.load(Ordering::Relaxed)
+    pub(super) fn is_on(&self) -> bool {
+        !self.is_off.load(Ordering::Relaxed)
     }
 
-    pub(super) fn offer<DB: Driver>(&self, transaction: HandlerTransaction<DB>) {
-        let offer: Arc<Offer<DB>> = Arc::new(Mutex::new(Some(transaction)));
+    /// Offers `transaction` to the next handler, and calls `end` if none takes it.
+    pub(super) fn offer<T: Send + 'static, F: Future<Output = ()> + Send + 'static>(
+        &self,
+        transaction: T,
+        end: fn(T) -> F,
+    ) {
+        let offer: Arc<Offer<T>> = Arc::new(Mutex::new(Some(transaction)));
         let mut offers = self.offers.lock();
         offers.retain(|offer| offer.strong_count() > 0);
         offers.push(Arc::downgrade(&offer) as _);
@@ -53,15 +51,15 @@ impl Handover {
             sleep(MAX_WAIT).await;
             let unwanted = offer.lock().take();
             if let Some(transaction) = unwanted {
-                transaction.end_empty().await;
+                end(transaction).await;
             }
         });
     }
 
-    pub(super) fn take<DB: Driver>(&self) -> Option<HandlerTransaction<DB>> {
+    pub(super) fn take<T: Send + 'static>(&self) -> Option<T> {
         let mut offers = self.offers.lock();
         let (index, transaction) = offers.iter().enumerate().find_map(|(index, offer)| {
-            let offer = offer.upgrade()?.downcast::<Offer<DB>>().ok()?;
+            let offer = offer.upgrade()?.downcast::<Offer<T>>().ok()?;
             Some((index, offer.lock().take()?))
         })?;
         offers.remove(index);
