@@ -325,7 +325,7 @@ pub(crate) async fn message_fails_if_its_process_dies_during_the_last_attempt(ur
     let gate = Arc::new(Semaphore::new(0));
     let inner_gate = Arc::clone(&gate);
     let export = listener("exports", async move |_: i64| {
-        _ = inner_gate.acquire().await
+        _ = inner_gate.acquire().await;
     })
     .set("redelivery.maximum_redeliveries", "0");
     let worker = Timed::start(url, [export]).await;
