@@ -73,7 +73,8 @@ pub struct TrackedStatus {
     pub destination: String,
     /// The current state.
     pub state: TrackedState,
-    /// The number of the latest attempt that was recorded, or 0 before the first attempt.
+    /// The number of the latest attempt, or 0 before the first attempt. Under PostgreSQL's
+    /// `REPEATABLE READ`, an attempt that follows a crash is not recorded.
     pub attempts: u32,
     /// The error of the latest failed attempt, up to 4 KiB. A success removes the error.
     pub error: Option<String>,

@@ -427,7 +427,8 @@ pub(crate) async fn attempt_after_a_crash_is_not_failed_for_that_crash(url: &str
     shop.resume("exports").await;
     wait_until("it runs", || calls.load(Ordering::Relaxed) == 1).await;
     shop.pass(secs(600)).await;
-    assert_eq!(shop.status(&id).await.unwrap().state, TrackedState::Running);
+    let status = shop.status(&id).await.unwrap();
+    assert_eq!((status.state, status.attempts), (TrackedState::Running, 1));
     gate.add_permits(1);
 }
 

@@ -61,6 +61,7 @@ impl HandlerShares {
     }
 }
 
+/// Returns whether a connection can stay out of `pool` without using its reserve.
 fn is_reserve_free<DB: Driver>(pool: &Pool<DB>) -> bool {
     let size = pool.options().get_max_connections();
     let free = size.saturating_sub(pool.size()) + pool.num_idle() as u32;

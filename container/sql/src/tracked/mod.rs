@@ -107,8 +107,24 @@ impl Tracked {
         // After a crash, a row is still running, and must not fail during this attempt.
         if changed < rows.len() as u64 {
             self.execute(&self.delete_last_attempts(ids)).await?;
+            self.execute(&self.count_attempt(ids, attempt)).await?;
         }
         Ok(rows)
+    }
+
+    /// Returns the statement that records a later attempt in the rows that are still running.
+    fn count_attempt(&self, ids: &[String], attempt: u32) -> Bound {
+        // The earlier handler may be alive. At a stricter level, this write would fail its commit.
+        let is_harmless = match self.tables.dialect() {
+            Dialect::Postgres => "AND current_setting('transaction_isolation') = 'read committed'",
+            Dialect::MySql | Dialect::Sqlite => "",
+        };
+        let update = self.tables.statement(&format!(
+            "UPDATE corriere_tracked SET attempts = ? WHERE attempts < ? AND id IN ({}) \
+             AND state NOT IN ('succeeded', 'failed', 'cancelled') {is_harmless}",
+            placeholders(ids.len())
+        ));
+        update.bind_all([i64::from(attempt); 2]).bind_all(ids)
     }
 
     fn expect_fan_out_end(&self, success: &Success) {
