@@ -934,8 +934,9 @@ async fn locked_row_holds_back_no_other_start_on_postgres() {
     let lock = "SELECT 1 FROM corriere_tracked FOR UPDATE";
     open.execute(lock).await.unwrap();
     shop.resume("exports").await;
-    let blocked =
-        "pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    // Only the worker's own statement may wait. The shared one, with its array, holds other rows.
+    let blocked = "pg_stat_activity WHERE datname = current_database() \
+                   AND wait_event_type = 'Lock' AND query NOT LIKE '%ARRAY%'";
     shop.wait_for_count(blocked, 1).await;
 
     let other = shop.track("reports", 1).await;

@@ -109,7 +109,8 @@ async fn template_pulls_before_the_broker_has_confirmed_its_consumer() {
     let proxy = FaultProxy::start(&format!("tcp://{}", acceptor.local_address())).await;
     let address = proxy.url().trim_start_matches("tcp://").parse().unwrap();
     let frames = Arc::new(FrameCounter::default());
-    let url = Arc::clone(&frames).start(address).await;
+    // A heartbeat would count as the second command.
+    let url = Arc::clone(&frames).start(address).await + "?wireFormat.maxInactivityDuration=0";
     let factory = ConnectionFactory::from_url(&url).unwrap().with_clock(clock);
     let template = JmsTemplate::builder(factory).build().unwrap();
     // The first receive opens a session. The last send follows all of its commands.
