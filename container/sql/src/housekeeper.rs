@@ -150,6 +150,7 @@ impl Housekeeper {
             failing,
             closable,
             silent_attempts,
+            expected_rows,
             has_old_fan_outs,
             ref old_rows @ ..,
         ] = values[..]
@@ -158,6 +159,8 @@ impl Housekeeper {
         };
         self.failing_schedules
             .store(failing.unsigned_abs(), Ordering::Relaxed);
+        let expects_messages = &self.tracked.expects_messages;
+        expects_messages.store(expected_rows > 0, Ordering::Relaxed);
 
         // One kind of work that keeps failing must not hold back the others.
         let mut results = Vec::new();
@@ -211,6 +214,7 @@ impl Housekeeper {
             "(SELECT COUNT(*) FROM corriere_schedules WHERE retry_at > 0)".to_owned(),
             any(&Tracked::closable_fan_outs()),
             any(&Tracked::silent_last_attempts()),
+            any(&Tracked::expected_rows()),
             any(&old_fan_outs().clauses()),
         ];
         columns.extend(expired.iter().map(|rows| any(&rows.clauses())));

@@ -212,6 +212,12 @@ impl RunningService {
         )));
     }
 
+    /// Starts a task that finds the tracked messages that have left their queue.
+    pub(crate) fn watch_missing_messages(&self) {
+        self.components
+            .spawn(super::missing::watch(Arc::clone(&self.components)));
+    }
+
     /// Publishes the gauges of the whole service. Counting dead letters can burden a broker, so
     /// they are counted only if `has_endpoint` is set.
     #[cfg(feature = "metrics")]

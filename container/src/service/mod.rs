@@ -30,6 +30,7 @@ pub(crate) mod history;
 mod instances;
 mod lifecycle;
 pub mod messages;
+mod missing;
 pub(crate) mod model;
 mod query_locks;
 mod schedules;

@@ -2,12 +2,14 @@
 
 use std::fmt::Display;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use easy_ext::ext;
 
 use super::components::ServiceComponents;
 use super::error::{Result, needs_job_tables, unavailable};
 use super::handles::Service;
+use super::missing::Search;
 use crate::tracking::{FanOutStatus, FanOutSummary, TrackedStatus, TrackedStore};
 
 impl Service {
@@ -49,6 +51,13 @@ pub impl Service {
     /// Returns whether the application can have tracked messages and stored schedules.
     fn has_job_tables(&self) -> bool {
         stores(&self.0).is_ok()
+    }
+
+    /// Searches for missing messages at once, for a test.
+    async fn find_missing_messages(&self) -> Result<()> {
+        let components = ServiceComponents::of(&self.0)?;
+        let mut search = Search::new(&components.member, Duration::ZERO);
+        search.run(&components.tracked).await.map_err(unavailable)
     }
 
     /// Reads and counts one fan-out.

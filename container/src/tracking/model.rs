@@ -24,17 +24,21 @@ pub enum TrackedState {
     Failed,
     /// The message was cancelled or deleted, so no further handler starts.
     Cancelled,
+    /// The message has left its queue, and no listener has recorded an end. For example, the queue
+    /// was purged with the broker's own tools. If the message comes back, it runs as usual.
+    Missing,
 }
 
 impl TrackedState {
     /// All states.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Waiting,
         Self::Running,
         Self::Retrying,
         Self::Succeeded,
         Self::Failed,
         Self::Cancelled,
+        Self::Missing,
     ];
 
     /// Returns the name of the state, such as `waiting`.
@@ -47,6 +51,7 @@ impl TrackedState {
             Self::Succeeded => "succeeded",
             Self::Failed => "failed",
             Self::Cancelled => "cancelled",
+            Self::Missing => "missing",
         }
     }
 

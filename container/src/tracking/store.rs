@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use async_trait::async_trait;
-use corriere_core::Message;
+use corriere_core::{ConnectionFactory, Destination, Message};
 
-use super::model::{FanOutStatus, TrackedStatus};
+use super::model::{FanOutStatus, TrackedState, TrackedStatus};
 use crate::listener::{Invocation, ListenerDef};
 
 /// The row of a message whose handler is about to start.
@@ -77,6 +77,23 @@ pub trait TrackedStore: Debug + Send + Sync {
 
     /// Returns whether any message has not ended.
     async fn has_unfinished(&self) -> Result<bool>;
+
+    /// Returns the factory to which the data source's outbox publishes.
+    fn connection_factory(&self) -> &ConnectionFactory;
+
+    /// Returns the queues that have overdue rows. Such a row is waiting, running or retrying, and
+    /// has been due and unchanged for some seconds.
+    async fn overdue_queues(&self) -> Result<Vec<Destination>>;
+
+    /// Returns the ids and states of some overdue rows whose message has left the outbox.
+    async fn overdue_rows(
+        &self,
+        queue: &Destination,
+        limit: usize,
+    ) -> Result<Vec<(String, TrackedState)>>;
+
+    /// Marks the rows that are still overdue as missing, and returns their number.
+    async fn mark_missing(&self, ids: &[String]) -> Result<u64>;
 
     /// Reads one row.
     async fn status(&self, id: &str) -> Result<Option<TrackedStatus>>;

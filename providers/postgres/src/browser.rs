@@ -33,7 +33,10 @@ impl Snapshot {
         client: Arc<Client>,
         queue: &Destination,
     ) -> Result<Self, ProviderError> {
+        // A message that has come due keeps its state until a consumer looks for messages.
         let list = "SELECT ARRAY (SELECT id FROM corriere.queue_contents($1) WHERE state <> 'scheduled' \
+                    OR id IN (SELECT id FROM corriere.queue_messages \
+                    WHERE queue = $1 AND state = 'scheduled' AND due_at <= now()) \
                     ORDER BY priority DESC, id)";
         let row = instance
             .fetch_one(

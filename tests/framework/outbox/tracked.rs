@@ -9,7 +9,8 @@ use corriere::listener::IntoHandler;
 use corriere::prelude::*;
 use corriere::service::{State, TrackedState, TrackedStatus};
 use corriere::sql::{FanOut, FanOutSummary, Recurrence, UniqueSend};
-use corriere_tests::client_helpers::{or_timeout, wait_until, with_timeout};
+use corriere_container::internal::ServiceTrackingInternals;
+use corriere_tests::client_helpers::{or_timeout, queue, wait_until, with_timeout};
 use sqlx::Executor;
 use tokio::sync::Semaphore;
 
@@ -57,8 +58,19 @@ impl Fixture {
         with_timeout(&format!("`{id}` is {state}"), reached).await
     }
 
+    async fn state(&self, id: &MessageId) -> TrackedState {
+        self.status(id).await.unwrap().state
+    }
+
     async fn resume(&self, listener: &str) {
         self.app.listener_registry().start(listener).await.unwrap();
+    }
+}
+
+impl Timed {
+    async fn find_missing_after(&self, time: Duration) {
+        self.pass(time).await;
+        self.app.service().find_missing_messages().await.unwrap();
     }
 }
 
@@ -430,6 +442,46 @@ pub(crate) async fn attempt_after_a_crash_is_not_failed_for_that_crash(url: &str
     let status = shop.status(&id).await.unwrap();
     assert_eq!((status.state, status.attempts), (TrackedState::Running, 1));
     gate.add_permits(1);
+}
+
+pub(crate) async fn message_that_has_left_its_queue_is_missing_until_it_returns(url: &str) {
+    let export = listener("exports", async |value: i64| value).set("auto_start", "false");
+    let shop = Timed::start(url, [export]).await;
+    let holder = shop.send_unique("exports", true).await.id;
+    let (kept, unread) = (shop.track("exports", 1).await, shop.track("old", 0).await);
+    let mut transaction = shop.pool.begin_write().await.unwrap();
+    let send = shop.template.to("exports").delay(DAY).tracked();
+    let delayed = send.convert_and_send_in(&mut transaction, &2).await;
+    transaction.commit().await.unwrap();
+    shop.pass(Duration::ZERO).await;
+
+    let admin = |name| shop.broker.queue(name).unwrap();
+    let (elsewhere, exports) = (queue("elsewhere"), queue("exports"));
+    let is_holder = |message: &Message| message.text() == Some("0");
+    admin("exports")
+        .move_to(&elsewhere, is_holder)
+        .await
+        .unwrap();
+    admin("old").purge(|_| true).await.unwrap();
+    shop.find_missing_after(secs(60)).await;
+    for (id, state) in [
+        (&holder, TrackedState::Missing),
+        (&unread, TrackedState::Missing),
+        (&kept, TrackedState::Waiting),
+        (&delayed.unwrap(), TrackedState::Waiting),
+    ] {
+        assert_eq!(shop.state(id).await, state);
+    }
+    let next = shop.send_unique("exports", true).await;
+    assert!(next.is_new);
+
+    admin("elsewhere")
+        .move_to(&exports, |_| true)
+        .await
+        .unwrap();
+    shop.resume("exports").await;
+    shop.reach(&holder, TrackedState::Succeeded).await;
+    shop.reach(&next.id, TrackedState::Succeeded).await;
 }
 
 pub(crate) async fn fan_out_gets_one_summary_and_is_pruned_with_its_rows(url: &str) {
@@ -846,7 +898,8 @@ impl Tab {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn message_that_a_saga_has_stored_succeeds_only_when_its_method_has_run() {
-    let (shop, _directory) = on_sqlite([Tab::DEFS]).await;
+    let directory = tempfile::tempdir().unwrap();
+    let shop = Timed::start(&sqlite_url(&directory), Tab::DEFS).await;
     let mut transaction = shop.pool.begin_write().await.unwrap();
     let send = shop
         .template
@@ -859,6 +912,9 @@ async fn message_that_a_saga_has_stored_succeeds_only_when_its_method_has_run() 
         .unwrap();
     transaction.commit().await.unwrap();
     shop.reach(&early, TrackedState::Retrying).await;
+    shop.wait_until_consumed("tabs.charged").await;
+    shop.find_missing_after(secs(60)).await;
+    assert_eq!(shop.state(&early).await, TrackedState::Retrying);
 
     let open = shop.template.to("tabs.opened").property("tab", 1);
     open.convert_and_send(&0).await.unwrap();

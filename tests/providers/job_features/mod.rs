@@ -8,13 +8,16 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use corriere::prelude::*;
-use corriere::service::{ServiceError, State};
+use corriere::service::{ServiceError, State, TrackedState};
+use corriere::sql::sqlx::AnyPool;
 use corriere::sql::{FanOut, Recurrence};
+use corriere_container::internal::ServiceTrackingInternals;
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use corriere_tests::databases::Database;
 use corriere_tests::kafka::Kafka;
 use corriere_tests::nats::Nats;
 use futures_util::future::join_all;
+use tokio::sync::Semaphore;
 
 use self::shop::{DAYS, Deployment, Instance, START, add_effect, fails_for_good, orders};
 use crate::peer::{Peer, shared_postgres};
@@ -167,6 +170,69 @@ async fn concurrent_unique_sends_make_one_message_and_miss_no_change(deployment:
     join_all(instances.into_iter().map(Instance::stop)).await;
 }
 
+/// A template removes a message, as a broker's tool would. The other messages run, wait in a
+/// prefetch, wait for a retry, or have come due in the queue of a stopped listener.
+async fn only_a_removed_message_is_missing(deployment: &Deployment) {
+    let gate = Arc::new(Semaphore::new(0));
+    let inner_gate = Arc::clone(&gate);
+    let listeners = [
+        ListenerDef::new("slow", async move |_: i64| _ = inner_gate.acquire().await),
+        ListenerDef::new("failing", async |_: i64| {
+            Err::<(), _>(ListenerError::from("not yet"))
+        })
+        .set("concurrency", "2")
+        .set("redelivery.initial_delay", "10m"),
+        ListenerDef::new("stopped", async |_: i64| ()),
+        ListenerDef::new("emptied", async |_: i64| ()),
+    ];
+    let names = ["slow", "failing", "stopped", "emptied"];
+    let listeners = listeners.into_iter().zip(names);
+    let listeners = listeners.map(|(it, name)| it.queue(name).set("auto_start", "false"));
+    let instances = deployment.start_with(&Vec::from_iter(listeners)).await;
+    let app = &instances[0];
+    let (template, pool) = (app.template().unwrap(), app.bean::<AnyPool>("db").unwrap());
+    let track = async |queue: &str, delay: u64| {
+        let mut transaction = pool.begin_write().await.unwrap();
+        let send = template.to(queue).delay(secs(delay)).tracked();
+        let id = send.convert_and_send_in(&mut transaction, &0).await;
+        transaction.commit().await.unwrap();
+        id.unwrap()
+    };
+    let state = async |id| {
+        app.service()
+            .tracked(id)
+            .status()
+            .await
+            .unwrap()
+            .unwrap()
+            .state
+    };
+
+    let mut others = vec![track("stopped", 1).await, track("failing", 0).await];
+    for _ in 0..6 {
+        others.push(track("slow", 0).await);
+    }
+    for name in ["slow", "failing"] {
+        app.listener_registry().start(name).await.unwrap();
+    }
+    let failed = async || state(&others[1]).await == TrackedState::Retrying;
+    wait_for("an attempt has failed", failed).await;
+    // The other rows are overdue before this one is.
+    let removed = track("emptied", 5).await;
+    let patient = template.with_receive_timeout(PATIENCE);
+    let taken = patient.receive_and_convert_from::<i64>("emptied").await;
+    assert_eq!(taken.unwrap(), Some(0));
+
+    let is_missing = async || state(&removed).await == TrackedState::Missing;
+    wait_for("the message is missing", is_missing).await;
+    app.service().find_missing_messages().await.unwrap();
+    for (index, id) in others.iter().enumerate() {
+        assert_ne!(state(id).await, TrackedState::Missing, "message {index}");
+    }
+    gate.close();
+    join_all(instances.into_iter().map(Application::stop)).await;
+}
+
 async fn run_scenarios(broker: Option<&str>, database: Option<&str>) {
     let deployment = Deployment::new(broker, database);
     Box::pin(each_occurrence_takes_effect_once(&deployment)).await;
@@ -175,6 +241,7 @@ async fn run_scenarios(broker: Option<&str>, database: Option<&str>) {
         &deployment,
     ))
     .await;
+    Box::pin(only_a_removed_message_is_missing(&deployment)).await;
 }
 
 fn postgres() -> String {
@@ -254,7 +321,7 @@ async fn rates_over_20_seconds(deployment: &Deployment) {
     let deliver = deliver
         .queue("webhooks")
         .set("group_rate_limit.messages", "2");
-    let instances = deployment.start_with(&deliver).await;
+    let instances = deployment.start_with(&[deliver]).await;
     let template = instances[0].template().unwrap();
     let listener = instances[0].service().listener("deliver").unwrap();
     for (tenant, rate, messages) in TENANTS {

@@ -228,11 +228,11 @@ impl Deployment {
         instances
     }
 
-    /// Starts instances with the system's clock, and with only `listener`.
-    pub(super) async fn start_with(&self, listener: &ListenerDef) -> Vec<Application> {
+    /// Starts instances with the system's clock, and with only `listeners`.
+    pub(super) async fn start_with(&self, listeners: &[ListenerDef]) -> Vec<Application> {
         let mut instances = Vec::new();
         for _ in 0..self.instances {
-            let builder = application_builder(&self.config).listeners([listener.clone()]);
+            let builder = application_builder(&self.config).listeners(listeners.to_vec());
             instances.push(or_timeout(builder.start()).await.unwrap());
         }
         instances

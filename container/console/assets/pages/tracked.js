@@ -8,8 +8,8 @@ import { showMessage } from "../shared/message.js";
 import { column, numberColumn, table } from "../shared/table.js";
 import { announceChange, ask, badge, button, card, code, empty, facts, heading, link, tile, toast } from "../shared/widgets.js";
 
-const TONES = { running: "success", succeeded: "success", retrying: "warning", failed: "danger" };
-const UNFINISHED = ["waiting", "running", "retrying"];
+const TONES = { running: "success", succeeded: "success", retrying: "warning", missing: "warning", failed: "danger" };
+const UNFINISHED = ["waiting", "running", "retrying", "missing"];
 const stateBadge = ({ state }) => badge(capitalize(state), TONES[state]);
 const backLink = () => link("← All jobs", "jobs");
 const reloadButton = () => button("Reload", announceChange);

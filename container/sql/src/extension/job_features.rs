@@ -33,6 +33,7 @@ pub(super) fn add_to(
         pool: pool.clone(),
         first_starts: FirstStarts::default(),
         last_attempts: LastAttempts::default(),
+        expects_messages: false.into(),
     });
     let rates = Bean::new(GroupRateTable { tables, pool });
     let housekeeper = Housekeeper::new(schedules.clone().into_arc(), tracked.clone().into_arc());

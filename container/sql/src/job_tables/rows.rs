@@ -9,9 +9,9 @@ use sqlx::AnyPool;
 use super::{JobTables, error_column};
 use crate::database::{Bound, columns, placeholders};
 
-pub(crate) const UNFINISHED_STATES: &str = "('waiting', 'running', 'retrying')";
+pub(crate) const UNFINISHED_STATES: &str = "('waiting', 'running', 'retrying', 'missing')";
 pub(crate) const ALL_STATES: &str =
-    "('waiting', 'running', 'retrying', 'succeeded', 'failed', 'cancelled')";
+    "('waiting', 'running', 'retrying', 'missing', 'succeeded', 'failed', 'cancelled')";
 
 /// The number of ids in one statement.
 pub(crate) const MAX_IDS: usize = 1_000;

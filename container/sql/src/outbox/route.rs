@@ -33,7 +33,7 @@ static RUNNING: Mutex<Vec<Weak<Route>>> = Mutex::new(Vec::new());
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) namespace: Namespace,
-    pub(super) factory: ConnectionFactory,
+    pub(crate) factory: ConnectionFactory,
     /// The queues of `factory`, if they are in this database.
     pub(crate) queues: Option<DatabaseQueues>,
     /// Whether a handler's transaction has turned out to have a stricter isolation level than read

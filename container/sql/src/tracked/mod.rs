@@ -3,8 +3,10 @@
 mod fan_outs;
 mod first_starts;
 mod last_attempts;
+mod overdue;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use anyhow::Result;
 use async_trait::async_trait;
@@ -12,6 +14,7 @@ use corriere_container::listener::{Invocation, ListenerDef};
 use corriere_container::tracking::{
     FanOutStatus, StartedRow, Success, TrackedState, TrackedStatus, TrackedStore,
 };
+use corriere_core::{ConnectionFactory, Destination};
 use corriere_database::Dialect;
 use sqlx::any::AnyRow;
 use sqlx::{AnyPool, Row};
@@ -37,6 +40,8 @@ pub(crate) struct Tracked {
     pub(crate) pool: AnyPool,
     pub(crate) first_starts: FirstStarts,
     pub(crate) last_attempts: LastAttempts,
+    /// What the housekeeper has last seen. It saves an idle service the search for overdue rows.
+    pub(crate) expects_messages: AtomicBool,
 }
 
 impl Tracked {
@@ -228,6 +233,26 @@ impl TrackedStore for Tracked {
         Ok(row.is_some())
     }
 
+    fn connection_factory(&self) -> &ConnectionFactory {
+        &self.route.factory
+    }
+
+    async fn overdue_queues(&self) -> Result<Vec<Destination>> {
+        Ok(self.select_overdue_queues().await?)
+    }
+
+    async fn overdue_rows(
+        &self,
+        queue: &Destination,
+        limit: usize,
+    ) -> Result<Vec<(String, TrackedState)>> {
+        Ok(self.select_overdue_rows(queue, limit).await?)
+    }
+
+    async fn mark_missing(&self, ids: &[String]) -> Result<u64> {
+        Ok(self.update_to_missing(ids).await?)
+    }
+
     async fn status(&self, id: &str) -> Result<Option<TrackedStatus>> {
         let select = format!(
             "SELECT {STATUS}, result_headers, result_body FROM corriere_tracked WHERE id = ?"
@@ -257,7 +282,8 @@ impl TrackedStore for Tracked {
     async fn failed_or_unfinished(&self, fan_out: &str) -> Result<Vec<TrackedStatus>> {
         let select = self.tables.statement(&format!(
             "SELECT {STATUS} FROM corriere_tracked WHERE fan_out = ? \
-             AND state IN ('failed', 'retrying', 'running', 'waiting') ORDER BY state LIMIT 100"
+             AND state IN ('failed', 'missing', 'retrying', 'running', 'waiting') \
+             ORDER BY state LIMIT 100"
         ));
         let select = select.bind(columns::bounded(fan_out.to_owned()));
         let rows = self.tables.database.fetch_all(select.query()).await?;

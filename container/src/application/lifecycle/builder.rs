@@ -560,6 +560,7 @@ impl ApplicationBuilder {
             ));
             service.warn_about_abandoned_backlogs();
             service.watch_deleted_retries();
+            service.watch_missing_messages();
             #[cfg(feature = "metrics")]
             service.publish_gauges(&monitor.health(), configuration.management.listen.is_some());
         }

@@ -270,18 +270,25 @@ impl Member {
     /// Returns this instance and every instance that has a listener in common with it, ordered by
     /// name.
     pub(super) async fn instances(&self) -> Result<Vec<Instance>> {
+        let containers = self.listeners.all();
+        let mut instances = self.all_instances().await?;
+        instances.retain(|other| {
+            containers.is_empty() || containers.iter().any(|it| other.listener(it).is_some())
+        });
+        Ok(instances)
+    }
+
+    /// Returns every instance that has this data source, ordered by name.
+    pub(super) async fn all_instances(&self) -> Result<Vec<Instance>> {
         let mut instances = vec![self.summary().await];
         let Some(store) = &self.store else {
             return Ok(instances);
         };
 
         let entries = store.list(&[EntryKind::Instance]).await?;
-        let containers = self.listeners.all();
         for (_, content) in entries {
             if let Ok(other) = serde_json::from_str::<Instance>(&content)
                 && other.id != self.id
-                && (containers.is_empty()
-                    || containers.iter().any(|it| other.listener(it).is_some()))
             {
                 instances.push(other);
             }

@@ -1,0 +1,237 @@
+//! Finds the tracked messages that have left their queue without reaching a listener.
+//!
+//! No broker reports a purge or a move to its clients, so each instance looks into the queues that
+//! have overdue rows. `Missing` is no end: if the message arrives after all, it runs as usual.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use corriere_core::internal::{ConnectionFactoryInternals, ConnectionInternals};
+use corriere_core::provider::Capability;
+use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Destination};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::components::ServiceComponents;
+use super::instances::{ListenerSummary, Member};
+use super::source::ACTIVEMQ_BROWSE_LIMIT;
+use crate::internal::ListenerContainerInternals;
+use crate::listener_container::{HoldReason, ListenerContainer};
+use crate::tracking::{TrackedState, TrackedStore, id_of};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+const MAX_INTERVAL: Duration = Duration::from_mins(5);
+/// A pause lasts this many times as long as the search, which reads all rows of a backlog.
+const PAUSE_FACTOR: u32 = 50;
+/// The time between two looks. One look can miss a message that moves, such as to its retry.
+const SECOND_LOOK_DELAY: Duration = Duration::from_secs(3);
+const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// A longer queue is searched when it has shrunk.
+const MAX_MESSAGES: usize = ACTIVEMQ_BROWSE_LIMIT as usize;
+const MAX_ROWS: usize = 10_000;
+
+pub(super) async fn watch(components: Arc<ServiceComponents>) {
+    let (mut pause, mut was_failing) = (INTERVAL, false);
+    loop {
+        sleep(pause).await;
+        let mut search = Search::new(&components.member, SECOND_LOOK_DELAY);
+        let start = Instant::now();
+        let result = search.run(&components.tracked).await;
+        if let (Err(error), false) = (&result, was_failing) {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "cannot check whether tracked messages are missing; trying again"
+            );
+        }
+        was_failing = result.is_err();
+        let work = start.elapsed().saturating_sub(search.slept);
+        pause = (work * PAUSE_FACTOR).clamp(INTERVAL, MAX_INTERVAL);
+    }
+}
+
+/// One search of all queues.
+pub(super) struct Search<'a> {
+    member: &'a Member,
+    second_look_delay: Duration,
+    slept: Duration,
+}
+
+impl<'a> Search<'a> {
+    pub(super) fn new(member: &'a Member, second_look_delay: Duration) -> Self {
+        Self {
+            member,
+            second_look_delay,
+            slept: Duration::ZERO,
+        }
+    }
+
+    pub(super) async fn run(&mut self, stores: &[Arc<dyn TrackedStore>]) -> Result<()> {
+        // A queue that the user may not read must not hide the others.
+        let mut result = Ok(());
+        for store in stores {
+            for queue in store.overdue_queues().await? {
+                let searched = self.search(&**store, &queue).await;
+                result = result.and(searched.with_context(|| format!("in `{queue}`")));
+            }
+        }
+        result
+    }
+
+    async fn search(&mut self, store: &dyn TrackedStore, queue: &Destination) -> Result<()> {
+        loop {
+            // The rows come first, because a message is in its queue only after its row exists.
+            let mut rows = store.overdue_rows(queue, MAX_ROWS).await?;
+            let has_more = rows.len() == MAX_ROWS;
+            self.keep_absent(store, queue, &mut rows).await?;
+            if rows.is_empty() {
+                return Ok(());
+            }
+            sleep(self.second_look_delay).await;
+            self.slept += self.second_look_delay;
+            self.keep_absent(store, queue, &mut rows).await?;
+
+            let ids = Vec::from_iter(rows.into_iter().map(|(id, _)| id));
+            let messages = store.mark_missing(&ids).await?;
+            if messages > 0 {
+                tracing::warn!(
+                    destination = %queue,
+                    messages,
+                    "tracked messages are missing: they have left their queue, and no listener has \
+                     recorded their end"
+                );
+            }
+            if messages == 0 || !has_more {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Keeps the rows whose message is in none of the places in which it can wait.
+    async fn keep_absent(
+        &self,
+        store: &dyn TrackedStore,
+        queue: &Destination,
+        rows: &mut Vec<(String, TrackedState)>,
+    ) -> Result<()> {
+        let mut listeners = self.member.listeners.all();
+        listeners.retain(|it| is_same_queue(&it.settings().destination, queue));
+        let instances = self.member.all_instances().await?;
+        let mut summaries = Vec::from_iter(instances.iter().flat_map(|it| &it.listeners));
+        summaries.retain(|it| {
+            it.destination
+                .parse()
+                .is_ok_and(|it| is_same_queue(&it, queue))
+        });
+
+        // Only an instance with the listener knows its broker, its group and its stored retries.
+        if listeners.is_empty() && !summaries.is_empty() {
+            rows.clear();
+        }
+        let is_idle = summaries.into_iter().all(is_idle);
+        let is_saga = listeners.iter().any(|it| it.listener().saga.is_some());
+        rows.retain(|(_, state)| match state {
+            // A handler can acknowledge its message before it ends.
+            TrackedState::Running => is_idle,
+            // A saga keeps an early message in its own table.
+            TrackedState::Retrying => !listeners.is_empty() && !is_saga,
+            _ => true,
+        });
+        if rows.is_empty() {
+            return Ok(());
+        }
+
+        let found = find_messages(store.connection_factory(), queue, &listeners, is_idle);
+        let found = timeout(LOOK_TIMEOUT, found).await;
+        match found.context("the broker does not answer")?? {
+            Some(present) => rows.retain(|(id, _)| !present.contains(id)),
+            None => rows.clear(),
+        }
+        Ok(())
+    }
+}
+
+/// A listener's destination can have options.
+fn is_same_queue(destination: &Destination, queue: &Destination) -> bool {
+    !destination.is_topic() && destination.name() == queue.name()
+}
+
+/// Returns whether the listener has no message, not even a prefetched one.
+fn is_idle(listener: &ListenerSummary) -> bool {
+    let hold = listener.hold.as_ref().map(|hold| hold.reason);
+    listener.busy == 0
+        && listener.waiting_retries == 0
+        && matches!(hold, None | Some(HoldReason::Paused))
+}
+
+/// Returns the ids of all tracked messages in `queue` and among its stored retries, or `None` if
+/// they cannot all be listed.
+async fn find_messages(
+    outbox_factory: &ConnectionFactory,
+    queue: &Destination,
+    listeners: &[ListenerContainer],
+    is_idle: bool,
+) -> Result<Option<HashSet<String>>> {
+    let mut present = HashSet::new();
+    let mut brokers = Vec::new();
+    for listener in listeners {
+        if let Some((table, owner)) = listener.stored_retries() {
+            let retries = table.list(&owner, 0, None, MAX_MESSAGES).await?;
+            if retries.len() == MAX_MESSAGES {
+                return Ok(None);
+            }
+            present.extend(retries.iter().filter_map(|it| id_of(&it.message)));
+        }
+        let settings = listener.settings();
+        let factory = &settings.factory;
+        let group = factory.provider()?.consumer_group(
+            &settings.destination,
+            &settings.subscription,
+            factory.client_id(),
+            &settings.cursor,
+        );
+        brokers.push((factory, group));
+    }
+    // A bridge can take the message to a listener on another broker.
+    if brokers.iter().all(|it| it.0.url() != outbox_factory.url()) {
+        brokers.push((outbox_factory, None));
+    }
+
+    for (factory, group) in brokers {
+        let can_browse = factory.may_have(Capability::Browse);
+        // RabbitMQ does not count the messages that a consumer has.
+        if !can_browse && !is_idle {
+            return Ok(None);
+        }
+        let factory = factory.clone().without_client_id();
+        let connection = factory.create_connection().await?;
+        let is_complete = if can_browse {
+            browse(&connection, queue, &mut present).await?
+        } else {
+            connection.count(queue, group.map(Into::into)).await? == 0
+        };
+        connection.close().await?;
+        if !is_complete {
+            return Ok(None);
+        }
+    }
+    Ok(Some(present))
+}
+
+/// Adds the tracked messages of `queue` to `ids`, and returns whether it has seen all of them.
+async fn browse(
+    connection: &Connection,
+    queue: &Destination,
+    ids: &mut HashSet<String>,
+) -> Result<bool> {
+    connection.start()?;
+    let session = connection.create_session(AcknowledgeMode::Auto).await?;
+    let mut browser = session.create_browser(queue).await?;
+    for _ in 0..MAX_MESSAGES {
+        let Some(message) = browser.next().await? else {
+            return Ok(true);
+        };
+        ids.extend(id_of(&message));
+    }
+    Ok(false)
+}
