@@ -82,6 +82,12 @@ impl Confirmer {
         // The caller may have dropped the receipt.
         let _ = self.0.send(outcome);
     }
+
+    /// Returns whether the caller still has the receipt.
+    #[must_use]
+    pub fn is_awaited(&self) -> bool {
+        !self.0.is_closed()
+    }
 }
 
 impl Future for Receipt {

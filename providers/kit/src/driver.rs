@@ -496,6 +496,10 @@ pub trait Receiver: Send + 'static {
     /// consumer without requeuing the messages. Default: 5 s.
     const SURPLUS_LINGER: Duration = Duration::from_secs(5);
 
+    /// How long an acknowledgement that nobody awaits may wait for the next pull of a consumer
+    /// without a prefetch. Set it if one request can carry both. Default: `None`.
+    const ACK_LINGER: Option<Duration> = None;
+
     /// Waits for messages, and pushes them into `window`.
     ///
     /// The method may also return without a message, to make the kit call [`Self::adjust`]. It must

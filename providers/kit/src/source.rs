@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use corriere_core::dead_letter::Subscriber;
 use corriere_core::provider::{
-    Ack, AckKind, Command, Confirmation, Confirmer, ConsumerProblem, Event, ProviderError, Receipt,
-    RetryRequest, Subscribe, SubscriptionKind, WaitingRetry,
+    Ack, AckKind, Command, Confirmation, Confirmer, ConsumerProblem, Credit, Event, ProviderError,
+    Receipt, RetryRequest, Subscribe, SubscriptionKind, WaitingRetry,
 };
 use corriere_core::{Clock, Destination, DiscardReason, SubscriptionId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -136,6 +136,7 @@ impl<R: Send + 'static> Source<R> {
             stopping: CancellationToken::new(),
             release_at: None,
             extend_at: None,
+            awaits_pull_until: None,
         };
 
         let ended = CancellationToken::new();
@@ -222,6 +223,8 @@ struct Task<L: Link> {
     /// The time at which to extend the acknowledgement timeouts. Set only while the window has
     /// messages.
     extend_at: Option<Instant>,
+    /// The end of [`Receiver::ACK_LINGER`], while an acknowledgement waits for the next pull.
+    awaits_pull_until: Option<Instant>,
 }
 
 impl<L: Link> Task<L> {
@@ -283,6 +286,13 @@ impl<L: Link> Task<L> {
                 };
                 self.execute(request).await?;
             }
+            while let Some(deadline) = self.awaits_pull_until
+                && !self.window.has_demand()
+                && let Ok(Some(request)) = timeout_at(deadline, commands.recv()).await
+            {
+                self.execute(request).await?;
+            }
+            self.awaits_pull_until = None;
         }
     }
 
@@ -378,6 +388,26 @@ impl<L: Link> Task<L> {
             && ack.kind == AckKind::Durable
         {
             return self.acknowledge_durably(ack, confirmer).await;
+        }
+
+        if let Some(linger) = L::Receiver::ACK_LINGER
+            && self.window.prefetch() == 0
+        {
+            match &command {
+                Command::Acknowledge(_) if !confirmer.is_awaited() => {
+                    self.awaits_pull_until
+                        .get_or_insert_with(|| Instant::now() + linger);
+                }
+                // The next consumer pulls only after its confirmation.
+                Command::OpenSubscription(subscribe)
+                    if self.awaits_pull_until.is_some() && subscribe.credit == Credit::Explicit =>
+                {
+                    self.window.apply(command, Instant::now());
+                    confirmer.confirm(Ok(Confirmation::Done));
+                    return Ok(());
+                }
+                _ => {}
+            }
         }
 
         self.confirmers.push(confirmer);

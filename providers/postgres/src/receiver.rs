@@ -671,6 +671,9 @@ impl Receiver for PostgresReceiver {
     // idle. So release surplus messages early.
     const SURPLUS_LINGER: Duration = Duration::from_secs(1);
 
+    // In a loop of a template's receives, one exchange deletes a message and claims the next.
+    const ACK_LINGER: Option<Duration> = Some(Duration::from_millis(1));
+
     async fn receive(&mut self, window: &mut Window<Tag>) -> Result<(), ProviderError> {
         if self.should_claim(window) {
             return Ok(());

@@ -3,6 +3,7 @@
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{ConsumerOptions, Priority, RedeliveryOverrides, Release};
+use corriere_templates::JmsTemplate;
 use sqlx::postgres::PgListener;
 use sqlx::{Connection, Executor, PgConnection};
 
@@ -499,4 +500,25 @@ async fn group_continues_when_a_consumer_returns_a_message_whose_row_is_gone() {
 
     let waiter = consumer(&schema.process(""), 0).await;
     assert_eq!(text(next(&waiter).await.message()), "2");
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn template_deletes_a_message_and_claims_the_next_in_one_round_trip() {
+    const MESSAGES: u64 = 200;
+    let schema = Schema("receive_loop");
+    let (peer, proxy) = schema.process_behind_proxy("").await;
+    send(&peer, (0..MESSAGES).map(|number| number.to_string())).await;
+    let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
+
+    let before = proxy.round_trips();
+    for number in 0..MESSAGES {
+        let received = or_timeout(template.from("jobs").receive_and_convert()).await;
+        assert_eq!(received.unwrap(), Some(number));
+    }
+    let round_trips = proxy.round_trips() - before;
+    // The last deletion needs no further call.
+    let count = "SELECT count(*) FROM queue_messages";
+    schema.wait_for(count, "0").await;
+    assert!(round_trips < MESSAGES * 3 / 2, "{round_trips}");
 }
