@@ -230,20 +230,21 @@ impl ContainerSettings {
     /// destination.
     #[must_use]
     pub fn subscriber(&self) -> Subscriber {
-        let Self {
-            factory,
-            destination,
-            subscription,
-            cursor,
-            ..
-        } = self;
-        let log_group = factory.provider().ok().and_then(|it| {
-            it.consumer_group(destination, subscription, factory.client_id(), cursor)
-        });
+        let log_group = self.log_group();
         Subscriber::new(
-            subscription,
-            factory.client_id(),
-            log_group.as_deref().or(cursor.group.as_deref()),
+            &self.subscription,
+            self.factory.client_id(),
+            log_group.as_deref().or(self.cursor.group.as_deref()),
+        )
+    }
+
+    /// Returns the listener's consumer group, on a broker such as Kafka.
+    pub(crate) fn log_group(&self) -> Option<String> {
+        self.factory.provider().ok()?.consumer_group(
+            &self.destination,
+            &self.subscription,
+            self.factory.client_id(),
+            &self.cursor,
         )
     }
 

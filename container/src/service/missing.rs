@@ -1,7 +1,7 @@
 //! Finds the tracked messages that have left their queue without reaching a listener.
 //!
 //! No broker reports a purge or a move to its clients, so each instance looks into the queues that
-//! have overdue rows. `Missing` is no end: if the message arrives after all, it runs as usual.
+//! have overdue rows. `Missing` is not a final state: a message that arrives after all runs.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::components::ServiceComponents;
 use super::instances::{ListenerSummary, Member};
+use super::messages::CatalogProvider;
 use super::source::ACTIVEMQ_BROWSE_LIMIT;
 use crate::internal::ListenerContainerInternals;
-use crate::listener_container::{HoldReason, ListenerContainer};
+use crate::listener_container::ListenerContainer;
 use crate::tracking::{TrackedState, TrackedStore, id_of};
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -27,12 +28,13 @@ const PAUSE_FACTOR: u32 = 50;
 /// The time between two looks. One look can miss a message that moves, such as to its retry.
 const SECOND_LOOK_DELAY: Duration = Duration::from_secs(3);
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// A longer queue is searched when it has shrunk.
+/// The most messages that one look reads. ActiveMQ lists no more, so a longer queue is skipped.
 const MAX_MESSAGES: usize = ACTIVEMQ_BROWSE_LIMIT as usize;
 const MAX_ROWS: usize = 10_000;
 
 pub(super) async fn watch(components: Arc<ServiceComponents>) {
-    let (mut pause, mut was_failing) = (INTERVAL, false);
+    let mut pause = INTERVAL;
+    let mut was_failing = false;
     loop {
         sleep(pause).await;
         let mut search = Search::new(&components.member, SECOND_LOOK_DELAY);
@@ -87,8 +89,13 @@ impl<'a> Search<'a> {
             if rows.is_empty() {
                 return Ok(());
             }
-            sleep(self.second_look_delay).await;
-            self.slept += self.second_look_delay;
+            // A worker is not busy while it collects a batch.
+            let listeners = self.listeners_of(queue);
+            let batches = listeners.iter().filter(|it| it.listener().batch);
+            let linger = batches.map(|it| it.settings().options.batch.linger).max();
+            let delay = self.second_look_delay + linger.unwrap_or_default();
+            sleep(delay).await;
+            self.slept += delay;
             self.keep_absent(store, queue, &mut rows).await?;
 
             let ids = Vec::from_iter(rows.into_iter().map(|(id, _)| id));
@@ -107,6 +114,12 @@ impl<'a> Search<'a> {
         }
     }
 
+    fn listeners_of(&self, queue: &Destination) -> Vec<ListenerContainer> {
+        let mut listeners = self.member.listeners.all();
+        listeners.retain(|it| it.destination().includes(queue));
+        listeners
+    }
+
     /// Keeps the rows whose message is in none of the places in which it can wait.
     async fn keep_absent(
         &self,
@@ -114,14 +127,13 @@ impl<'a> Search<'a> {
         queue: &Destination,
         rows: &mut Vec<(String, TrackedState)>,
     ) -> Result<()> {
-        let mut listeners = self.member.listeners.all();
-        listeners.retain(|it| is_same_queue(&it.settings().destination, queue));
+        let listeners = self.listeners_of(queue);
         let instances = self.member.all_instances().await?;
         let mut summaries = Vec::from_iter(instances.iter().flat_map(|it| &it.listeners));
         summaries.retain(|it| {
             it.destination
-                .parse()
-                .is_ok_and(|it| is_same_queue(&it, queue))
+                .parse::<Destination>()
+                .is_ok_and(|it| it.includes(queue))
         });
 
         // Only an instance with the listener knows its broker, its group and its stored retries.
@@ -151,17 +163,9 @@ impl<'a> Search<'a> {
     }
 }
 
-/// A listener's destination can have options.
-fn is_same_queue(destination: &Destination, queue: &Destination) -> bool {
-    !destination.is_topic() && destination.name() == queue.name()
-}
-
 /// Returns whether the listener has no message, not even a prefetched one.
 fn is_idle(listener: &ListenerSummary) -> bool {
-    let hold = listener.hold.as_ref().map(|hold| hold.reason);
-    listener.busy == 0
-        && listener.waiting_retries == 0
-        && matches!(hold, None | Some(HoldReason::Paused))
+    listener.busy == 0 && listener.waiting_retries == 0 && listener.hold.is_none()
 }
 
 /// Returns the ids of all tracked messages in `queue` and among its stored retries, or `None` if
@@ -183,14 +187,7 @@ async fn find_messages(
             present.extend(retries.iter().filter_map(|it| id_of(&it.message)));
         }
         let settings = listener.settings();
-        let factory = &settings.factory;
-        let group = factory.provider()?.consumer_group(
-            &settings.destination,
-            &settings.subscription,
-            factory.client_id(),
-            &settings.cursor,
-        );
-        brokers.push((factory, group));
+        brokers.push((&settings.factory, settings.log_group()));
     }
     // A bridge can take the message to a listener on another broker.
     if brokers.iter().all(|it| it.0.url() != outbox_factory.url()) {
@@ -198,14 +195,15 @@ async fn find_messages(
     }
 
     for (factory, group) in brokers {
-        let can_browse = factory.may_have(Capability::Browse);
-        // RabbitMQ does not count the messages that a consumer has.
-        if !can_browse && !is_idle {
-            return Ok(None);
-        }
         let factory = factory.clone().without_client_id();
         let connection = factory.create_connection().await?;
-        let is_complete = if can_browse {
+        let capabilities = connection.capabilities();
+        // RabbitMQ and Artemis hide the messages that a consumer has. Our own brokers do not.
+        let shows_all = capabilities.has(Capability::BrokerRedelivery)
+            || CatalogProvider::catalog_of(&factory).is_some();
+        let is_complete = if !shows_all && !is_idle {
+            false
+        } else if capabilities.has(Capability::Browse) {
             browse(&connection, queue, &mut present).await?
         } else {
             connection.count(queue, group.map(Into::into)).await? == 0
@@ -224,7 +222,6 @@ async fn browse(
     queue: &Destination,
     ids: &mut HashSet<String>,
 ) -> Result<bool> {
-    connection.start()?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;
     let mut browser = session.create_browser(queue).await?;
     for _ in 0..MAX_MESSAGES {

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `lifecycle`, `gauges` | Start and stop with the application, and publish the counts as metrics |
 //! | `handles`, `selection`, `action`, `schedules`, `tracked` | Provide the methods that a user calls |
+//! | `missing` | Finds the tracked messages that have left their queue |
 //! | `history` | Searches the recorded attempts, and follows a message to its outputs |
 //! | `criteria`, `components` | Find the messages of a selection across all sources |
 //! | `dead_letters` | Reads and retries dead letters |

@@ -14,7 +14,8 @@ use crate::listener::{FromDelivery, Invocation, ListenerError};
 pub enum TrackedState {
     /// No handler has started yet.
     Waiting,
-    /// A handler has started. After a crash, this state lasts until the redelivery ends.
+    /// A handler has started. After a crash, this state lasts until the redelivery ends, or until
+    /// the message is missing.
     Running,
     /// An attempt has failed or was postponed, and the message gets another attempt.
     Retrying,

@@ -286,6 +286,8 @@ impl<L: Link> Task<L> {
                 };
                 self.execute(request).await?;
             }
+
+            // Hold back the flush, so that one request carries the ack and the next pull.
             while let Some(deadline) = self.awaits_pull_until
                 && !self.window.has_demand()
                 && let Ok(Some(request)) = timeout_at(deadline, commands.recv()).await
@@ -398,7 +400,8 @@ impl<L: Link> Task<L> {
                     self.awaits_pull_until
                         .get_or_insert_with(|| Instant::now() + linger);
                 }
-                // The next consumer pulls only after its confirmation.
+                // A template opens a consumer for each receive, and pulls only after this
+                // confirmation. Waiting for the flush would send the ack alone.
                 Command::OpenSubscription(subscribe)
                     if self.awaits_pull_until.is_some() && subscribe.credit == Credit::Explicit =>
                 {
@@ -406,6 +409,7 @@ impl<L: Link> Task<L> {
                     confirmer.confirm(Ok(Confirmation::Done));
                     return Ok(());
                 }
+                _ if confirmer.is_awaited() => self.awaits_pull_until = None,
                 _ => {}
             }
         }

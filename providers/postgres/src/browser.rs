@@ -33,7 +33,7 @@ impl Snapshot {
         client: Arc<Client>,
         queue: &Destination,
     ) -> Result<Self, ProviderError> {
-        // A message that has come due keeps its state until a consumer looks for messages.
+        // Include the scheduled messages that are due, whose state changes only at a claim.
         let list = "SELECT ARRAY (SELECT id FROM corriere.queue_contents($1) WHERE state <> 'scheduled' \
                     OR id IN (SELECT id FROM corriere.queue_messages \
                     WHERE queue = $1 AND state = 'scheduled' AND due_at <= now()) \

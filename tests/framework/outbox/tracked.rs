@@ -447,23 +447,28 @@ pub(crate) async fn attempt_after_a_crash_is_not_failed_for_that_crash(url: &str
 pub(crate) async fn message_that_has_left_its_queue_is_missing_until_it_returns(url: &str) {
     let export = listener("exports", async |value: i64| value).set("auto_start", "false");
     let shop = Timed::start(url, [export]).await;
-    let holder = shop.send_unique("exports", true).await.id;
-    let (kept, unread) = (shop.track("exports", 1).await, shop.track("old", 0).await);
+    let kept = shop.track("exports", 1).await;
+    let unread = shop.track("old", 0).await;
+    shop.pass(Duration::ZERO).await;
     let mut transaction = shop.pool.begin_write().await.unwrap();
-    let send = shop.template.to("exports").delay(DAY).tracked();
+    let send = shop.template.to("exports").delay(HOUR).tracked();
     let delayed = send.convert_and_send_in(&mut transaction, &2).await;
+    // The broker's delay starts only after this long transaction.
+    let backdate = "UPDATE corriere_outbox SET created_at = created_at - 3540000";
+    transaction.execute(backdate).await.unwrap();
+    shop.clock.advance(secs(3540));
     transaction.commit().await.unwrap();
+    let holder = shop.send_unique("exports", true).await.id;
     shop.pass(Duration::ZERO).await;
 
     let admin = |name| shop.broker.queue(name).unwrap();
-    let (elsewhere, exports) = (queue("elsewhere"), queue("exports"));
     let is_holder = |message: &Message| message.text() == Some("0");
     admin("exports")
-        .move_to(&elsewhere, is_holder)
+        .move_to(&queue("elsewhere"), is_holder)
         .await
         .unwrap();
     admin("old").purge(|_| true).await.unwrap();
-    shop.find_missing_after(secs(60)).await;
+    shop.find_missing_after(secs(600)).await;
     for (id, state) in [
         (&holder, TrackedState::Missing),
         (&unread, TrackedState::Missing),
@@ -474,9 +479,12 @@ pub(crate) async fn message_that_has_left_its_queue_is_missing_until_it_returns(
     }
     let next = shop.send_unique("exports", true).await;
     assert!(next.is_new);
+    let key = unread.to_string();
+    assert!(shop.template.cancel_scheduled("old", &key).await.unwrap());
+    assert_eq!(shop.state(&unread).await, TrackedState::Cancelled);
 
     admin("elsewhere")
-        .move_to(&exports, |_| true)
+        .move_to(&queue("exports"), |_| true)
         .await
         .unwrap();
     shop.resume("exports").await;

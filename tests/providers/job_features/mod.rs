@@ -190,7 +190,8 @@ async fn only_a_removed_message_is_missing(deployment: &Deployment) {
     let listeners = listeners.map(|(it, name)| it.queue(name).set("auto_start", "false"));
     let instances = deployment.start_with(&Vec::from_iter(listeners)).await;
     let app = &instances[0];
-    let (template, pool) = (app.template().unwrap(), app.bean::<AnyPool>("db").unwrap());
+    let template = app.template().unwrap();
+    let pool: AnyPool = app.bean("db").unwrap();
     let track = async |queue: &str, delay: u64| {
         let mut transaction = pool.begin_write().await.unwrap();
         let send = template.to(queue).delay(secs(delay)).tracked();

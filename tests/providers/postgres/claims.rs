@@ -517,7 +517,7 @@ async fn template_deletes_a_message_and_claims_the_next_in_one_round_trip() {
         assert_eq!(received.unwrap(), Some(number));
     }
     let round_trips = proxy.round_trips() - before;
-    // The last deletion needs no further call.
+    // The last message is deleted although no pull follows.
     let count = "SELECT count(*) FROM queue_messages";
     schema.wait_for(count, "0").await;
     assert!(round_trips < MESSAGES * 3 / 2, "{round_trips}");

@@ -22,7 +22,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-pub(crate) use self::rows::{ALL_STATES, MAX_IDS, UNFINISHED_STATES};
+pub(crate) use self::rows::{ALL_STATES, MAX_IDS, UNFINISHED_STATES, touch_unfinished};
 use crate::database::{Bound, Database, columns};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
@@ -64,9 +64,9 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
 
 /// How often the housekeeper looks for work that it has not been told about.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a message may stay unfinished. A cancelled row must stay as long, because its message
-/// would run if it arrived without the row.
-const MIN_UNFINISHED_RETENTION: Duration = Duration::from_hours(30 * 24);
+/// How long an unfinished row remains after it was due or last changed, in milliseconds. This is no
+/// setting, because that time is derived from the row's expiry.
+pub(crate) const UNFINISHED_RETENTION: i64 = 30 * 24 * 3_600_000;
 const MAX_ERROR_BYTES: usize = 4_096;
 
 /// The tables of one data source.
@@ -76,8 +76,6 @@ pub(crate) struct JobTables {
     manual_clock: Option<Clock>,
     /// How long a row remains after its end, in milliseconds.
     pub(crate) retention: i64,
-    /// How long an unfinished or cancelled row remains after it was due or last changed.
-    pub(crate) unfinished_retention: i64,
     /// The first and the last time at which this process expects the housekeeper to find work.
     alarms: Mutex<Option<(Instant, Instant)>>,
     alarms_changed: Notify,
@@ -120,7 +118,6 @@ impl JobTables {
             database: database.clone(),
             manual_clock: clock.is_manual().then(|| clock.clone()),
             retention: columns::millis(retention),
-            unfinished_retention: columns::millis(retention.max(MIN_UNFINISHED_RETENTION)),
             alarms: Mutex::default(),
             alarms_changed: Notify::new(),
         })))

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use corriere_container::tracking::{Success, TrackedState};
+use corriere_container::tracking::Success;
 use corriere_provider_kit::plain::row::Stored;
 use sqlx::AnyPool;
 
-use super::{JobTables, error_column};
+use super::{JobTables, UNFINISHED_RETENTION, error_column};
 use crate::database::{Bound, columns, placeholders};
 
 pub(crate) const UNFINISHED_STATES: &str = "('waiting', 'running', 'retrying', 'missing')";
@@ -20,16 +20,20 @@ const MAX_RESULT_BYTES: usize = 64 * 1024;
 /// The delay lets a row's end commit, and makes one check of the fan-outs cover many rows.
 const FAN_OUT_DELAY: Duration = Duration::from_secs(1);
 
-impl JobTables {
-    /// Returns the assignments for a row that has changed, but whose message may still arrive.
-    pub(crate) fn touch_unfinished(&self) -> String {
-        let expiry = format!("{{now}} + {}", self.unfinished_retention);
-        format!(
-            "changed_at = {{now}}, \
-             expires_at = CASE WHEN expires_at > {expiry} THEN expires_at ELSE {expiry} END"
-        )
-    }
+/// Returns the assignments for a row that has changed, but has not ended.
+pub(crate) fn touch_unfinished() -> String {
+    touch_and_keep(UNFINISHED_RETENTION)
+}
 
+fn touch_and_keep(retention: i64) -> String {
+    let expiry = format!("{{now}} + {retention}");
+    format!(
+        "changed_at = {{now}}, \
+         expires_at = CASE WHEN expires_at > {expiry} THEN expires_at ELSE {expiry} END"
+    )
+}
+
+impl JobTables {
     fn touch_ended(&self) -> String {
         format!(
             "changed_at = {{now}}, expires_at = {{now}} + {}",
@@ -90,6 +94,20 @@ impl JobTables {
         self.end(ids, None, |ids| self.cancel(ids)).await
     }
 
+    /// Records that the waiting messages among `ids` are due within `delay`.
+    pub(crate) async fn expect_after(&self, ids: &[String], delay: Duration) -> sqlx::Result<()> {
+        for ids in ids.chunks(MAX_IDS) {
+            let update = self.statement(&format!(
+                "UPDATE corriere_tracked SET expires_at = {{now}} + ? WHERE id IN ({}) \
+                 AND attempts = 0 AND state <> 'cancelled'",
+                placeholders(ids.len())
+            ));
+            let update = update.bind(columns::millis(delay) + UNFINISHED_RETENTION);
+            self.database.execute(update.bind_all(ids).query()).await?;
+        }
+        Ok(())
+    }
+
     /// Makes the housekeeper check the fan-outs soon, because a row has ended or is about to.
     pub(crate) fn expect_fan_out_end(&self) {
         self.wake_in(FAN_OUT_DELAY);
@@ -97,19 +115,19 @@ impl JobTables {
 
     /// Returns whether `id` is a tracked message for `destination` that no handler has started.
     pub(crate) async fn is_waiting(&self, destination: &str, id: &str) -> sqlx::Result<bool> {
-        let select = "SELECT state FROM corriere_tracked WHERE id = ? AND destination = ?";
+        let select = "SELECT id FROM corriere_tracked WHERE id = ? AND destination = ? \
+                      AND attempts = 0 AND state NOT IN ('succeeded', 'failed', 'cancelled')";
         let select = self.statement(select).bind(id).bind(destination);
-        match self.database.fetch_optional(select.query()).await? {
-            Some(row) => Ok(columns::text(&row, 0)? == TrackedState::Waiting.name()),
-            None => Ok(false),
-        }
+        let row = self.database.fetch_optional(select.query()).await?;
+        Ok(row.is_some())
     }
 
     pub(crate) fn cancel(&self, ids: &[String]) -> Bound {
         let update = format!(
             "UPDATE corriere_tracked SET state = 'cancelled', {} WHERE id IN ({}) \
              AND state NOT IN ('succeeded', 'failed', 'cancelled')",
-            self.touch_unfinished(),
+            // The message would run if it arrived without its row.
+            touch_and_keep(self.retention.max(UNFINISHED_RETENTION)),
             placeholders(ids.len())
         );
         self.statement(&update).bind_all(ids)

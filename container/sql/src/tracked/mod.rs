@@ -23,7 +23,9 @@ pub(crate) use self::first_starts::FirstStarts;
 pub(crate) use self::last_attempts::{LastAttempts, MAX_SILENCE};
 use crate::database::{Bound, columns, placeholders};
 use crate::inbox::{UnitOfWork, transaction_arguments};
-use crate::job_tables::{JobTables, MAX_IDS, UNFINISHED_STATES, error_column, timestamp};
+use crate::job_tables::{
+    JobTables, MAX_IDS, UNFINISHED_STATES, error_column, timestamp, touch_unfinished,
+};
 use crate::outbox::{Route, row};
 
 /// The columns that [`decode_status`] reads. A listing leaves out the result, which follows them.
@@ -40,7 +42,8 @@ pub(crate) struct Tracked {
     pub(crate) pool: AnyPool,
     pub(crate) first_starts: FirstStarts,
     pub(crate) last_attempts: LastAttempts,
-    /// What the housekeeper has last seen. It saves an idle service the search for overdue rows.
+    /// Whether the housekeeper's latest round has found a waiting, running or retrying row. If not,
+    /// the search for overdue rows runs no statement.
     pub(crate) expects_messages: AtomicBool,
 }
 
@@ -74,7 +77,7 @@ impl Tracked {
         let update = self.tables.statement(&format!(
             "UPDATE corriere_tracked SET state = 'running', attempts = ?, {} WHERE {condition} \
              AND state NOT IN ('running', 'succeeded', 'cancelled'{kept}) {ending}",
-            self.tables.touch_unfinished()
+            touch_unfinished()
         ));
         update.bind(i64::from(attempt))
     }
@@ -203,7 +206,7 @@ impl TrackedStore for Tracked {
                 "UPDATE corriere_tracked SET state = 'retrying', {}{} WHERE id IN ({}) \
                  AND state NOT IN ('waiting', 'succeeded', 'failed', 'cancelled')",
                 if error.is_some() { "error = ?, " } else { "" },
-                self.tables.touch_unfinished(),
+                touch_unfinished(),
                 placeholders(ids.len())
             ));
             let update = update.bind_all(error.map(error_column)).bind_all(ids);

@@ -8,22 +8,22 @@ use corriere_core::Destination;
 
 use super::{Tracked, decode_state};
 use crate::database::{columns, placeholders};
-use crate::job_tables::MAX_IDS;
+use crate::job_tables::{MAX_IDS, UNFINISHED_RETENTION, touch_unfinished};
 
 /// How long a row must be due and unchanged. A broker's scheduler gets this long to deliver.
 const GRACE: Duration = Duration::from_secs(15);
 const EXPECTED: &str = "FROM corriere_tracked t WHERE state IN ('waiting', 'running', 'retrying')";
 
+/// A row expires a fixed time after it was due or has last changed.
+fn is_overdue() -> String {
+    let offset = UNFINISHED_RETENTION - columns::millis(GRACE);
+    format!("expires_at < (SELECT {{now}} + {offset})")
+}
+
 impl Tracked {
     /// Returns the clauses for the rows whose message is expected to reach a listener.
     pub(crate) fn expected_rows() -> String {
         format!("{EXPECTED} ORDER BY state")
-    }
-
-    /// A row expires a fixed time after it was due or has last changed.
-    fn is_overdue(&self) -> String {
-        let offset = self.tables.unfinished_retention - columns::millis(GRACE);
-        format!("expires_at < (SELECT {{now}} + {offset})")
     }
 
     pub(super) async fn select_overdue_queues(&self) -> sqlx::Result<Vec<Destination>> {
@@ -32,14 +32,18 @@ impl Tracked {
         }
         let select = format!(
             "SELECT DISTINCT destination {EXPECTED} AND {}",
-            self.is_overdue()
+            is_overdue()
         );
         let select = self.tables.statement(&select);
         let mut queues = Vec::new();
         for row in self.tables.database.fetch_all(select.query()).await? {
-            // The column has only the digest of a long name.
+            // A name of more than 255 bytes is stored as a digest, which names no queue.
             let name = columns::text(&row, 0)?;
-            queues.extend(name.parse().ok().filter(|_| name.starts_with("queue://")));
+            if name.starts_with("queue://")
+                && let Ok(queue) = name.parse()
+            {
+                queues.push(queue);
+            }
         }
         Ok(queues)
     }
@@ -55,7 +59,7 @@ impl Tracked {
              AND NOT EXISTS (SELECT 1 FROM corriere_outbox WHERE message_key = t.id) \
              AND NOT EXISTS (SELECT 1 FROM corriere_service \
              WHERE kind = 'last_attempt' AND name = t.id) LIMIT {limit}",
-            self.is_overdue()
+            is_overdue()
         ));
         let select = select.bind(queue.to_string());
         let rows = self.tables.database.fetch_all(select.query()).await?;
@@ -71,9 +75,9 @@ impl Tracked {
             let update = self.tables.statement(&format!(
                 "UPDATE corriere_tracked SET state = 'missing', {} WHERE id IN ({}) AND {} \
                  AND state NOT IN ('missing', 'succeeded', 'failed', 'cancelled')",
-                self.tables.touch_unfinished(),
+                touch_unfinished(),
                 placeholders(ids.len()),
-                self.is_overdue()
+                is_overdue()
             ));
             changed += self.execute(&update.bind_all(ids)).await?;
         }

@@ -6,6 +6,7 @@
 
 pub(crate) mod broker_record;
 mod lane;
+mod late_delays;
 mod lease;
 mod ledger;
 mod link;

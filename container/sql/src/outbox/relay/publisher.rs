@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Relay;
 use super::lane::{Lane, Report};
 use super::lease::RelayLease;
 use super::ledger::Ledger;
@@ -22,6 +21,7 @@ use super::link::Link;
 use super::outgoing::prepare;
 use super::polling::Polling;
 use super::turns::{Load, Turns};
+use super::{Relay, late_delays};
 use crate::database::failover::RESPONSE_TIMEOUT;
 use crate::outbox::tables::{OutboxRow, Outcomes};
 
@@ -215,7 +215,11 @@ impl<'a> Publisher<'a> {
             .retain(|_, since| since.elapsed() < self.lease.length());
         let busy = Vec::from_iter(self.lanes.keys().chain(self.suspended.keys()).cloned());
         let limit = self.batch_limit();
-        let rows = self.turns.read(&self.relay.tables, limit, busy);
+        let rows = async {
+            let rows = self.turns.read(&self.relay.tables, limit, busy).await?;
+            late_delays::record(&self.relay, &rows).await?;
+            Ok::<_, sqlx::Error>(rows)
+        };
         let rows = self.lease.kept_during(rows).await?;
         if rows.is_empty() {
             return Ok(false);

@@ -15,7 +15,7 @@ use sqlx::Connection;
 
 use super::recipient::Recipient;
 use crate::database::{Bound, Driver, columns};
-use crate::job_tables::{JobTables, row_id};
+use crate::job_tables::{JobTables, UNFINISHED_RETENTION, row_id};
 use crate::outbox::keys::{self, MESSAGE_KEY};
 use crate::outbox::{Route, delay};
 
@@ -74,7 +74,7 @@ impl JobRoute {
                 .bind(fan_out)
                 .bind(key.map_or("", |key| &key.id))
                 .bind(i64::from(key.is_some_and(|key| key.is_freed_by_start)))
-                .bind(columns::millis(row.delay) + self.tables.unfinished_retention);
+                .bind(columns::millis(row.delay) + UNFINISHED_RETENTION);
         }
         insert
     }
