@@ -217,7 +217,7 @@ impl<'a> Publisher<'a> {
         let limit = self.batch_limit();
         let rows = async {
             let rows = self.turns.read(&self.relay.tables, limit, busy).await?;
-            late_delays::record(&self.relay, &rows).await?;
+            late_delays::record(self.relay, &rows).await?;
             Ok::<_, sqlx::Error>(rows)
         };
         let rows = self.lease.kept_during(rows).await?;
