@@ -27,6 +27,8 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "pairs_with_inbox::",
     // Schedules, fan-outs and unique sends on further brokers, and rates in real time.
     "job_features::elsewhere::",
+    // Waits for the summary of an instance to expire.
+    "job_features::hidden_messages::",
     // Further states of a service whose alerts CI tests.
     "backlog_behind_a_shared_rate_limit_is_silent",
     "lost_broker_fires_in_every_role",

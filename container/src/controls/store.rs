@@ -70,6 +70,10 @@ pub trait ServiceStore: Leases {
     /// Returns the contents of all unexpired entries of the given `kinds`.
     async fn list(&self, kinds: &[EntryKind]) -> Result<Vec<(EntryKind, String)>>;
 
+    /// Returns the summaries that have expired in about the last hour. Their instances have died,
+    /// or have lost the data source.
+    async fn list_silent_instances(&self) -> Result<Vec<String>>;
+
     /// Reads one entry.
     async fn read(&self, kind: EntryKind, name: &str) -> Result<Reading>;
 
@@ -91,6 +95,6 @@ pub trait ServiceStore: Leases {
     /// Deletes an entry, if it exists.
     async fn remove(&self, kind: EntryKind, name: &str) -> Result<()>;
 
-    /// Deletes the entries that have expired.
+    /// Deletes the entries that have expired, except those of the silent instances.
     async fn remove_expired(&self) -> Result<()>;
 }

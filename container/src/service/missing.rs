@@ -14,7 +14,7 @@ use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Destination}
 use tokio::time::{Instant, sleep, timeout};
 
 use super::components::ServiceComponents;
-use super::instances::{ListenerSummary, Member};
+use super::instances::{Instance, ListenerSummary, Member};
 use super::messages::CatalogProvider;
 use super::source::ACTIVEMQ_BROWSE_LIMIT;
 use crate::internal::ListenerContainerInternals;
@@ -129,18 +129,15 @@ impl<'a> Search<'a> {
     ) -> Result<()> {
         let listeners = self.listeners_of(queue);
         let instances = self.member.all_instances().await?;
-        let mut summaries = Vec::from_iter(instances.iter().flat_map(|it| &it.listeners));
-        summaries.retain(|it| {
-            it.destination
-                .parse::<Destination>()
-                .is_ok_and(|it| it.includes(queue))
-        });
+        let summaries = summaries_of(&instances, queue);
 
         // Only an instance with the listener knows its broker, its group and its stored retries.
         if listeners.is_empty() && !summaries.is_empty() {
             rows.clear();
         }
-        let is_idle = summaries.into_iter().all(is_idle);
+        // An instance that has lost only its database still has messages.
+        let silent = self.member.silent_instances().await?;
+        let is_idle = summaries.into_iter().all(is_idle) && summaries_of(&silent, queue).is_empty();
         let is_saga = listeners.iter().any(|it| it.listener().saga.is_some());
         rows.retain(|(_, state)| match state {
             // A handler can acknowledge its message before it ends.
@@ -161,6 +158,17 @@ impl<'a> Search<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the summaries of the listeners that receive from `queue`.
+fn summaries_of<'a>(instances: &'a [Instance], queue: &Destination) -> Vec<&'a ListenerSummary> {
+    let mut summaries = Vec::from_iter(instances.iter().flat_map(|it| &it.listeners));
+    summaries.retain(|it| {
+        it.destination
+            .parse::<Destination>()
+            .is_ok_and(|it| it.includes(queue))
+    });
+    summaries
 }
 
 /// Returns whether the listener has no message, not even a prefetched one.

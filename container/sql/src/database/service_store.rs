@@ -16,6 +16,9 @@ use crate::database::columns::{bounded, duration, millis, text};
 
 /// The lifetime of an entry that does not expire.
 pub(crate) const FOREVER_MILLIS: i64 = i64::MAX / 2;
+/// How long an expired summary remains. RabbitMQ takes a consumer's message back after half of this
+/// time, by default.
+const SILENCE_LIMIT: Duration = Duration::from_hours(1);
 const NEW_ROW: &str = "INTO corriere_service (version, content, expires_at, kind, name) VALUES (1, ?, {now} + ?, ?, ?)";
 
 #[async_trait]
@@ -41,6 +44,16 @@ impl ServiceStore for Database {
         }
 
         Ok(entries)
+    }
+
+    async fn list_silent_instances(&self) -> Result<Vec<String>> {
+        let select = format!(
+            "SELECT content FROM corriere_service WHERE kind = '{}' AND expires_at <= {{now}}",
+            EntryKind::Instance.name()
+        );
+        let fetch = || self.fetch_all(self.statement(&select));
+        let rows: Vec<AnyRow> = self.failover().repeating(fetch).await?;
+        rows.iter().map(|row| Ok(text(row, 0)?)).collect()
     }
 
     async fn read(&self, kind: EntryKind, name: &str) -> Result<Reading> {
@@ -131,9 +144,14 @@ impl ServiceStore for Database {
     }
 
     async fn remove_expired(&self) -> Result<()> {
-        let delete = "DELETE FROM corriere_service WHERE expires_at < {now}";
+        let delete = format!(
+            "DELETE FROM corriere_service \
+             WHERE expires_at < {{now}} - CASE kind WHEN '{}' THEN {} ELSE 0 END",
+            EntryKind::Instance.name(),
+            millis(SILENCE_LIMIT)
+        );
         self.failover()
-            .repeating(|| self.execute(self.statement(delete)))
+            .repeating(|| self.execute(self.statement(&delete)))
             .await?;
         Ok(())
     }

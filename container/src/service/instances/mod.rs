@@ -298,6 +298,16 @@ impl Member {
         Ok(instances)
     }
 
+    /// Returns the last summaries of the instances that have fallen silent without stopping.
+    pub(super) async fn silent_instances(&self) -> Result<Vec<Instance>> {
+        let Some(store) = &self.store else {
+            return Ok(Vec::new());
+        };
+        let summaries = store.list_silent_instances().await?;
+        let instances = summaries.iter().flat_map(|it| serde_json::from_str(it));
+        Ok(instances.collect())
+    }
+
     /// Finds another instance that has the same `listener`, possibly under another id, and in which
     /// that listener satisfies `matches`.
     pub(super) async fn find_other(

@@ -1,0 +1,77 @@
+//! RabbitMQ counts no message that a consumer has, so an empty queue does not prove a removal.
+
+use corriere::prelude::*;
+use corriere::service::TrackedState;
+use corriere::sql::sqlx::AnyPool;
+use corriere_container::internal::ServiceTrackingInternals;
+use corriere_tests::application_helpers::application_builder;
+use corriere_tests::fault_proxy::FaultProxy;
+use tokio::sync::Semaphore;
+
+use super::{PATIENCE, wait_for};
+use crate::peer::{Peer, shared_postgres};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RabbitMQ and PostgreSQL"]
+async fn message_that_a_consumer_has_is_not_missing() {
+    static GATE: Semaphore = Semaphore::const_new(0);
+    let (broker, database) = (Peer::rabbitmq(), shared_postgres().create_unique());
+    let address = format!("127.0.0.1:{}", shared_postgres().port());
+    let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
+    let start = async |database: &str, listeners: Vec<ListenerDef>| {
+        let config = format!(
+            "[connection_factories.default]\nurl = '{}'\n[data_sources.db]\nurl = '{database}'",
+            broker.url()
+        );
+        let builder = application_builder(&config).listeners(listeners);
+        builder.start().await.unwrap()
+    };
+    let slow = ListenerDef::new("slow", async |_: i64| _ = GATE.acquire().await).queue("slow");
+    let batch = ListenerDef::new("batch", async |_: Batch<i64>| ()).queue("batch");
+    let through_proxy = database.replace(&address, &proxy.url()["tcp://".len()..]);
+    let cut_off = start(&through_proxy, vec![slow.set("prefetch", "10")]).await;
+    let app = start(&database, vec![batch.set("batch.linger", "45s")]).await;
+
+    let (template, pool) = (app.template().unwrap(), app.bean::<AnyPool>("db").unwrap());
+    let track = async |queue: &str, delay: u64| {
+        let mut transaction = pool.begin_write().await.unwrap();
+        let send = template.to(queue).delay(secs(delay)).tracked();
+        let id = send.convert_and_send_in(&mut transaction, &0).await;
+        transaction.commit().await.unwrap();
+        id.unwrap()
+    };
+    let state = async |id| {
+        let status = app.service().tracked(id).status().await;
+        status.unwrap().unwrap().state
+    };
+    let held = [
+        ("running", track("slow", 0).await),
+        ("prefetched", track("slow", 0).await),
+        ("collected", track("batch", 0).await),
+    ];
+    let is_running = async || state(&held[0].1).await == TrackedState::Running;
+    wait_for("the handler runs", is_running).await;
+    proxy.go_offline();
+
+    // The other rows are overdue, and the summary has expired, before this row is overdue.
+    let removed = track("emptied", 5).await;
+    let patient = template.with_receive_timeout(PATIENCE);
+    let taken = patient.receive_and_convert_from::<i64>("emptied").await;
+    assert_eq!(taken.unwrap(), Some(0));
+    let assert_none_is_missing = async || {
+        for (name, id) in &held {
+            assert_ne!(state(id).await, TrackedState::Missing, "{name}");
+        }
+    };
+    wait_for("the removed message is missing", async || {
+        assert_none_is_missing().await;
+        state(&removed).await == TrackedState::Missing
+    })
+    .await;
+    app.service().find_missing_messages().await.unwrap();
+    assert_none_is_missing().await;
+
+    proxy.set_target(&format!("tcp://{address}"));
+    GATE.close();
+    tokio::join!(cut_off.stop(), app.stop());
+}
