@@ -15,6 +15,7 @@ pub const SCHEMA: Schema<'_> = Schema {
         &[include_str!("../sql/tables/2.sql")],
         &[include_str!("../sql/tables/3.sql")],
         &[include_str!("../sql/tables/4.sql")],
+        &[include_str!("../sql/tables/5.sql")],
     ],
     routines: &[
         include_str!("../sql/routines/sending.sql"),

@@ -461,6 +461,30 @@ async fn rotation_reads_below_the_floor_only_if_a_message_is_parked() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn page_of_scheduled_messages_reads_no_other_rows() {
+    let schema = Schema("scheduled_page");
+    send(&schema.process(""), ["a"]).await;
+    schema.sql(
+        "INSERT INTO queue_messages (id, queue, state, due_at, priority, headers, body) \
+         SELECT id, 'queue://' || id % 2, 'scheduled', now() + '1 h', 4, '{}', '' \
+         FROM generate_series(2, 2000) AS id",
+    );
+
+    // The second page is the last one, which must end with its queue.
+    for (after, expected) in [(0, "10|10"), (1_990, "5|5")] {
+        let page_and_reads = schema.sql(&format!(
+            "WITH page AS MATERIALIZED \
+             (SELECT queue_in_state('queue://0', 'scheduled', {after}, 10) AS ids) \
+             SELECT cardinality(ids), (SELECT sum(pg_stat_get_xact_tuples_returned(indexrelid)) \
+             FROM pg_index WHERE indrelid = 'queue_messages'::regclass AND ids IS NOT NULL) \
+             FROM page"
+        ));
+        assert_eq!(page_and_reads, expected, "after {after}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
 async fn closing_consumer_asks_the_other_processes_to_poll() {
     let schema = Schema("announced_close");
     let peer = schema.process("");

@@ -18,7 +18,7 @@ async fn processes_that_start_together_migrate_once_and_refuse_an_incompatible_s
     join_all(processes.iter().map(|process| process.connect(""))).await;
     assert_eq!(
         schema.sql("SELECT version FROM corriere_schema WHERE component = 'queue'"),
-        "4"
+        "5"
     );
 
     schema.sql("CREATE OR REPLACE VIEW corriere_schema (component, version) AS VALUES ('queue', 99::bigint)");

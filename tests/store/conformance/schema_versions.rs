@@ -9,6 +9,7 @@ const TABLES: &[(&str, usize, u32)] = &[
     ("queue", 2, 934_464_028),
     ("queue", 3, 573_842_682),
     ("queue", 4, 4_176_550_211),
+    ("queue", 5, 3_024_982_113),
     ("outbox", 1, 1_557_252_279),
     ("saga", 1, 3_135_542_495),
     ("dead_letters", 1, 2_908_409_131),
@@ -26,6 +27,7 @@ const ROUTINES: &[(&str, usize, u32)] = &[
     ("queue", 2, 2_651_831_064),
     ("queue", 3, 2_606_612_009),
     ("queue", 4, 3_023_157_276),
+    ("queue", 5, 3_343_825_924),
 ];
 
 /// Covers the statements as each database gets them, so a new column type for `{key}` counts too.

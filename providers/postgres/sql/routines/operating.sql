@@ -166,8 +166,15 @@ BEGIN
                 ORDER BY queue, id LIMIT p_count
             )
             UNION ALL
+            (
+                SELECT id FROM corriere.queue_messages
+                WHERE p_state = 'scheduled' AND (queue, id) > (p_queue, p_after) AND queue <= p_queue
+                    AND state = 'scheduled' AND priority >= 0
+                ORDER BY queue, id LIMIT p_count
+            )
+            UNION ALL
             SELECT id FROM corriere.queue_messages
-            WHERE queue = p_queue AND state = v_delayed_as AND state IN ('scheduled', 'retrying')
+            WHERE p_state = 'retrying' AND queue = p_queue AND state = v_delayed_as AND state IN ('scheduled', 'retrying')
             UNION ALL
             SELECT id FROM corriere.queue_messages
             WHERE queue = p_queue AND state = 'claimed'
