@@ -75,7 +75,7 @@
 //!
 //! # The guide
 //!
-//! The guide is in the folder `docs/guide` of Corriere's repository, where `SUMMARY.md` lists its
+//! The guide is in the folder `docs` of Corriere's repository, where `README.md` lists its
 //! chapters. Begin with these chapters:
 //!
 //! | Chapter | File |
@@ -83,7 +83,7 @@
 //! | Getting started | `docs/guide/getting-started.md` |
 //! | Concepts | `docs/guide/concepts.md` |
 //! | Tutorial: from orders to e-mails | `docs/guide/tutorial.md` |
-//! | Background work with PostgreSQL | `docs/guide/postgresql.md` |
+//! | Background work with PostgreSQL | `docs/reference/postgresql.md` |
 //! | Errors and redelivery | `docs/guide/errors.md` |
 //! | Choosing a broker | `docs/guide/providers.md` |
 //!

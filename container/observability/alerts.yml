@@ -14,7 +14,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          runbook_url: docs/guide/service-runbook.md#instanceisunreachable
+          runbook_url: docs/reference/alerts.md#instanceisunreachable
 
       # An instance that starts, stands by or finishes its last jobs is no fault while another runs.
       - alert: ComponentIsDown
@@ -25,7 +25,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }} is not ready, because {{ $labels.component }} is down."
-          runbook_url: docs/guide/service-runbook.md#componentisdown
+          runbook_url: docs/reference/alerts.md#componentisdown
 
       # The range bridges the gaps in a fault that keeps returning.
       - alert: ComponentIsDegraded
@@ -36,7 +36,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.component }} of {{ $labels.instance }} stays degraded."
-          runbook_url: docs/guide/service-runbook.md#componentisdegraded
+          runbook_url: docs/reference/alerts.md#componentisdegraded
 
       - alert: SendsKeepFailing
         expr: sum by (job, kind, destination) (rate(corriere_send_errors_total[5m])) > 0
@@ -44,7 +44,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Sends from {{ $labels.job }} to {{ $labels.destination }} keep failing."
-          runbook_url: docs/guide/service-runbook.md#sendskeepfailing
+          runbook_url: docs/reference/alerts.md#sendskeepfailing
 
       - alert: OutboxIsStuck
         expr: max by (job, data_source) (corriere_outbox_lag_seconds) > 300
@@ -52,7 +52,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Committed messages do not leave the outbox of {{ $labels.data_source }}."
-          runbook_url: docs/guide/service-runbook.md#outboxisstuck
+          runbook_url: docs/reference/alerts.md#outboxisstuck
 
       # Remove this rule if you scale the workers to zero. `MessagesWaitTooLong` then tells you if
       # they do not come back.
@@ -65,7 +65,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "No instance receives messages for {{ $labels.listener }}."
-          runbook_url: docs/guide/service-runbook.md#noinstancereceives
+          runbook_url: docs/reference/alerts.md#noinstancereceives
 
       - alert: ListenerIsPaused
         expr: max by (job, listener) (corriere_listener_held_instances{reason="paused"}) > 0
@@ -73,14 +73,14 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "The listener {{ $labels.listener }} has been paused for over an hour."
-          runbook_url: docs/guide/service-runbook.md#listenerispaused
+          runbook_url: docs/reference/alerts.md#listenerispaused
 
       - alert: HandlerIsStalled
         expr: corriere_listener_stalled_workers > 0
         labels: { severity: warning }
         annotations:
           summary: "A handler of {{ $labels.listener }} has exceeded its stall_threshold."
-          runbook_url: docs/guide/service-runbook.md#handlerisstalled
+          runbook_url: docs/reference/alerts.md#handlerisstalled
 
       # A wait behind a pause or a limit is deliberate.
       - alert: MessagesWaitTooLong
@@ -92,7 +92,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Messages in {{ $labels.destination }} wait for over ten minutes."
-          runbook_url: docs/guide/service-runbook.md#messageswaittoolong
+          runbook_url: docs/reference/alerts.md#messageswaittoolong
 
       - alert: BacklogIsLarge
         expr: |
@@ -103,7 +103,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Over 10,000 messages wait in {{ $labels.destination }}."
-          runbook_url: docs/guide/service-runbook.md#backlogislarge
+          runbook_url: docs/reference/alerts.md#backlogislarge
 
       # The ranges follow the `patient` policy. During its first 20 minutes, its attempts are under
       # 13 minutes apart. Later they are up to 66 minutes apart. The three alternatives are:
@@ -132,7 +132,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.listener }} keeps failing, and has had no success for 20 minutes."
-          runbook_url: docs/guide/service-runbook.md#listeneronlyfails
+          runbook_url: docs/reference/alerts.md#listeneronlyfails
 
       - alert: MessagesKeepFailing
         expr: |
@@ -143,7 +143,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A message in {{ $labels.destination }} is still retried after an hour."
-          runbook_url: docs/guide/service-runbook.md#messageskeepfailing
+          runbook_url: docs/reference/alerts.md#messageskeepfailing
 
       - alert: DeadLetters
         expr: |
@@ -152,7 +152,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ or $labels.listener $labels.destination }} has dead letters."
-          runbook_url: docs/guide/service-runbook.md#deadletters
+          runbook_url: docs/reference/alerts.md#deadletters
 
       - alert: QueueHasNoConsumer
         expr: min by (job, destination, subscription) (corriere_queue_unconsumed_messages) > 0
@@ -160,4 +160,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Messages wait in {{ $labels.destination }}, which nobody consumes."
-          runbook_url: docs/guide/service-runbook.md#queuehasnoconsumer
+          runbook_url: docs/reference/alerts.md#queuehasnoconsumer

@@ -106,12 +106,12 @@ fn sample_alerts_fire_on_failures_and_are_otherwise_silent() {
 fn every_sample_alert_has_a_test_case_and_links_to_its_runbook_entry() {
     assert_documented(
         "broker/server/deploy/alerts.yml",
-        "docs/guide/runbook.md",
+        "docs/broker/runbook.md",
         "tests/interop/alert_cases.yml",
     );
     assert_documented(
         "container/observability/alerts.yml",
-        "docs/guide/service-runbook.md",
+        "docs/reference/alerts.md",
         "tests/interop/service_alert_cases.yml",
     );
 }

@@ -15,7 +15,7 @@ use corriere_tests::random::env_u64;
 
 use crate::external::output_of;
 
-const COMPATIBILITY_PAGE: &str = include_str!("../../docs/activemq-compatibility.md");
+const COMPATIBILITY_PAGE: &str = include_str!("../../docs/broker/activemq-compatibility.md");
 
 /// Returns the first column of the table of odd input.
 fn documented_differences() -> BTreeSet<&'static str> {

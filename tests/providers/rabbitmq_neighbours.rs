@@ -1153,7 +1153,7 @@ async fn listener_warns_once_unless_it_knows_that_its_queue_has_a_dead_letter_ex
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn dead_letter_exchange_is_added_to_a_queue_that_was_created_on_first_use() {
-    const GUIDE: &str = include_str!("../../docs/guide/rabbitmq.md");
+    const GUIDE: &str = include_str!("../../docs/reference/rabbitmq.md");
     let run_from_guide = |verb: &str| {
         let prefix = format!("rabbitmqctl {verb}");
         let line = GUIDE.lines().find(|it| it.starts_with(&prefix)).unwrap();

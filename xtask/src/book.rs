@@ -84,7 +84,7 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         .args(["--index-files", "index.html", "--exclude-path", r"404\.html$"])
         .arg(&html)
         .run()
-        .context("a link does not work in the book; link to a file, and list Markdown files in SUMMARY.md")?;
+        .context("a link does not work in the book; link to a file, and list Markdown files in docs/README.md")?;
 
     if options.check_diagrams {
         install_node_packages(shell)?;
@@ -129,10 +129,14 @@ fn copy_sources(shell: &Shell, book: &Path) -> Result<()> {
     for source in SOURCES {
         copy_recursively(shell, &shell.current_dir().join(source), &root.join(source))?;
     }
-    shell.copy_file("docs/guide/book.toml", book.join("book.toml"))?;
-    shell.copy_file("docs/guide/diagrams.js", book.join("diagrams.js"))?;
-    let summary = shell.read_file("docs/guide/SUMMARY.md")?;
-    shell.write_file(root.join("SUMMARY.md"), with_links_from_root(&summary))?;
+    shell.copy_file("docs/book.toml", book.join("book.toml"))?;
+    shell.copy_file("docs/diagrams.js", book.join("diagrams.js"))?;
+    let index = shell.read_file("docs/README.md")?;
+    // The contributors' pages link to the sources, which the book lacks.
+    let (summary, _) = index
+        .split_once("# For contributors")
+        .context("docs/README.md has no part for contributors")?;
+    shell.write_file(root.join("SUMMARY.md"), with_links_from_root(summary))?;
     Ok(())
 }
 
@@ -148,13 +152,10 @@ fn copy_recursively(shell: &Shell, from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Converts links that are relative to `docs/guide` into links that are relative to the
-/// repository's root.
+/// Converts links that are relative to `docs` into links that are relative to the repository's
+/// root.
 fn with_links_from_root(summary: &str) -> String {
-    summary
-        .replace("](", "](docs/guide/")
-        .replace("docs/guide/../", "docs/")
-        .replace("docs/../", "")
+    summary.replace("](", "](docs/").replace("docs/../", "")
 }
 
 #[cfg(test)]
@@ -164,7 +165,7 @@ mod tests {
     #[test]
     fn summary_links_become_relative_to_the_repository_root() {
         assert_eq!(
-            with_links_from_root("[a](a.md) [b](../b.md) [c](../../C.md)"),
+            with_links_from_root("[a](guide/a.md) [b](b.md) [c](../C.md)"),
             "[a](docs/guide/a.md) [b](docs/b.md) [c](C.md)"
         );
     }

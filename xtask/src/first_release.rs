@@ -66,7 +66,7 @@ const EDITS: &[(&str, &str, &str)] = &[
         "Run `cargo new shop`,",
     ),
     (
-        "docs/guide/how-corriere-is-tested.md",
+        "docs/reference/how-corriere-is-tested.md",
         "has not had a release",
         "has had only one release",
     ),
@@ -82,14 +82,14 @@ const EDITS: &[(&str, &str, &str)] = &[
         "follow Cargo's rules",
     ),
     (
-        "docs/guide/server.md",
+        "docs/broker/server.md",
         "Install it from a checkout of the repository, with",
         "Install it with",
     ),
     (
         "src/lib.rs",
-        "the folder `docs/guide` of Corriere's repository",
-        "the folder `docs/guide` of [Corriere's repository]({repository})",
+        "the folder `docs` of Corriere's repository",
+        "the folder `docs` of [Corriere's repository]({repository})",
     ),
 ];
 
@@ -178,12 +178,10 @@ fn edited_files(workspace: &Workspace, options: &Options) -> Result<BTreeMap<Pat
             "license.workspace = true\nrepository.workspace = true\n",
         );
     }
-    for path in shell.read_dir("docs/guide")? {
-        if path.extension().is_some_and(|extension| extension == "md") {
-            let text = load(shell, &mut files, &path)?;
-            for (old, new) in GUIDE_EDITS {
-                *text = text.replace(old, &fill_in(new));
-            }
+    for path in workspace.files(shell.current_dir().join("docs"), ".md")? {
+        let text = load(shell, &mut files, &path)?;
+        for (old, new) in GUIDE_EDITS {
+            *text = text.replace(old, &fill_in(new));
         }
     }
     Ok(files)

@@ -56,7 +56,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     publish(&shell, &xtask)?;
 
     let readme = shell.read_file("README.md")?;
-    let server_chapter = shell.read_file("docs/guide/server.md")?;
+    let server_chapter = shell.read_file("docs/broker/server.md")?;
     shell.change_dir(&directory);
     install_server(&shell, &server_chapter)?;
     check_new_project(workspace, &shell, &readme)?;
@@ -100,7 +100,7 @@ fn install_server(shell: &Shell, chapter: &str) -> Result<()> {
     let documented = chapter
         .lines()
         .find_map(|line| line.strip_prefix("cargo install "));
-    let documented = documented.context("docs/guide/server.md has no `cargo install` command")?;
+    let documented = documented.context("docs/broker/server.md has no `cargo install` command")?;
     for arguments in [documented, &documented.replace("--locked", "")] {
         let arguments = arguments.split_whitespace();
         cmd!(

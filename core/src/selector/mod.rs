@@ -1,7 +1,7 @@
 //! Message selectors (Jakarta Messaging 3.1, section 3.8.1).
 //!
 //! The syntax, the limits and the differences from ActiveMQ are described in
-//! `docs/guide/selectors.md`.
+//! `docs/reference/selectors.md`.
 
 mod cost;
 mod expr;

@@ -23,12 +23,14 @@ fn read(relative: &str) -> String {
     fs::read_to_string(path(relative)).unwrap()
 }
 
-/// Returns the file names of the guide's chapters.
+/// Returns the paths of the chapters, relative to `docs`.
 fn chapters() -> impl Iterator<Item = String> {
-    fs::read_dir(path("docs/guide"))
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .filter(|name| name.ends_with(".md") && name != "SUMMARY.md")
+    ["guide", "reference", "broker"]
+        .into_iter()
+        .flat_map(|part| {
+            let entries = fs::read_dir(path("docs").join(part)).unwrap();
+            entries.map(move |entry| format!("{part}/{}", entry.unwrap().file_name().display()))
+        })
 }
 
 /// Returns the fenced code blocks of a page that are tagged with `language`.
@@ -47,14 +49,14 @@ fn snippets(page: &str, language: &str) -> Vec<String> {
 
 #[test]
 fn every_chapter_is_listed_in_the_summary_and_compiled_as_a_doctest() {
-    let (summary, doctests) = (read("docs/guide/SUMMARY.md"), read("tests/src/docs.rs"));
+    let (summary, doctests) = (read("docs/README.md"), read("tests/src/docs.rs"));
     for chapter in chapters() {
         assert!(
             summary.contains(&format!("({chapter})")),
-            "add {chapter} to SUMMARY.md"
+            "add {chapter} to docs/README.md"
         );
         assert!(
-            doctests.contains(&format!("guide/{chapter}")),
+            doctests.contains(&format!("docs/{chapter}")),
             "add {chapter} to tests/src/docs.rs"
         );
     }
@@ -62,7 +64,8 @@ fn every_chapter_is_listed_in_the_summary_and_compiled_as_a_doctest() {
 
 #[test]
 fn every_test_in_the_table_of_activemq_features_exists() {
-    let page = read("docs/guide/activemq-features.md");
+    let page = read("docs/broker/activemq-compatibility.md");
+    let (_, page) = page.split_once("\n## ActiveMQ's features\n").unwrap();
     let is_heading = |line: &str| line.starts_with("| ActiveMQ |") || line.starts_with("| --- |");
     let rows: Vec<_> = page
         .lines()
@@ -95,7 +98,7 @@ fn every_test_in_the_table_of_activemq_features_exists() {
 
 #[test]
 fn toml_snippets_are_valid_configuration() {
-    let guide = chapters().map(|chapter| format!("docs/guide/{chapter}"));
+    let guide = chapters().map(|chapter| format!("docs/{chapter}"));
     let mut checked = 0;
     for page in guide.chain(["README.md", "docs/configuration.md"].map(String::from)) {
         for snippet in snippets(&page, "toml") {
@@ -129,7 +132,7 @@ fn code_blocks_in_the_testing_guide_are_identical_to_the_example_files() {
 
 #[test]
 fn recipe_for_tenants_is_identical_to_the_tested_copy() {
-    let snippets = snippets("docs/guide/ordering.md", "rust");
+    let snippets = snippets("docs/reference/ordering.md", "rust");
     assert!(
         snippets
             .iter()

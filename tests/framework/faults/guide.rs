@@ -59,7 +59,7 @@ fn guide_and_readme_show_this_example_and_its_report() {
 /// Checks that the guide shows the example in the file `source`, and the report of its `test`.
 /// Returns both.
 fn assert_in_guide(source: &str, test: fn()) -> (String, String) {
-    let guide = include_str!("../../../docs/guide/fault-tests.md");
+    let guide = include_str!("../../../docs/reference/fault-tests.md");
     let example = &source[source.find("use std").unwrap()..source.find("\n#[test]").unwrap()];
     let lines = example
         .split_inclusive('\n')

@@ -552,7 +552,7 @@ async fn statements_of_the_guide_erase_records_on_postgres() {
     wait_for_attempts(&emails, 2).await;
 
     let mut operator = Operator::connect(&database).await;
-    let page = include_str!("../../../docs/guide/history.md");
+    let page = include_str!("../../../docs/reference/finding-a-message.md");
     for (rest, remaining) in page.split("```sql").skip(1).zip([1, 0]) {
         operator.execute(rest.split_once("```").unwrap().0).await;
         wait_for_attempts(&emails, remaining).await;

@@ -38,8 +38,8 @@ pub(crate) async fn add_effect(connection: &mut AnyConnection, id: i64) -> sqlx:
 /// Returns the block of SQL in the chapters on PostgreSQL that contains `part`.
 pub(crate) fn sql_of_the_guide(part: &str) -> &'static str {
     let chapters = concat!(
-        include_str!("../../../docs/guide/postgresql.md"),
-        include_str!("../../../docs/guide/postgresql-operations.md")
+        include_str!("../../../docs/reference/postgresql.md"),
+        include_str!("../../../docs/reference/postgresql-operations.md")
     );
     chapters
         .split("```")

@@ -89,6 +89,6 @@ on_each_database! {
 #[test]
 fn guide_contains_the_example_file() {
     assert!(
-        include_str!("../../../docs/guide/sagas.md").contains(include_str!("guide_example.rs"))
+        include_str!("../../../docs/reference/sagas.md").contains(include_str!("guide_example.rs"))
     );
 }

@@ -4,7 +4,7 @@
     mqtt_scenarios.py corriere CA TCP_PORT TLS_PORT WS_PORT WSS_PORT ONE_CONNECTION_PORT
 
 The script starts Mosquitto itself. Every difference between the brokers is a call of `differs`, and is explained in
-docs/guide/mqtt.md. To show that a message does not arrive, a scenario expects a later one instead.
+docs/broker/mqtt.md. To show that a message does not arrive, a scenario expects a later one instead.
 """
 
 import contextlib

@@ -14,7 +14,7 @@ use crate::support::{
     url_of, wait_for_lag, wait_until,
 };
 
-const GUIDE: &str = include_str!("../../../../docs/guide/kafka.md");
+const GUIDE: &str = include_str!("../../../../docs/reference/kafka.md");
 
 /// Grants `user` the permissions in the guide's row for `task`, with `names` in place of its
 /// placeholders.

@@ -16,7 +16,7 @@ use crate::support::{
 };
 use crate::work_queues::{consume_as, group};
 
-const GUIDE: &str = include_str!("../../../../docs/guide/nats.md");
+const GUIDE: &str = include_str!("../../../../docs/reference/nats.md");
 
 /// The subjects of the guide's worker, each with the user who lacks it.
 const REVOKED: [(&str, &str); 4] = [

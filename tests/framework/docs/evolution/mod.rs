@@ -13,7 +13,7 @@ mod two_versions;
 #[test]
 fn code_blocks_of_the_chapter_are_identical_to_the_example_files() {
     assert_eq!(
-        super::snippets("docs/guide/evolving-payloads.md", "rust"),
+        super::snippets("docs/reference/evolving-payloads.md", "rust"),
         [
             include_str!("added_field.rs"),
             include_str!("renamed_type_id.rs"),

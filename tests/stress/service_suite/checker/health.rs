@@ -1,5 +1,5 @@
 //! Compares the holds and the readiness that the instances report with their calls and events.
-//! The expected values come from the tables in `docs/guide/observability.md`.
+//! The expected values come from the tables in `docs/reference/observability.md`.
 //!
 //! A report is no atomic snapshot, and a busy machine delays it. So a wrong report breaks a rule
 //! only if its instance keeps repeating it. The checker counts reports and not seconds, because a

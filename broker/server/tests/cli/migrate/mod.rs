@@ -99,7 +99,7 @@ fn migrate(xml: &str) -> (TempDir, Migration) {
 
 #[test]
 fn example_in_the_guide_is_what_the_command_prints() {
-    let guide = include_str!("../../../../../docs/guide/activemq-migration.md");
+    let guide = include_str!("../../../../../docs/broker/activemq-migration.md");
     let [xml, toml] = ["xml\n", "toml\n"].map(|language| {
         guide
             .split("```")
