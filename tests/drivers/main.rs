@@ -15,7 +15,7 @@ use self::databases::Database;
 /// Runs an expression, which the guide must show.
 macro_rules! recipe {
     ($code:expr) => {{
-        let guide = include_str!("../../docs/guide/outbox.md").replace(char::is_whitespace, "");
+        let guide = include_str!("../../docs/reference/outbox.md").replace(char::is_whitespace, "");
         assert!(guide.contains(&stringify!($code).replace(char::is_whitespace, "")));
         $code
     }};

@@ -132,6 +132,9 @@ mod reference {
     #[doc = include_str!("../../docs/reference/request-reply.md")]
     mod request_reply {}
 
+    #[doc = include_str!("../../docs/reference/retries.md")]
+    mod retries {}
+
     #[doc = include_str!("../../docs/reference/sagas.md")]
     mod sagas {}
 
@@ -147,9 +150,6 @@ mod reference {
     #[doc = include_str!("../../docs/reference/send-middleware.md")]
     mod send_middleware {}
 
-    #[doc = include_str!("../../docs/reference/service-operations.md")]
-    mod service_operations {}
-
     #[doc = include_str!("../../docs/reference/spring.md")]
     mod spring {}
 
@@ -159,11 +159,17 @@ mod reference {
     #[doc = include_str!("../../docs/reference/stored-schedules.md")]
     mod stored_schedules {}
 
+    #[doc = include_str!("../../docs/reference/templates.md")]
+    mod templates {}
+
     #[doc = include_str!("../../docs/reference/topics.md")]
     mod topics {}
 
     #[doc = include_str!("../../docs/reference/tracked-messages.md")]
     mod tracked_messages {}
+
+    #[doc = include_str!("../../docs/reference/transactions.md")]
+    mod transactions {}
 
     #[doc = include_str!("../../docs/reference/writing-a-provider.md")]
     mod writing_a_provider {}
@@ -253,9 +259,6 @@ mod broker {
 
     #[doc = include_str!("../../docs/broker/stomp.md")]
     mod stomp {}
-
-    #[doc = include_str!("../../docs/broker/stores.md")]
-    mod stores {}
 
     #[doc = include_str!("../../docs/broker/tuning.md")]
     mod tuning {}
