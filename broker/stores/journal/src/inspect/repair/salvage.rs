@@ -1,103 +1,32 @@
-//! Copies the readable contents of a corrupt store to a new directory.
+//! Works out which messages a corrupt store has, from what remains of its checkpoint and journal.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::sync::Arc;
 
-use corriere_broker_store::fs::{FileSystem, Lock, OpenMode};
+use corriere_broker_store::fs::OpenMode;
 use corriere_broker_store::{
-    EnqueueReason, RETAINED_QUEUE, StoreError, StoreOperation, StoreTransaction, StoredId,
-    SubscriptionName,
+    EnqueueReason, RETAINED_QUEUE, StoreError, StoredId, SubscriptionName,
 };
 
-use super::verify::{corruption_finding, missing_finding, torn_tail_finding, verify_messages};
-use super::view::DirectoryView;
-use super::walk::{Piece, WalkStart, walk};
-use super::{Finding, InspectError, describe};
-use crate::checkpoint::{Checkpoint, CheckpointError, CheckpointPosition, Remains, Scratch};
-use crate::directory::Directory;
+use super::RepairReport;
+use crate::checkpoint::{CheckpointError, CheckpointPosition, Remains, Scratch};
 use crate::error::OpenError;
-use crate::format::change::{AppendMeta, Change, Entry, LargeFile};
-use crate::format::lsn::Lsn;
-use crate::index::reader::decode;
+use crate::format::change::{AppendMeta, Change, Entry};
 use crate::index::{
     Changes, CorruptPage, Index, Operation, Owner, QueueState, Reference, Snapshot,
     TransactionChange, TransactionSnapshot,
 };
+use crate::inspect::verify::{corruption_finding, missing_finding, torn_tail_finding};
+use crate::inspect::view::DirectoryView;
+use crate::inspect::walk::{Piece, WalkStart, walk};
+use crate::inspect::{Finding, InspectError, describe};
 use crate::recovery::scan::length_error;
 use crate::segments::Segments;
-use crate::write::submission::Submission;
-use crate::write::writer::{WriteClass, WriteError, Writer};
-
-/// The result of a repair.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RepairReport {
-    /// Number of live messages in the new directory.
-    pub messages: u64,
-    /// Data that could not be recovered.
-    pub lost: Vec<Finding>,
-    /// Warnings about possible duplicates and discarded torn writes.
-    pub notes: Vec<Finding>,
-}
-
-/// Copies all readable live messages to a new store in `dest`, which must be empty or not exist.
-/// Preserves message order, delivery state, statistics, facts and prepared transactions. A corrupt
-/// record is skipped, and copying continues with the next intact record.
-///
-/// Messages whose rows in the checkpoint or whose index page are unreadable are searched in the
-/// journal. In that case, messages that were already consumed may reappear. If the settings of a
-/// durable subscription may be lost, it is marked so that its next subscriber keeps the messages.
-///
-/// # Errors
-/// Fails if the source cannot be opened, `dest` is not empty, or an I/O error occurs. A broker
-/// cannot use the partial output of a failed repair.
-pub fn repair(
-    files: &Arc<dyn FileSystem>,
-    directory: &Path,
-    dest: &Path,
-) -> Result<RepairReport, InspectError> {
-    let view = DirectoryView::open(files, directory)?;
-    let target = Target::create(files, directory, dest, view.segments.max_file_length())?;
-    let mut report = RepairReport::default();
-    let mut remains = read_checkpoint(&view, &mut report)?;
-    let doubtful = std::mem::take(&mut remains.doubtful);
-    let mut snapshot = Salvage::run(&view, remains, &mut report)?;
-    if !doubtful.is_empty() {
-        // What this finds wrong with the journal has been reported, or concerns no live message.
-        let journal = Salvage::run(&view, Remains::default(), &mut RepairReport::default())?;
-        add_doubtful(&mut snapshot, journal, &doubtful, &view, &mut report);
-    }
-
-    // So far, a loss may be a subscription's latest settings. What follows loses only messages.
-    if !report.lost.is_empty() {
-        for (_, owner, state) in &mut snapshot.queues {
-            state.is_rescued = matches!(owner, Owner::Subscription { .. });
-        }
-    }
-
-    drop_unowned_retained(&mut snapshot, &view, &mut report);
-    target.write(&view, snapshot, &mut report)?;
-    if let Err(error) = verify_copy(files, dest) {
-        mark_unfinished(&**files, &Directory::new(dest), directory).map_err(OpenError::io(dest))?;
-        return Err(error);
-    }
-    Ok(report)
-}
-
-fn verify_copy(files: &Arc<dyn FileSystem>, dest: &Path) -> Result<(), InspectError> {
-    let verified = verify_messages(files, dest)?;
-    let Some(finding) = verified.findings.first() else {
-        return Ok(());
-    };
-    let error = io::Error::other(format!("the copy is damaged too: {finding}"));
-    Err(OpenError::io(dest)(error).into())
-}
 
 /// Reads as much of the checkpoint as possible.
-fn read_checkpoint(
+pub(super) fn read_checkpoint(
     view: &DirectoryView,
     report: &mut RepairReport,
 ) -> Result<Remains, InspectError> {
@@ -142,7 +71,7 @@ fn read_checkpoint(
 }
 
 /// The state recovered from the source directory so far.
-struct Salvage {
+pub(super) struct Salvage {
     scratch: Scratch,
     position: CheckpointPosition,
     index: Index,
@@ -155,7 +84,7 @@ struct Salvage {
 
 impl Salvage {
     /// Returns the state that the remains of the checkpoint and the journal add up to.
-    fn run(
+    pub(super) fn run(
         view: &DirectoryView,
         remains: Remains,
         report: &mut RepairReport,
@@ -396,7 +325,7 @@ fn expand_pages(
 
 /// Adds the messages of `journal` that `snapshot` lacks and whose ids are `doubtful`. Each goes
 /// before the first message of its queue that has a higher id.
-fn add_doubtful(
+pub(super) fn add_doubtful(
     snapshot: &mut Snapshot,
     mut journal: Snapshot,
     doubtful: &[RangeInclusive<StoredId>],
@@ -479,7 +408,9 @@ fn add_doubtful(
     }
 }
 
-fn uncommitted_sends(snapshot: &Snapshot) -> impl Iterator<Item = (StoredId, Reference)> {
+pub(super) fn uncommitted_sends(
+    snapshot: &Snapshot,
+) -> impl Iterator<Item = (StoredId, Reference)> {
     let operations = snapshot
         .transactions
         .iter()
@@ -493,7 +424,11 @@ fn uncommitted_sends(snapshot: &Snapshot) -> impl Iterator<Item = (StoredId, Ref
 }
 
 /// Drops the retained messages whose facts are lost. A broker could neither find nor remove them.
-fn drop_unowned_retained(snapshot: &mut Snapshot, view: &DirectoryView, report: &mut RepairReport) {
+pub(super) fn drop_unowned_retained(
+    snapshot: &mut Snapshot,
+    view: &DirectoryView,
+    report: &mut RepairReport,
+) {
     let is_retained =
         |owner: &Owner| matches!(owner, Owner::Queue(queue) if queue.name() == RETAINED_QUEUE);
     let Some(&(queue, ..)) = snapshot
@@ -579,301 +514,8 @@ fn commit_sends(
     }
 }
 
-/// The directory to which the repaired journal is written.
-struct Target {
-    files: Arc<dyn FileSystem>,
-    directory: Directory,
-    segments: Arc<Segments>,
-    _lock: Box<dyn Lock>,
-}
-
-impl Target {
-    /// The number of message bytes to buffer before writing them to the new journal.
-    const CHUNK_BYTES: usize = 1 << 20;
-
-    fn create(
-        files: &Arc<dyn FileSystem>,
-        source: &Path,
-        dest: &Path,
-        length: u64,
-    ) -> Result<Self, InspectError> {
-        if dest.starts_with(source) || source.starts_with(dest) {
-            return Err(InspectError::Overlap {
-                source_directory: source.to_owned(),
-                directory: dest.to_owned(),
-            });
-        }
-
-        let directory = Directory::new(dest);
-        let state = directory.checkpoint();
-        for path in [dest, &directory.journal(), state.parent().unwrap_or(&state)] {
-            match files.list(path) {
-                Ok(entries) if entries.is_empty() => {}
-                Ok(_) => {
-                    return Err(InspectError::NotEmpty {
-                        directory: dest.to_owned(),
-                    });
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(OpenError::io(path)(error).into()),
-            }
-        }
-
-        let lock = directory.lock(&**files)?;
-        mark_unfinished(&**files, &directory, source).map_err(OpenError::io(dest))?;
-        let journal = directory.journal();
-        let segments =
-            Segments::open(Arc::clone(files), &journal, length).map_err(OpenError::io(&journal))?;
-        Ok(Self {
-            files: Arc::clone(files),
-            directory,
-            segments: Arc::new(segments),
-            _lock: lock,
-        })
-    }
-
-    /// Copies the messages in `snapshot` to the new journal, then writes the new store's
-    /// checkpoint.
-    fn write(
-        self,
-        view: &DirectoryView,
-        mut snapshot: Snapshot,
-        report: &mut RepairReport,
-    ) -> Result<(), InspectError> {
-        let journal = self.directory.journal();
-        let epoch = 1;
-        let mut copier = Copier {
-            view,
-            writer: Writer::resume(Arc::clone(&self.segments), Lsn(0), epoch, Lsn(0))
-                .map_err(OpenError::io(&journal))?,
-            large_threshold: self.segments.large_threshold(),
-            buffered: Vec::new(),
-            source_lsns: Vec::new(),
-            bytes: 0,
-            locations: HashMap::new(),
-            read_results: HashMap::new(),
-        };
-        let mut references = std::mem::take(&mut snapshot.references);
-        references.sort_by_key(|(_, reference)| reference.sequence);
-        for (stored, reference) in &references {
-            copier.copy_message(*stored, reference, None, &snapshot, report)?;
-        }
-
-        for transaction in &snapshot.transactions {
-            for operation in &transaction.operations {
-                if let Operation::Send {
-                    stored, reference, ..
-                } = operation
-                {
-                    copier.copy_message(
-                        *stored,
-                        reference,
-                        Some(&transaction.id),
-                        &snapshot,
-                        report,
-                    )?;
-                }
-            }
-        }
-
-        copier.write()?;
-        let end = copier.writer.sync().map_err(write_error)?;
-        let locations = copier.locations;
-        let moved = |reference: Reference| {
-            let NewLocation { lsn, length, large } = *locations.get(&reference.lsn)?;
-            Some(Reference {
-                lsn,
-                length,
-                large,
-                ..reference
-            })
-        };
-        let references = references
-            .into_iter()
-            .filter_map(|(stored, reference)| Some((stored, moved(reference)?)));
-        snapshot.references = references.collect();
-        let copied: HashSet<_> = snapshot
-            .references
-            .iter()
-            .map(|(stored, _)| *stored)
-            .collect();
-        snapshot
-            .facts
-            .retain(|fact| fact.message.is_none_or(|stored| copied.contains(&stored)));
-        for transaction in &mut snapshot.transactions {
-            transaction
-                .operations
-                .retain_mut(|operation| match operation {
-                    Operation::Send { reference, .. } => {
-                        moved(*reference).map(|moved| *reference = moved).is_some()
-                    }
-                    Operation::Remove { .. } => true,
-                });
-        }
-
-        report.messages = (snapshot.references.len() + uncommitted_sends(&snapshot).count()) as u64;
-        let path = self.directory.checkpoint();
-        let failed = |error| OpenError::checkpoint(error, &path, self.directory.root());
-        let mut checkpoint =
-            Checkpoint::create(&self.files, &path, &Arc::default()).map_err(failed)?;
-        let written = checkpoint.write(
-            snapshot_to_changes(snapshot),
-            CheckpointPosition {
-                epoch,
-                tail: end,
-                durable: end,
-                segment_bytes: 0,
-            },
-        );
-        written
-            .and_then(|()| checkpoint.close())
-            .map_err(OpenError::io(&path))?;
-        let root = self.directory.root();
-        let removed = self.files.remove(&self.directory.repair_marker());
-        removed
-            .and_then(|()| self.files.sync_directory(root))
-            .map_err(OpenError::io(root))?;
-        Ok(())
-    }
-}
-
-/// Creates a marker file that stops a broker from opening the destination directory until the
-/// repair completes.
-fn mark_unfinished(files: &dyn FileSystem, directory: &Directory, source: &Path) -> io::Result<()> {
-    let marker = files.open(&directory.repair_marker(), OpenMode::CreateNew)?;
-    marker.write_all_at(source.display().to_string().as_bytes(), 0)?;
-    marker.sync_data()?;
-    files.sync_directory(directory.root())
-}
-
-/// A record's location in the new journal.
-#[derive(Clone, Copy)]
-struct NewLocation {
-    lsn: Lsn,
-    length: u32,
-    large: Option<LargeFile>,
-}
-
-/// Copies message records from the old journal to the new one.
-struct Copier<'a> {
-    view: &'a DirectoryView,
-    writer: Writer,
-    large_threshold: u64,
-    buffered: Vec<Submission>,
-    /// The LSN that each buffered record had in the source journal.
-    source_lsns: Vec<Lsn>,
-    bytes: usize,
-    /// The location of each copied record in the new journal, keyed by its LSN in the old journal.
-    locations: HashMap<Lsn, NewLocation>,
-    /// The outcome of reading each source record, keyed by LSN. Several recipients can share a
-    /// record, so this cache prevents the record from being copied twice.
-    read_results: HashMap<Lsn, Result<(), String>>,
-}
-
-impl Copier<'_> {
-    fn copy_message(
-        &mut self,
-        stored: StoredId,
-        reference: &Reference,
-        transaction: Option<&StoreTransaction>,
-        snapshot: &Snapshot,
-        report: &mut RepairReport,
-    ) -> Result<(), InspectError> {
-        let outcome = match self.read_results.get(&reference.lsn) {
-            Some(known) => known.clone(),
-            None => {
-                let outcome = self.encode(stored, reference, transaction);
-                self.read_results.insert(reference.lsn, outcome.clone());
-                outcome
-            }
-        };
-        if let Err(error) = outcome {
-            let (file, offset) = self.view.location(reference.lsn);
-            let description = format!(
-                "{} is lost: {error}",
-                snapshot.describe_message(stored, reference.queue)
-            );
-            report.lost.push(Finding {
-                file,
-                offset,
-                description,
-            });
-        }
-
-        if self.bytes >= Target::CHUNK_BYTES {
-            self.write()
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Reads a message record from the old journal and encodes it for the new journal. The message
-    /// keeps its stored ids.
-    fn encode(
-        &mut self,
-        stored: StoredId,
-        reference: &Reference,
-        transaction: Option<&StoreTransaction>,
-    ) -> Result<(), String> {
-        let decoded =
-            decode(&self.view.segments, stored, reference).map_err(|error| error.to_string())?;
-        let AppendMeta {
-            stored,
-            recipients,
-            enqueue_reason,
-            delivery_time,
-            ..
-        } = decoded.record.meta()?;
-        let operation = StoreOperation::Append {
-            stored,
-            recipients,
-            reason: enqueue_reason,
-            message: decoded.original,
-            delivery_time,
-            transaction: transaction.cloned(),
-        };
-        let encoded = Submission::new(&[operation], self.large_threshold)
-            .map_err(|error| error.to_string())?;
-        if encoded.records() > 1 {
-            return Err("its recipients do not fit in one record of the new journal".to_owned());
-        }
-
-        self.bytes += encoded.len();
-        self.buffered.push(encoded);
-        self.source_lsns.push(reference.lsn);
-        Ok(())
-    }
-
-    fn write(&mut self) -> Result<(), InspectError> {
-        let written = self
-            .writer
-            .write(&self.buffered, WriteClass::Removal)
-            .map_err(write_error)?;
-        // Each submission holds exactly one record.
-        for (from, entry) in self.source_lsns.drain(..).zip(written.entries) {
-            if let Entry {
-                lsn,
-                length,
-                change: Change::Append(AppendMeta { large, .. }),
-            } = entry
-            {
-                self.locations
-                    .insert(from, NewLocation { lsn, length, large });
-            }
-        }
-        self.buffered.clear();
-        self.bytes = 0;
-        Ok(())
-    }
-}
-
-fn write_error(error: WriteError) -> InspectError {
-    let (WriteError::Full { path, error } | WriteError::Io { path, error, .. }) = error;
-    OpenError::Io { path, error }.into()
-}
-
 /// Converts a snapshot to the changes that recreate it in an empty checkpoint.
-fn snapshot_to_changes(snapshot: Snapshot) -> Changes {
+pub(super) fn snapshot_to_changes(snapshot: Snapshot) -> Changes {
     let opened = |TransactionSnapshot {
                       number,
                       id,
