@@ -172,9 +172,9 @@ impl Invocation {
     /// Gives the deliveries and their session to `call`.
     #[inline]
     pub(crate) fn bind_to(&mut self, call: CallId) {
-        self.delivery.bind_to(call);
+        self.delivery.bind_to(Some(call));
         for delivery in &mut self.batch {
-            delivery.bind_to(call);
+            delivery.bind_to(Some(call));
         }
     }
 

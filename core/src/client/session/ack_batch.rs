@@ -23,7 +23,7 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 
 use super::ack_policy::{AckBatching, FlushPoint};
-use super::settlement::{DeliveryTracker, remove_if_settled};
+use super::delivery_tracker::{DeliveryTracker, remove_if_settled};
 use super::{Session, SessionInner};
 use crate::id::SubscriptionId;
 use crate::internal::ClockInternals;

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use easy_ext::ext;
 use parking_lot::Mutex;
 
+use super::call_id::{AtomicCallId, CallKind};
 use super::handler::is_handling_rejection;
 use super::{Access, AcknowledgeMode, CallId, Output, Session, SessionInner};
 use crate::error::JmsError;
@@ -38,47 +39,52 @@ pub struct CallToken {
 }
 
 /// The running calls of a session. Only the worker's task begins and ends calls.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Calls {
     last: AtomicU64,
-    outermost: AtomicU64,
+    outermost: AtomicCallId,
     /// The running calls inside the outermost call. No other lock is taken under this lock.
     inner: Mutex<Vec<CallId>>,
     /// The call whose code the worker's task is polling. This is not always the innermost call,
     /// because middleware can do other work while the handler waits.
-    polled: AtomicU64,
+    polled: AtomicCallId,
     /// Whether a call has had an `Inbox`, whose transaction collects the session's sends.
     pub(super) has_captured: AtomicBool,
 }
 
-impl Default for Calls {
-    fn default() -> Self {
-        Self {
-            last: AtomicU64::new(0),
-            outermost: AtomicU64::new(CallId::NONE.0),
-            inner: Mutex::default(),
-            polled: AtomicU64::new(CallId::NONE.0),
-            has_captured: AtomicBool::new(false),
+impl Calls {
+    /// Returns the id for a new call.
+    #[inline]
+    pub(super) fn next(&self) -> CallId {
+        let number = self.last.load(Ordering::Relaxed) + 1;
+        self.last.store(number, Ordering::Relaxed);
+        CallId {
+            number,
+            kind: CallKind::Handler,
         }
     }
-}
 
-impl Calls {
     #[inline]
-    pub(super) fn polled(&self) -> CallId {
-        CallId(self.polled.load(Ordering::Relaxed))
+    pub(super) fn polled(&self) -> Option<CallId> {
+        self.polled.load(Ordering::Relaxed)
     }
 
-    /// Lets `call` run while no other call runs, or ends that call if `call` is `NONE`.
+    /// Returns `call`, or else the call that is being polled.
     #[inline]
-    pub(super) fn set_outermost(&self, call: CallId) {
-        self.outermost.store(call.0, Ordering::Release);
-        self.polled.store(call.0, Ordering::Relaxed);
+    pub(super) fn or_polled(&self, call: Option<CallId>) -> Option<CallId> {
+        call.or_else(|| self.polled())
+    }
+
+    /// Lets `call` run while no other call runs. `None` ends that call.
+    #[inline]
+    pub(super) fn set_outermost(&self, call: Option<CallId>) {
+        self.outermost.store(call, Ordering::Release);
+        self.polled.store(call, Ordering::Relaxed);
     }
 
     #[inline]
     fn is_running(&self, call: CallId) -> bool {
-        self.outermost.load(Ordering::Acquire) == call.0 || self.inner.lock().contains(&call)
+        self.outermost.load(Ordering::Acquire) == Some(call) || self.inner.lock().contains(&call)
     }
 }
 
@@ -97,16 +103,16 @@ pub(super) struct CallRecord {
 #[derive(Debug, Default)]
 pub(super) struct TransactionRecord {
     /// The sends, up to [`MAX_REPEATABLE_BYTES`].
-    sends: Vec<(CallId, Output)>,
+    sends: Vec<(Option<CallId>, Output)>,
     send_bytes: usize,
     /// The calls with a send that has not fit into `sends`.
-    large_senders: Vec<CallId>,
+    large_senders: Vec<Option<CallId>>,
     /// The latest call that has received a message.
     last_receiver: Option<CallId>,
 }
 
 impl TransactionRecord {
-    pub(super) fn on_send(&mut self, call: CallId, send: Output) {
+    pub(super) fn on_send(&mut self, call: Option<CallId>, send: Output) {
         if self.send_bytes + send.size() <= MAX_REPEATABLE_BYTES {
             self.send_bytes += send.size();
             self.sends.push((call, send));
@@ -115,8 +121,8 @@ impl TransactionRecord {
         }
     }
 
-    pub(super) fn on_receive(&mut self, call: CallId) {
-        self.last_receiver = self.last_receiver.max(Some(call));
+    pub(super) fn on_receive(&mut self, call: Option<CallId>) {
+        self.last_receiver = self.last_receiver.max(call);
     }
 }
 
@@ -128,14 +134,13 @@ pub impl Session {
     #[inline]
     fn begin_call(&self, is_middleware: bool) -> CallToken {
         let calls = &self.inner.calls;
-        let id = CallId(calls.last.load(Ordering::Relaxed) + 2);
-        calls.last.store(id.0, Ordering::Relaxed);
+        let id = calls.next();
 
-        if calls.polled() != CallId::NONE {
+        if let enclosing @ Some(_) = calls.polled() {
             calls.inner.lock().push(id);
             return CallToken {
                 id,
-                enclosing: Some(calls.polled()),
+                enclosing,
                 was_rollback_only: self.inner.state.lock().rollback_only.is_some(),
             };
         }
@@ -143,7 +148,7 @@ pub impl Session {
         if is_middleware {
             self.inner.state.lock().call_record = Some(CallRecord::default());
         }
-        calls.set_outermost(id);
+        calls.set_outermost(Some(id));
         CallToken {
             id,
             enclosing: None,
@@ -155,7 +160,7 @@ pub impl Session {
     fn poll_call<T>(&self, call: &CallToken, poll: impl FnOnce() -> T) -> T {
         let polled = &self.inner.calls.polled;
         let enclosing = polled.load(Ordering::Relaxed);
-        polled.store(call.id.0, Ordering::Relaxed);
+        polled.store(Some(call.id), Ordering::Relaxed);
         let result = poll();
         polled.store(enclosing, Ordering::Relaxed);
         result
@@ -165,7 +170,7 @@ pub impl Session {
     #[inline]
     fn end_call(&self, call: &CallToken, has_failed: bool) {
         if call.enclosing.is_none() {
-            return self.inner.calls.set_outermost(CallId::NONE);
+            return self.inner.calls.set_outermost(None);
         }
 
         self.inner.calls.inner.lock().retain(|it| *it != call.id);
@@ -184,7 +189,8 @@ pub impl Session {
 
     /// Returns whether the caller uses this session on behalf of a hook.
     fn is_in_hook(&self) -> bool {
-        self.calling().is_hook()
+        self.calling()
+            .is_some_and(|call| call.kind == CallKind::Hook)
     }
 
     /// Keeps the open transaction from committing. The failed commit reports `reason`.
@@ -216,9 +222,11 @@ impl SessionInner {
     /// A send must ask under the lock that adds it to a transaction. The worker takes that lock
     /// between two calls, so the send cannot slip into the next call.
     #[inline]
-    pub(super) fn refuses_call(&self, call: CallId) -> bool {
-        call != CallId::NONE
-            && (self.mode == AcknowledgeMode::Transacted
+    pub(super) fn refuses_call(&self, call: Option<CallId>) -> bool {
+        let Some(call) = call else {
+            return false;
+        };
+        (self.mode == AcknowledgeMode::Transacted
                 || self.calls.has_captured.load(Ordering::Acquire))
             && !self.calls.is_running(call)
             // An error handler beside another call is already kept out of every transaction.
@@ -227,7 +235,11 @@ impl SessionInner {
 
     /// Fails if the session [refuses `call`](Self::refuses_call).
     #[inline]
-    pub(super) fn check_call(&self, operation: &'static str, call: CallId) -> Result<(), JmsError> {
+    pub(super) fn check_call(
+        &self,
+        operation: &'static str,
+        call: Option<CallId>,
+    ) -> Result<(), JmsError> {
         if !self.refuses_call(call) {
             return Ok(());
         }
@@ -246,10 +258,10 @@ impl SessionInner {
     fn undo(&self, failed: &CallToken) -> Option<Vec<Output>> {
         let state = &mut *self.state.lock();
         let record = &mut state.call_record.as_mut()?.transaction;
-        // Every later call has run inside the failed call.
-        let has_failed = |call: &CallId| *call >= failed.id;
+        // Every later call has run inside the failed call. A send of no call may be its work too.
+        let has_failed = |call: &Option<CallId>| call.is_none_or(|call| call >= failed.id);
 
-        if record.last_receiver.as_ref().is_some_and(has_failed) {
+        if record.last_receiver >= Some(failed.id) {
             let reason = "middleware has hidden the failure of a call that had received a message";
             state.rollback_only.get_or_insert_with(|| reason.into());
             return None;

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 use super::listener::{self, ListenerFailure};
 use super::receiver::{DispatchFilter, Receiver, Wait};
-use super::{AcknowledgeMode, CallId, Delivery, Session, confirm_all};
+use super::{AcknowledgeMode, Delivery, Session, confirm_all};
 use crate::client::buffer::{Buffer, CloseReason};
 use crate::client::confirm_close;
 use crate::error::JmsError;
@@ -333,7 +333,7 @@ impl Consumer {
         let call = self.session.calling();
         // A receive can outlast its call. The filter runs under the session's lock.
         let is_in_time = |_: &Dispatch| !session.refuses_call(call);
-        let is_for_a_call = self.session.is_transacted() && call != CallId::NONE;
+        let is_for_a_call = self.session.is_transacted() && call.is_some();
         let accepts = is_for_a_call.then_some::<&DispatchFilter<'_>>(&is_in_time);
 
         match self.receiver.next(session, auto_ack, wait, accepts).await {
@@ -341,7 +341,7 @@ impl Consumer {
                 if is_for_a_call && let Some(record) = &mut session.state.lock().call_record {
                     record.transaction.on_receive(call);
                 }
-                delivery.bind_to(call);
+                delivery.bind_to(session.calls.or_polled(call));
                 Ok(Some(delivery))
             }
             Ok(None) if accepts.is_some() => session.check_call(operation, call).map(|()| None),

@@ -456,8 +456,8 @@ pub impl Delivery {
 
     /// Gives this handle and its session to `call`.
     #[inline]
-    fn bind_to(&mut self, call: CallId) {
-        self.session.bind_to(call);
+    fn bind_to(&mut self, call: Option<CallId>) {
+        self.session.call = call;
     }
 
     /// Returns whether the application has released the message that a listener with middleware is

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
+use super::call_id::CallKind;
 use super::{CallId, Session};
 use crate::internal::SessionInternals;
 
@@ -26,7 +27,7 @@ struct Scope {
 
 impl Scope {
     fn new(mut session: Session) -> Self {
-        session.bind_to(session.calling());
+        session.call = session.inner.calls.or_polled(session.calling());
         Self {
             session,
             enclosing: SCOPE
@@ -60,11 +61,11 @@ pub(super) fn is_handling_rejection() -> bool {
 /// Runs `future` with `session` as the task's current session.
 ///
 /// A template uses the current session if the template and the session were created from the same
-/// connection factory. To let a spawned task join a message handler's transaction, wrap the task's
-/// future with this function.
+/// connection factory. This function carries only the session, so give a task that a listener
+/// spawns the whole `corriere::listener::CallContext` instead.
 ///
-/// The handler must await the task. Once the handler has returned, timed out or panicked, the
-/// task's sends fail instead of joining the transaction of another message.
+/// If the session is a handler's, the handler must await `future`. Once the handler has returned,
+/// timed out or panicked, the sends fail instead of joining the transaction of another message.
 ///
 /// Inside `future`, [`Session::close`] returns without waiting for the session's handlers. This
 /// avoids a deadlock when a handler is itself awaiting `future`. The session closes after all of
@@ -80,7 +81,7 @@ impl Session {
     #[inline]
     pub fn current() -> Option<Self> {
         let mut session = SCOPE.try_with(|scope| scope.session.clone()).ok()?;
-        session.bind_to(session.call);
+        session.call = session.inner.calls.or_polled(session.call);
         Some(session)
     }
 
@@ -90,26 +91,15 @@ impl Session {
     /// later of the handle's call and the task's call. A handler can therefore use a handle that an
     /// earlier call has stored.
     #[inline]
-    pub(super) fn calling(&self) -> CallId {
-        if self.call == CallId::NONE {
-            return CallId::NONE;
-        }
+    pub(super) fn calling(&self) -> Option<CallId> {
+        let of_handle = self.call?;
         let of_task =
             SCOPE.try_with(|scope| scope.session.is_same(self).then_some(scope.session.call));
         match of_task {
-            Ok(Some(CallId::NONE)) => self.inner.calls.polled(),
-            Ok(Some(call)) => call.max(self.call),
-            Ok(None) | Err(_) => self.call,
+            Ok(Some(None)) => self.inner.calls.polled(),
+            Ok(Some(Some(call))) => Some(call.max(of_handle)),
+            Ok(None) | Err(_) => Some(of_handle),
         }
-    }
-
-    /// Gives this handle to `call`. [`CallId::NONE`] stands for the call that is being polled.
-    #[inline]
-    pub(super) fn bind_to(&mut self, call: CallId) {
-        self.call = match call {
-            CallId::NONE => self.inner.calls.polled(),
-            call => call,
-        };
     }
 }
 
@@ -128,7 +118,12 @@ pub enum HookAccess {
 /// The hook counts as a handler, but templates do not join the session's transaction.
 pub async fn run_hook<F: Future>(session: &Session, access: HookAccess, future: F) -> F::Output {
     let mut session = session.clone();
-    session.call = session.call.of_hook();
+    // A message can fail before its call has begun.
+    let call = session.call.unwrap_or_else(|| session.inner.calls.next());
+    session.call = Some(CallId {
+        kind: CallKind::Hook,
+        ..call
+    });
     let _call = (access == HookAccess::OwnTransaction).then(|| HookCall::begin(&session));
     run_handler(&session, future).await
 }
@@ -145,7 +140,7 @@ impl<'a> HookCall<'a> {
 
 impl Drop for HookCall<'_> {
     fn drop(&mut self) {
-        self.0.inner.calls.set_outermost(CallId::NONE);
+        self.0.inner.calls.set_outermost(None);
     }
 }
 

@@ -13,6 +13,7 @@ mod connection;
 pub(crate) mod consumer;
 mod delay;
 pub(crate) mod delivery;
+mod delivery_tracker;
 mod flush_timer;
 mod handler;
 mod listener;
@@ -24,7 +25,6 @@ mod owner;
 mod producer;
 mod receiver;
 mod send;
-mod settlement;
 mod shared;
 mod subscribe;
 mod transaction;
@@ -42,12 +42,12 @@ use easy_ext::ext;
 use parking_lot::Mutex;
 
 use self::call::{CallRecord, Calls};
+use self::delivery_tracker::DeliveryTracker;
 use self::handler::{Handlers, ListenerLock};
 use self::number_set::NumberSet;
 use self::owner::TurnWaits;
 use self::producer::ProducerIdentity;
 use self::send::AsyncProducer;
-use self::settlement::DeliveryTracker;
 use super::Connection;
 use super::connection::ConnectionInner;
 use crate::destination::Destination;
@@ -114,8 +114,9 @@ pub use xa::XaSession;
 #[derive(Clone, Debug)]
 pub struct Session {
     inner: Arc<SessionInner>,
-    /// The call of a listener that has received this handle.
-    call: CallId,
+    /// The call of a listener that has received this handle. The worker's own handles have none,
+    /// and neither have the handles of a session outside a listener.
+    call: Option<CallId>,
 }
 
 #[derive(Debug)]
@@ -191,14 +192,14 @@ impl Session {
                 input_keys: Mutex::default(),
                 state: Mutex::default(),
             }),
-            call: CallId::NONE,
+            call: None,
         }
     }
 
     pub(super) fn from_inner(inner: &Arc<SessionInner>) -> Self {
         Self {
             inner: Arc::clone(inner),
-            call: CallId::NONE,
+            call: None,
         }
     }
 

@@ -133,7 +133,7 @@ impl SessionInner {
     /// producers if `producer` is `None`.
     pub(super) async fn send(
         &self,
-        call: CallId,
+        call: Option<CallId>,
         producer: Option<&Arc<ProducerIdentity>>,
         destination: &Destination,
         mut message: Arc<Message>,
@@ -229,7 +229,7 @@ impl SessionInner {
     /// order.
     fn submit_send(
         &self,
-        call: CallId,
+        call: Option<CallId>,
         producer: Option<&Arc<ProducerIdentity>>,
         destination: &Destination,
         mut message: Arc<Message>,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use super::call::TransactionRecord;
-use super::settlement::remove_if_settled;
+use super::delivery_tracker::remove_if_settled;
 use super::{SessionInner, SessionState, confirm_all};
 use crate::error::JmsError;
 use crate::id::{SubscriptionId, TransactionId};

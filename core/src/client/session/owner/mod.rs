@@ -18,8 +18,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub use self::sending::Sending;
+use super::delivery_tracker::remove_if_settled;
 use super::handler::{handling_rejection, is_handling_rejection};
-use super::settlement::remove_if_settled;
 use super::{Access, Delivery, HandlerGuard, Output, SendOptions, Session, SessionInner};
 use crate::destination::Destination;
 use crate::error::JmsError;

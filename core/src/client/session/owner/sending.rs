@@ -182,7 +182,7 @@ impl SessionInner {
     pub(in crate::client::session) fn try_hold(
         &self,
         owner: &dyn SessionOwner,
-        call: CallId,
+        call: Option<CallId>,
         destination: &Destination,
         message: &mut Arc<Message>,
         options: &SendOptions,
