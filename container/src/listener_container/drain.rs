@@ -193,8 +193,8 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
     for (worker, window) in windows {
         // An aborted worker normally gives up its unsettled messages itself. It cannot do that
         // while its handler blocks the thread, so do it here.
-        let jobs = window.abandon();
-        report_abandoned(shared, &jobs);
+        let entries = window.abandon();
+        report_abandoned(shared, &entries);
         for activity in window.take_abandoned() {
             let shared = Arc::clone(shared);
             let session = window.session.clone();

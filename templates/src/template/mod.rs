@@ -549,12 +549,12 @@ impl JmsTemplate {
         F: FnOnce(Session) -> R,
         R: Future<Output = Result<T, TemplateError>>,
     {
-        let mut lease = self
+        let mut borrowed = self
             .sessions
-            .lease(Purpose::Callback, self.propagation)
+            .borrow_session(Purpose::Callback, self.propagation)
             .await?;
-        let session = lease.lend();
-        if lease.settlement() == Settlement::Transacted {
+        let session = borrowed.lend();
+        if borrowed.settlement() == Settlement::Transacted {
             // The commit must not overtake the outputs of a listener's earlier messages.
             Session::wait_for_earlier_messages().await?;
         }
@@ -564,7 +564,7 @@ impl JmsTemplate {
         } else {
             work(session).await
         };
-        lease.settle(outcome).await
+        borrowed.settle(outcome).await
     }
 
     /// Returns a builder for sending a message to the default destination.

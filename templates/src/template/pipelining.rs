@@ -149,18 +149,18 @@ impl<D> SendBuilder<'_, D> {
             .collect::<Result<_, _>>()?;
 
         let purpose = Purpose::Send(&destination, &mut options);
-        let lease = self
+        let borrowed = self
             .template
             .sessions
-            .lease(purpose, self.template.propagation)
+            .borrow_session(purpose, self.template.propagation)
             .await?;
         // To keep the batch in order, each send must submit its message on its first poll. Inside a
         // listener, a send may have to wait for the listener's earlier messages, so do that waiting
         // here, before the first send.
         if !messages.is_empty() {
-            lease.session().take_turn().await?;
+            borrowed.session().take_turn().await?;
         }
-        let is_atomic = lease.session().is_transacted();
+        let is_atomic = borrowed.session().is_transacted();
 
         let mut confirmed = vec![None; messages.len()];
         let mut messages = messages.into_iter();
@@ -168,7 +168,15 @@ impl<D> SendBuilder<'_, D> {
         for ids in confirmed.chunks_mut(MAX_UNCONFIRMED_SENDS) {
             let mut sends = Vec::with_capacity(ids.len());
             for message in messages.by_ref().take(ids.len()) {
-                sends.push(start(transmit(lease.session(), &destination, message, &options)).await);
+                sends.push(
+                    start(transmit(
+                        borrowed.session(),
+                        &destination,
+                        message,
+                        &options,
+                    ))
+                    .await,
+                );
             }
 
             for (slot, send) in ids.iter_mut().zip(sends) {
@@ -180,7 +188,7 @@ impl<D> SendBuilder<'_, D> {
             }
         }
 
-        match lease.settle(outcome.map_err(Into::into)).await {
+        match borrowed.settle(outcome.map_err(Into::into)).await {
             Ok(()) => Ok(confirmed.into_iter().flatten().collect()),
             Err(TemplateError::Client(source)) if !is_atomic => Err(TemplateError::Batch {
                 confirmed,

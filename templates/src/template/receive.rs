@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use super::destination::DestinationRef;
 use super::error::TemplateError;
 use super::execution::Unfinished;
-use super::session_pool::{Lease, Purpose, Settlement};
+use super::session_pool::{BorrowedSession, Purpose, Settlement};
 use super::{Carries, JmsTemplate, ReceiveTimeout};
 use crate::converter::ConversionError;
 
@@ -139,7 +139,7 @@ impl JmsTemplate {
         target: Option<DestinationRef>,
         selector: &str,
     ) -> Result<Option<Message>, TemplateError> {
-        let (lease, consumer) = self.consumer(target, selector).await?;
+        let (borrowed, consumer) = self.consumer(target, selector).await?;
         let received = match self.settings.receive_timeout {
             ReceiveTimeout::Indefinite => consumer.receive().await,
             ReceiveTimeout::NoWait => consumer.receive_no_wait().await,
@@ -149,7 +149,7 @@ impl JmsTemplate {
         // Do not await the close: cancellation at this point would lose the acknowledged message.
         drop(consumer);
         let message = received.map(|delivery| delivery.map(Delivery::into_message));
-        lease.settle(message.map_err(Into::into)).await
+        borrowed.settle(message.map_err(Into::into)).await
     }
 
     async fn receive_value<T: DeserializeOwned>(
@@ -157,7 +157,7 @@ impl JmsTemplate {
         target: Option<DestinationRef>,
         selector: &str,
     ) -> Result<Option<T>, TemplateError> {
-        let (lease, consumer) = self.consumer(target, selector).await?;
+        let (borrowed, consumer) = self.consumer(target, selector).await?;
         let received = match self.settings.receive_timeout {
             ReceiveTimeout::Indefinite => consumer.receive_unacked().await,
             ReceiveTimeout::NoWait => consumer.receive_unacked_timeout(Duration::ZERO).await,
@@ -167,13 +167,13 @@ impl JmsTemplate {
             Ok(Some(delivery)) => delivery,
             Ok(None) => {
                 drop(consumer);
-                return lease.settle(Ok(None)).await;
+                return borrowed.settle(Ok(None)).await;
             }
-            Err(error) => return lease.settle(Err(error.into())).await,
+            Err(error) => return borrowed.settle(Err(error.into())).await,
         };
 
         let reason = "`receive_and_convert` was dropped before it had converted its message";
-        let unfinished = Unfinished::begin(lease.session(), reason);
+        let unfinished = Unfinished::begin(borrowed.session(), reason);
         let fetched = self.fetch_schema(delivery.message()).await;
         unfinished.finish();
 
@@ -183,24 +183,24 @@ impl JmsTemplate {
                     .await
                     .map(|()| Some(value))
                     .map_err(Into::into),
-                Err(error) => Err(self.release_unconverted(&lease, &delivery, error).await),
+                Err(error) => Err(self.release_unconverted(&borrowed, &delivery, error).await),
             };
 
         drop(consumer);
-        lease.settle(outcome).await
+        borrowed.settle(outcome).await
     }
 
     /// Requeues a message whose conversion failed, and returns the conversion error. If the
     /// template has joined a transaction, the rollback of that transaction requeues the message.
     async fn release_unconverted(
         &self,
-        lease: &Lease<'_>,
+        borrowed: &BorrowedSession<'_>,
         delivery: &Delivery,
         error: ConversionError,
     ) -> TemplateError {
-        if lease.settlement() == Settlement::Joined {
+        if borrowed.settlement() == Settlement::Joined {
             // A commit would acknowledge a message that nobody has seen.
-            lease.session().set_rollback_only(&format!(
+            borrowed.session().set_rollback_only(&format!(
                 "`receive_and_convert` failed: {error}; use `receive` to skip such messages"
             ));
             return error.into();
@@ -230,7 +230,7 @@ impl JmsTemplate {
         &self,
         target: Option<DestinationRef>,
         selector: &str,
-    ) -> Result<(Lease<'_>, Consumer), TemplateError> {
+    ) -> Result<(BorrowedSession<'_>, Consumer), TemplateError> {
         let selector = Selector::parse_optional(selector).map_err(JmsError::from)?;
         let mut options = ConsumerOptions::default()
             .with_prefetch(0)
@@ -239,17 +239,17 @@ impl JmsTemplate {
         options.receives_at_once = true;
         let destination = self.settings.destination(target.as_ref(), "receive from")?;
 
-        let lease = self
+        let borrowed = self
             .sessions
-            .lease(Purpose::Receive, self.propagation)
+            .borrow_session(Purpose::Receive, self.propagation)
             .await?;
-        match lease
+        match borrowed
             .session()
             .create_consumer_with(&destination, &options)
             .await
         {
-            Ok(consumer) => Ok((lease, consumer)),
-            Err(error) => match lease.settle::<Infallible>(Err(error.into())).await {
+            Ok(consumer) => Ok((borrowed, consumer)),
+            Err(error) => match borrowed.settle::<Infallible>(Err(error.into())).await {
                 Err(error) => Err(error),
             },
         }

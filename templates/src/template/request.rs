@@ -185,14 +185,14 @@ impl<D> SendBuilder<'_, D> {
 
         let mut was_accepted = false;
         let exchange = async {
-            let lease = sessions
-                .lease(
+            let borrowed = sessions
+                .borrow_session(
                     Purpose::Send(&destination, &mut options),
                     Propagation::detached(),
                 )
                 .await?;
-            let outcome = transmit(lease.session(), &destination, request, &options).await;
-            let message_id = lease.settle(outcome.map_err(Into::into)).await?;
+            let outcome = transmit(borrowed.session(), &destination, request, &options).await;
+            let message_id = borrowed.settle(outcome.map_err(Into::into)).await?;
             was_accepted = true;
             registration.set_message_id(&message_id);
 

@@ -149,7 +149,7 @@ impl<'a, D> SendBuilder<'a, D> {
 
     /// Prepares `message` and sends it on a borrowed session.
     ///
-    /// `Lease::settle` ends the loan of the session. If the template runs the send in a transaction
+    /// `BorrowedSession::settle` ends the loan of the session. If the template runs the send in a transaction
     /// of its own, `settle` also commits that transaction.
     pub(super) async fn send_owned(
         &mut self,
@@ -159,14 +159,14 @@ impl<'a, D> SendBuilder<'a, D> {
         let message = self.prepare(&destination, message)?;
 
         let purpose = Purpose::Send(&destination, &mut options);
-        let lease = self
+        let borrowed = self
             .template
             .sessions
-            .lease(purpose, self.template.propagation)
+            .borrow_session(purpose, self.template.propagation)
             .await?;
-        let outcome = transmit(lease.session(), &destination, message, &options).await;
+        let outcome = transmit(borrowed.session(), &destination, message, &options).await;
 
-        lease.settle(outcome.map_err(Into::into)).await
+        borrowed.settle(outcome.map_err(Into::into)).await
     }
 
     /// Returns the destination and the validated send options.

@@ -34,7 +34,7 @@ const MIN_REMAINING_TIMEOUT: Duration = Duration::from_millis(1);
 /// A pool of sessions that share one connection. The connection is opened lazily and reopened after
 /// a failure.
 ///
-/// Each template call leases its own session, so calls can run concurrently. A session is discarded
+/// Each template call borrows its own session, so calls can run concurrently. A session is discarded
 /// after any error, so that uncommitted sends cannot leak into the next call.
 pub(super) struct SessionPool {
     factory: ConnectionFactory,
@@ -100,14 +100,14 @@ pub(super) enum Purpose<'a> {
     Callback,
 }
 
-/// A session leased for one template call.
+/// A session borrowed for one template call.
 ///
-/// Dropping the lease without calling [`Lease::settle`] closes a pooled session, which rolls back
+/// Dropping this value without calling [`BorrowedSession::settle`] closes a pooled session, which rolls back
 /// any uncommitted work. A session borrowed from the caller's transaction stays open.
-pub(super) struct Lease<'a> {
+pub(super) struct BorrowedSession<'a> {
     session: Session,
     slot: Option<PoolSlot<'a>>,
-    /// Watches the sends of a transaction that the lease commits itself.
+    /// Watches the sends of a transaction that this value commits itself.
     sends: Option<SendsGuard>,
 }
 
@@ -154,13 +154,13 @@ impl SessionPool {
         &self.factory
     }
 
-    /// Leases the session of the enclosing handler or `execute` if the template can join it, or
+    /// Borrows the session of the enclosing handler or `execute` if the template can join it, or
     /// else a pooled session.
-    pub(super) async fn lease(
+    pub(super) async fn borrow_session(
         &self,
         purpose: Purpose<'_>,
         propagation: Propagation,
-    ) -> Result<Lease<'_>, TemplateError> {
+    ) -> Result<BorrowedSession<'_>, TemplateError> {
         self.warn_if_outside_transaction(propagation);
 
         let current = Session::current();
@@ -174,7 +174,7 @@ impl SessionPool {
                               set `ack = \"transacted\"` on the listener";
                 return Err(JmsError::illegal_state("receive", reason.to_owned()).into());
             }
-            return Ok(Lease {
+            return Ok(BorrowedSession {
                 session,
                 slot: None,
                 sends: None,
@@ -187,10 +187,10 @@ impl SessionPool {
             Purpose::Receive => AcknowledgeMode::Auto,
             Purpose::Send(..) | Purpose::Callback => self.mode,
         };
-        match self.try_lease_idle(mode, needs_permit) {
-            Some(lease) => Ok(lease),
+        match self.try_borrow_idle(mode, needs_permit) {
+            Some(borrowed) => Ok(borrowed),
             // Boxing the slow path keeps the future of every send small.
-            None => Box::pin(self.lease_pooled(purpose, mode, needs_permit)).await,
+            None => Box::pin(self.borrow_pooled(purpose, mode, needs_permit)).await,
         }
     }
 
@@ -219,8 +219,12 @@ impl SessionPool {
         self.mode == AcknowledgeMode::Transacted
     }
 
-    /// Leases an idle session from the pool. Returns `None` if no session is immediately available.
-    fn try_lease_idle(&self, mode: AcknowledgeMode, needs_permit: bool) -> Option<Lease<'_>> {
+    /// Borrows an idle session from the pool. Returns `None` if no session is immediately available.
+    fn try_borrow_idle(
+        &self,
+        mode: AcknowledgeMode,
+        needs_permit: bool,
+    ) -> Option<BorrowedSession<'_>> {
         let permit = if needs_permit {
             Some(self.send_permits.try_acquire().ok()?)
         } else {
@@ -240,7 +244,7 @@ impl SessionPool {
             lent_out: false,
             _permit: permit,
         };
-        Some(Lease::pooled(session, slot))
+        Some(BorrowedSession::pooled(session, slot))
     }
 
     pub(super) async fn close(&self) -> Result<(), JmsError> {
@@ -298,8 +302,8 @@ impl SessionPool {
             tracing::warn!(
                 template = self.factory.url(),
                 "a transacted listener is using its template outside its transaction, \
-                 possibly in a spawned task; wrap the task in `with_session(session, …)`, or use \
-                 `template.detached()` if this is intended"
+                 possibly in a spawned task; wrap the task in `CallContext::current().scope(…)`, \
+                 or use `template.detached()` if this is intended"
             );
         }
     }
@@ -371,12 +375,12 @@ impl SessionPool {
         );
     }
 
-    async fn lease_pooled(
+    async fn borrow_pooled(
         &self,
         purpose: Purpose<'_>,
         mode: AcknowledgeMode,
         needs_permit: bool,
-    ) -> Result<Lease<'_>, TemplateError> {
+    ) -> Result<BorrowedSession<'_>, TemplateError> {
         let permit = match purpose {
             Purpose::Send(destination, options) if needs_permit => {
                 Some(self.acquire_permit(destination, options).await?)
@@ -401,7 +405,7 @@ impl SessionPool {
             lent_out: false,
             _permit: permit,
         };
-        Ok(Lease::pooled(session, slot))
+        Ok(BorrowedSession::pooled(session, slot))
     }
 
     /// Returns whether the session of the running message handler can be used for a non-transacted
@@ -536,7 +540,7 @@ impl SessionPool {
     }
 }
 
-impl<'a> Lease<'a> {
+impl<'a> BorrowedSession<'a> {
     #[inline]
     fn pooled(session: Session, slot: PoolSlot<'a>) -> Self {
         let sends = match slot.mode {
@@ -571,7 +575,7 @@ impl<'a> Lease<'a> {
         self.session.clone()
     }
 
-    /// Ends the lease. If `outcome` is `Ok`, the session's transaction, if any, is committed and
+    /// Returns the session. If `outcome` is `Ok`, the session's transaction, if any, is committed and
     /// the session goes back to the pool. If `outcome` is `Err`, the session is closed.
     ///
     /// A session borrowed from the caller's transaction is neither committed nor closed.

@@ -13,7 +13,7 @@ use tracing::level_filters::LevelFilter;
 use crate::history::{Details, Output};
 use crate::listener::{Bypass, Invocation};
 use crate::listener_container::state::Shared;
-use crate::listener_container::state::window::{CallNotes, Handling, Job, Window};
+use crate::listener_container::state::window::{CallNotes, Handling, Window, WindowEntry};
 use crate::settlement::{Custody, DeliveryOutcome, Report};
 
 const TARGET: &str = "corriere::outcomes";
@@ -32,9 +32,9 @@ fn may_be_enabled() -> bool {
 #[inline]
 pub(crate) fn note_call(shared: &Shared, window: &Window, invocation: &Invocation) {
     if (may_be_enabled() || shared.settings.history.is_some())
-        && let Some(job) = window.lock().newest()
+        && let Some(entry) = window.lock().newest()
     {
-        job.notes = Some(notes_of(job.deliveries(), invocation));
+        entry.notes = Some(notes_of(entry.deliveries(), invocation));
     }
 }
 
@@ -79,31 +79,37 @@ fn notes_of(deliveries: &[Delivery], invocation: &Invocation) -> CallNotes {
     }
 }
 
-/// Logs the outcome of each message of `job`.
+/// Logs the outcome of each message of `entry`.
 #[inline]
-pub(super) fn log(shared: &Shared, job: &Job, report: &Report) {
-    let Some(notes) = &job.notes else { return };
+pub(super) fn log(shared: &Shared, entry: &WindowEntry, report: &Report) {
+    let Some(notes) = &entry.notes else { return };
     let error = match report {
         Report::Failed(failure) => Some(failure.text.as_str()),
         Report::Requeued(Some(failure)) => Some(failure.text.as_str()),
         Report::Requeued(None) | Report::Handled(_) => None,
     };
-    for (position, delivery) in job.deliveries().iter().enumerate() {
+    for (position, delivery) in entry.deliveries().iter().enumerate() {
         let handling = notes.each.get(position).copied().unwrap_or(notes.first);
-        report_attempt(shared, job, delivery, outcome(job, handling, report), error);
+        report_attempt(
+            shared,
+            entry,
+            delivery,
+            outcome(entry, handling, report),
+            error,
+        );
     }
 }
 
 /// Logs the messages of a worker that has been aborted.
-pub(crate) fn log_abandoned(shared: &Shared, jobs: &[Job]) {
-    for job in jobs {
-        for delivery in job.deliveries() {
-            report_attempt(shared, job, delivery, "unsettled", None);
+pub(crate) fn log_abandoned(shared: &Shared, entries: &[WindowEntry]) {
+    for entry in entries {
+        for delivery in entry.deliveries() {
+            report_attempt(shared, entry, delivery, "unsettled", None);
         }
     }
 }
 
-fn outcome(job: &Job, handling: Handling, report: &Report) -> &'static str {
+fn outcome(entry: &WindowEntry, handling: Handling, report: &Report) -> &'static str {
     match (handling, report) {
         // The broker ignores the ack of a message that it has taken back.
         (Handling::Lost, _) => "unsettled",
@@ -111,7 +117,7 @@ fn outcome(job: &Job, handling: Handling, report: &Report) -> &'static str {
             "settled_by_handler"
         }
         (Handling::SettledByHandler, _) => "failed_after_settling",
-        (_, Report::Failed(failure)) => outcome_of_failure(job, failure.outcome),
+        (_, Report::Failed(failure)) => outcome_of_failure(entry, failure.outcome),
         (_, Report::Requeued(_)) => "returned",
         (_, Report::Handled(DeliveryOutcome::LeftToListener)) => "ack_pending",
         (Handling::Succeeded, Report::Handled(_)) => "handled",
@@ -121,15 +127,15 @@ fn outcome(job: &Job, handling: Handling, report: &Report) -> &'static str {
     }
 }
 
-fn outcome_of_failure(job: &Job, outcome: DeliveryOutcome) -> &'static str {
-    let is_duplicate = job
+fn outcome_of_failure(entry: &WindowEntry, outcome: DeliveryOutcome) -> &'static str {
+    let is_duplicate = entry
         .call
         .as_ref()
         .is_some_and(|call| call.custody == Custody::Duplicate);
     match outcome {
         DeliveryOutcome::Stored if is_duplicate => "duplicate",
         DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => {
-            let Some(attempt) = &job.failed_attempt else {
+            let Some(attempt) = &entry.failed_attempt else {
                 return "returned";
             };
             match attempt.next.map(|next| next.cause) {
@@ -148,16 +154,16 @@ fn outcome_of_failure(job: &Job, outcome: DeliveryOutcome) -> &'static str {
 
 fn report_attempt(
     shared: &Shared,
-    job: &Job,
+    entry: &WindowEntry,
     delivery: &Delivery,
     outcome: &str,
     error: Option<&str>,
 ) {
-    let notes = job.notes.as_ref();
+    let notes = entry.notes.as_ref();
     let attempt = notes
         .and_then(|notes| notes.attempt)
         .unwrap_or(delivery.delivery_count());
-    let duration = job.started_at.elapsed();
+    let duration = entry.started_at.elapsed();
     let is_dead_letter = notes.is_some_and(|notes| notes.is_dead_letter);
 
     // Log the ids as strings, because they come from the sender and cannot be trusted. A `tracing`
@@ -179,7 +185,7 @@ fn report_attempt(
     };
     let key = identity::history_key(delivery.message());
     let message_id = delivery.headers().jms_message_id();
-    let sent = job.outputs.as_ref().map_or_default(Outputs::sent);
+    let sent = entry.outputs.as_ref().map_or_default(Outputs::sent);
     let details = Details {
         message_id: message_id.filter(|id| Some(id) != key.as_ref()),
         key,
@@ -189,7 +195,7 @@ fn report_attempt(
         outcome: outcome.to_owned(),
         error: error.map(str::to_owned),
         is_dead_letter,
-        batch_size: job.deliveries().len(),
+        batch_size: entry.deliveries().len(),
         outputs: sent
             .sends
             .iter()

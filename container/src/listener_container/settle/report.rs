@@ -15,33 +15,33 @@ use crate::display;
 use crate::listener_container::DeliveryReport;
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::statistics::Counters;
-use crate::listener_container::state::window::{Call, Job, SentReply};
+use crate::listener_container::state::window::{Call, SentReply, WindowEntry};
 use crate::settlement::{DeliveryOutcome, Failure, FailureReport, Report};
 
 /// Reports the outcome of one handler call.
 #[inline]
-pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
-    outcome_log::log(shared, &job, report);
-    if let Some(call) = job.call.take() {
+pub(crate) fn report(shared: &Shared, mut entry: WindowEntry, report: &Report) {
+    outcome_log::log(shared, &entry, report);
+    if let Some(call) = entry.call.take() {
         if !matches!(report, Report::Handled(_)) {
-            report_lost_reply(shared, &job, &call);
+            report_lost_reply(shared, &entry, &call);
         }
         end_call(*call, report);
     }
 
     match report {
         Report::Handled(outcome) => {
-            span::record(&job.span, *outcome, None, false);
+            span::record(&entry.span, *outcome, None, false);
             let handled = shared.statistics.counters.handled.load(Ordering::Relaxed);
             shared.statistics.recorder.on_handled(
-                job.deliveries(),
-                job.started_at.into_std(),
+                entry.deliveries(),
+                entry.started_at.into_std(),
                 handled,
             );
-            measure(shared, &job, *outcome);
+            measure(shared, &entry, *outcome);
 
             if shared.settings.observer.is_some() {
-                return notify_each(shared, &job, *outcome, None);
+                return notify_each(shared, &entry, *outcome, None);
             }
             // Without an observer, only update the counter. Building the reports would copy each
             // message's ids for nothing.
@@ -49,72 +49,72 @@ pub(crate) fn report(shared: &Shared, mut job: Job, report: &Report) {
                 .statistics
                 .counters
                 .handled
-                .fetch_add(job.deliveries().len() as u64, Ordering::Relaxed);
+                .fetch_add(entry.deliveries().len() as u64, Ordering::Relaxed);
         }
-        Report::Requeued(failure) => report_requeued(shared, &job, failure.as_deref()),
+        Report::Requeued(failure) => report_requeued(shared, &entry, failure.as_deref()),
         // A flooding group is postponed ten times a second, which would bury the real failures.
         Report::Failed(failure)
-            if job
+            if entry
                 .failed_attempt
                 .as_ref()
                 .is_some_and(|it| it.is_throttled) =>
         {
-            span::record(&job.span, failure.outcome, None, false);
-            measure(shared, &job, failure.outcome);
+            span::record(&entry.span, failure.outcome, None, false);
+            measure(shared, &entry, failure.outcome);
         }
         Report::Failed(failure) => {
             span::record(
-                &job.span,
+                &entry.span,
                 failure.outcome,
                 Some(&failure.text),
                 failure.panicked,
             );
-            let outcome = match (failure.outcome, &job.failed_attempt) {
+            let outcome = match (failure.outcome, &entry.failed_attempt) {
                 (DeliveryOutcome::Redelivered, Some(attempt)) if attempt.next.is_none() => {
                     DeliveryOutcome::DeadLettered
                 }
                 (outcome, _) => outcome,
             };
             shared.statistics.recorder.on_failed(
-                &job.delivery,
-                job.started_at.into_std(),
+                &entry.delivery,
+                entry.started_at.into_std(),
                 outcome,
                 &failure.text,
             );
-            measure(shared, &job, outcome);
+            measure(shared, &entry, outcome);
             if failure.outcome == DeliveryOutcome::Discarded
-                && let Some(destination) = &job.delivery.headers().destination
+                && let Some(destination) = &entry.delivery.headers().destination
             {
                 DiscardReason::Application.record(destination, 1);
             }
 
             if !failure.is_repetition {
-                log_failure(shared, &job, outcome, &failure.text);
+                log_failure(shared, &entry, outcome, &failure.text);
             }
-            notify_each(shared, &job, failure.outcome, Some(failure));
+            notify_each(shared, &entry, failure.outcome, Some(failure));
         }
     }
 }
 
 /// Reports the messages that an aborted worker has left without an outcome.
-pub(crate) fn report_abandoned(shared: &Shared, jobs: &[Job]) {
-    outcome_log::log_abandoned(shared, jobs);
-    for job in jobs {
-        if let Some(call) = &job.call {
-            report_lost_reply(shared, job, call);
+pub(crate) fn report_abandoned(shared: &Shared, entries: &[WindowEntry]) {
+    outcome_log::log_abandoned(shared, entries);
+    for entry in entries {
+        if let Some(call) = &entry.call {
+            report_lost_reply(shared, entry, call);
         }
     }
 }
 
 /// Reports the unsent reply of `call` if no redelivery will repeat it.
-fn report_lost_reply(shared: &Shared, job: &Job, call: &Call) {
+fn report_lost_reply(shared: &Shared, entry: &WindowEntry, call: &Call) {
     if !call.reply.as_ref().is_some_and(|it| it.is_input_settled) {
         return;
     }
     DiscardReason::SendFailed.count(1);
     tracing::error!(
         listener = shared.listener.id,
-        message_id = job.delivery.headers().jms_message_id(),
+        message_id = entry.delivery.headers().jms_message_id(),
         "the broker has not accepted the reply to a message that the handler had already \
          acknowledged or released, so the reply is lost"
     );
@@ -122,21 +122,24 @@ fn report_lost_reply(shared: &Shared, job: &Job, call: &Call) {
 
 #[cfg(feature = "metrics")]
 #[inline]
-fn measure(shared: &Shared, job: &Job, outcome: DeliveryOutcome) {
-    let next = job.failed_attempt.as_ref().and_then(|attempt| attempt.next);
+fn measure(shared: &Shared, entry: &WindowEntry, outcome: DeliveryOutcome) {
+    let next = entry
+        .failed_attempt
+        .as_ref()
+        .and_then(|attempt| attempt.next);
     let is_postponed =
         next.is_some_and(|next| matches!(next.cause, CauseKind::Postponed | CauseKind::Overtaken));
-    for _ in job.deliveries() {
+    for _ in entry.deliveries() {
         shared.statistics.metrics.record(
             outcome,
             is_postponed,
-            SecondsSince(job.started_at.into_std()),
+            SecondsSince(entry.started_at.into_std()),
         );
     }
 }
 
 #[cfg(not(feature = "metrics"))]
-fn measure(_: &Shared, _: &Job, _: DeliveryOutcome) {}
+fn measure(_: &Shared, _: &WindowEntry, _: DeliveryOutcome) {}
 
 /// Ends the span of the reply, and releases what the invocation holds.
 fn end_call(call: Call, report: &Report) {
@@ -156,15 +159,15 @@ fn end_call(call: Call, report: &Report) {
     }
 }
 
-fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
+fn report_requeued(shared: &Shared, entry: &WindowEntry, failure: Option<&Failure>) {
     let listener = shared.listener.id;
     let outcome = DeliveryOutcome::Redelivered;
-    let _entered = job.span.enter();
+    let _entered = entry.span.enter();
 
     match failure {
         Some(failure) if !failure.is_interrupted => {
-            span::record(&job.span, outcome, Some(&failure.text), failure.panicked);
-            let size = job.deliveries().len();
+            span::record(&entry.span, outcome, Some(&failure.text), failure.panicked);
+            let size = entry.deliveries().len();
             let error = &failure.text;
             tracing::warn!(
                 listener,
@@ -174,25 +177,25 @@ fn report_requeued(shared: &Shared, job: &Job, failure: Option<&Failure>) {
             );
         }
         Some(failure) => {
-            span::record(&job.span, outcome, None, false);
+            span::record(&entry.span, outcome, None, false);
             tracing::info!(
                 listener,
                 reason = failure.text,
                 "the handler stopped early; its message will be redelivered"
             );
         }
-        None => span::record(&job.span, outcome, None, false),
+        None => span::record(&entry.span, outcome, None, false),
     }
 }
 
 fn notify_each(
     shared: &Shared,
-    job: &Job,
+    entry: &WindowEntry,
     outcome: DeliveryOutcome,
     failure: Option<&FailureReport>,
 ) {
-    let elapsed = job.started_at.elapsed();
-    for delivery in job.deliveries() {
+    let elapsed = entry.started_at.elapsed();
+    for delivery in entry.deliveries() {
         let report = DeliveryReport {
             listener: shared.listener.id,
             message_id: delivery.headers().message_id.clone(),
@@ -209,11 +212,11 @@ fn notify_each(
 
 /// Writes the only log line about a failed or postponed message. The line says what happens to the
 /// message next.
-fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str) {
+fn log_failure(shared: &Shared, entry: &WindowEntry, outcome: DeliveryOutcome, error: &str) {
     let listener = shared.listener.id;
-    let message_id = job.delivery.headers().jms_message_id();
-    let trace_id = span::trace_id(&job.span, &job.delivery);
-    let attempt = job.failed_attempt.as_deref();
+    let message_id = entry.delivery.headers().jms_message_id();
+    let trace_id = span::trace_id(&entry.span, &entry.delivery);
+    let attempt = entry.failed_attempt.as_deref();
     let next = match outcome {
         DeliveryOutcome::Redelivered | DeliveryOutcome::Stored => {
             attempt.and_then(|attempt| attempt.next)
@@ -225,7 +228,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
     let retry_in = next.map(|next| display::duration(next.delay));
     let retry_at = next.map(|next| display::time(clock.now().saturating_add(next.delay)));
     // The message gets no further attempt if it expires first.
-    let expires_at = match (next, job.delivery.headers().expiration) {
+    let expires_at = match (next, entry.delivery.headers().expiration) {
         (Some(next), Some(expiration)) if expiration.since(clock.now()) < next.delay => {
             Some(display::time(expiration))
         }
@@ -278,7 +281,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         }
         DeliveryOutcome::Redelivered => "returned to the broker",
         DeliveryOutcome::Stored => "stored for another attempt",
-        DeliveryOutcome::DeadLettered if may_be_dropped(shared, job) => {
+        DeliveryOutcome::DeadLettered if may_be_dropped(shared, entry) => {
             "rejected; the broker may drop it, because it is non-persistent"
         }
         DeliveryOutcome::DeadLettered => "dead-lettered",
@@ -290,7 +293,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
         listener,
         message_id,
         trace_id,
-        attempt = attempt.map_or(job.delivery.delivery_count(), |attempt| attempt.number),
+        attempt = attempt.map_or(entry.delivery.delivery_count(), |attempt| attempt.number),
         max_attempts = attempt.and_then(|attempt| attempt.limit),
         error,
         outcome,
@@ -305,10 +308,10 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
     );
 }
 
-/// Returns whether the broker's settings decide if the message of `job` gets a dead letter. The
+/// Returns whether the broker's settings decide if the message of `entry` gets a dead letter. The
 /// broker does not tell the listener what it has decided.
-fn may_be_dropped(shared: &Shared, job: &Job) -> bool {
-    !job.delivery.headers().is_persistent()
+fn may_be_dropped(shared: &Shared, entry: &WindowEntry) -> bool {
+    !entry.delivery.headers().is_persistent()
         && shared.settings.factory.profile().chooses_dead_letter_queues
 }
 

@@ -35,7 +35,9 @@ use crate::listener_container::failure::{self, ReplyError};
 use crate::listener_container::retries::attempt::{FailedAttempt, NextAttempt};
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
-use crate::listener_container::state::window::{Call, Handling, Job, Window, WorkerMachine};
+use crate::listener_container::state::window::{
+    Call, Handling, Window, WindowEntry, WorkerMachine,
+};
 use crate::middleware::HandlerPanic;
 use crate::settlement::{
     self, Action, Custody, DeliveryOutcome, Disposition, Ending, Failure, FailureReport,
@@ -135,9 +137,9 @@ impl<'a> Settler<'a> {
             machine.on_output(reply, bytes);
         }
         if call.is_some()
-            && let Some(job) = machine.newest()
+            && let Some(entry) = machine.newest()
         {
-            job.call = call;
+            entry.call = call;
         }
 
         self.window.unmark_held_ack(&mut machine);
@@ -217,8 +219,8 @@ impl<'a> Settler<'a> {
                 Action::ReportError(error) => {
                     MutexGuard::unlocked(machine, || self.shared.report_error(&error));
                 }
-                Action::Report(job, report) => {
-                    MutexGuard::unlocked(machine, || self.report(job, &report));
+                Action::Report(entry, report) => {
+                    MutexGuard::unlocked(machine, || self.report(entry, &report));
                 }
             }
         }
@@ -228,39 +230,42 @@ impl<'a> Settler<'a> {
     }
 
     #[inline]
-    fn report(&self, job: Job, report: &Report) {
+    fn report(&self, entry: WindowEntry, report: &Report) {
         match report {
             Report::Handled(_) => {
-                self.shared.awaited_retries.on_finished(job.deliveries());
-                self.shared.partial_sends.forget(job.deliveries());
+                self.shared.awaited_retries.on_finished(entry.deliveries());
+                self.shared.partial_sends.forget(entry.deliveries());
             }
-            Report::Requeued(failure) => self.note_requeue(&job, failure.as_deref()),
-            Report::Failed(failure) => self.note_failure(&job, failure),
+            Report::Requeued(failure) => self.note_requeue(&entry, failure.as_deref()),
+            Report::Failed(failure) => self.note_failure(&entry, failure),
         }
-        report::report(self.shared, job, report);
+        report::report(self.shared, entry, report);
     }
 
-    fn note_requeue(&self, job: &Job, failure: Option<&Failure>) {
+    fn note_requeue(&self, entry: &WindowEntry, failure: Option<&Failure>) {
         self.has_failed.store(true, Ordering::Relaxed);
         match failure {
             Some(failure) if !failure.is_interrupted => {
                 let next = NextAttempt::non_blocking(failure.kind, Duration::ZERO);
                 self.shared
                     .awaited_retries
-                    .on_released(self.worker, job.deliveries(), next);
+                    .on_released(self.worker, entry.deliveries(), next);
             }
             _ => self.shared.awaited_retries.on_requeued(self.worker),
         }
     }
 
-    fn note_failure(&self, job: &Job, failure: &FailureReport) {
-        let next = job.failed_attempt.as_ref().and_then(|attempt| attempt.next);
+    fn note_failure(&self, entry: &WindowEntry, failure: &FailureReport) {
+        let next = entry
+            .failed_attempt
+            .as_ref()
+            .and_then(|attempt| attempt.next);
         let mut next = match (failure.outcome, next) {
             (DeliveryOutcome::Redelivered, Some(next)) => next,
             (DeliveryOutcome::Unsettled, _) => {
                 return self.shared.awaited_retries.on_requeued(self.worker);
             }
-            _ => return self.shared.awaited_retries.on_finished(job.deliveries()),
+            _ => return self.shared.awaited_retries.on_finished(entry.deliveries()),
         };
         if next.cause != CauseKind::Postponed {
             self.has_failed.store(true, Ordering::Relaxed);
@@ -269,7 +274,7 @@ impl<'a> Settler<'a> {
         next.blocks_worker &= self.source == Source::Consumer;
         self.shared
             .awaited_retries
-            .on_released(self.worker, job.deliveries(), next);
+            .on_released(self.worker, entry.deliveries(), next);
         if next.blocks_worker {
             self.awaits_redelivery.store(true, Ordering::Relaxed);
             self.shared
@@ -324,23 +329,23 @@ impl<'a> Settler<'a> {
         {
             let mut machine = self.window.lock();
             let shared = (run.transaction == OutputTransaction::Shared).then(|| session.begin());
-            for (position, (job, outputs)) in machine.oldest(run.len).enumerate() {
+            for (position, (entry, outputs)) in machine.oldest(run.len).enumerate() {
                 if let Some(transaction) = &shared {
                     sending.submit_in(transaction, 0, outputs, run.len == 1);
                 } else if run.transaction == OutputTransaction::Each {
-                    let own = job.transaction.insert(Box::new(session.begin()));
+                    let own = entry.transaction.insert(Box::new(session.begin()));
                     sending.submit_in(own, position, outputs, true);
                 } else {
                     sending.submit(position, outputs);
                 }
-                if let Some(recorded) = &job.outputs
+                if let Some(recorded) = &entry.outputs
                     && let Some(id) = sending.take_new_reply_id()
                 {
                     recorded.change_reply_id(id);
                 }
             }
-            if let (Some(transaction), Some((job, _))) = (shared, machine.oldest(1).next()) {
-                job.transaction = Some(Box::new(transaction));
+            if let (Some(transaction), Some((entry, _))) = (shared, machine.oldest(1).next()) {
+                entry.transaction = Some(Box::new(transaction));
             }
         }
 
@@ -387,8 +392,8 @@ impl<'a> Settler<'a> {
 
         let commits: Vec<_> = {
             let mut machine = self.window.lock();
-            let open = |(position, (job, _)): (usize, (&mut Job, _))| {
-                Some((position, *job.transaction.take()?))
+            let open = |(position, (entry, _)): (usize, (&mut WindowEntry, _))| {
+                Some((position, *entry.transaction.take()?))
             };
             let transactions: Vec<_> = machine
                 .oldest(run.len)
@@ -468,7 +473,7 @@ impl<'a> Settler<'a> {
     /// Carries out `Step::Resolve`: turns the oldest message's error into a `Failure`.
     async fn resolve(&self, rejection: Option<Box<Rejection>>, is_alone: bool) {
         let Some((delivery, is_batch)) =
-            self.with_oldest(|job| (job.delivery.clone(), job.batch.is_some()))
+            self.with_oldest(|entry| (entry.delivery.clone(), entry.batch.is_some()))
         else {
             return;
         };
@@ -544,7 +549,7 @@ impl<'a> Settler<'a> {
         let mut machine = self.return_call(call);
         // The ack is only held back, so the log of outcomes must show what the machine decides.
         if machine.has_held_ack()
-            && let Some(notes) = machine.newest().and_then(|job| job.notes.as_mut())
+            && let Some(notes) = machine.newest().and_then(|entry| entry.notes.as_mut())
         {
             notes.first = Handling::Succeeded;
         }
@@ -563,7 +568,7 @@ impl<'a> Settler<'a> {
     /// Returns the length of the rate limit's hold, if the oldest message keeps its place in the
     /// queue during that hold.
     fn awaited_hold(&self) -> Option<Duration> {
-        self.with_oldest(|job| job.call.as_ref()?.awaited_hold)
+        self.with_oldest(|entry| entry.call.as_ref()?.awaited_hold)
             .flatten()
     }
 
@@ -573,24 +578,26 @@ impl<'a> Settler<'a> {
     /// chosen a delay, that delay is kept.
     fn delay_partial_send(&self, ack: &mut AckKind) {
         let partial_sends = &self.shared.partial_sends;
-        self.with_oldest(|job| match ack {
+        self.with_oldest(|entry| match ack {
             AckKind::Redelivered { delay, cause } if cause.is_partial_send => {
-                let delay = delay.get_or_insert_with(|| partial_sends.next_delay(job.deliveries()));
-                partial_sends.record(job.deliveries(), *delay);
+                let delay =
+                    delay.get_or_insert_with(|| partial_sends.next_delay(entry.deliveries()));
+                partial_sends.record(entry.deliveries(), *delay);
             }
-            _ => partial_sends.forget(job.deliveries()),
+            _ => partial_sends.forget(entry.deliveries()),
         });
     }
 
     /// Records what happens next to the oldest message, which is about to be released with `ack`.
     fn note_release(&self, ack: &AckKind) {
-        let custody = |job: &Job| {
-            job.call
+        let custody = |entry: &WindowEntry| {
+            entry
+                .call
                 .as_ref()
                 .map_or(Custody::Broker, |call| call.custody)
         };
         let Some((delivery, custody)) =
-            self.with_oldest(|job| (job.delivery.clone(), custody(job)))
+            self.with_oldest(|entry| (entry.delivery.clone(), custody(entry)))
         else {
             return;
         };
@@ -620,13 +627,14 @@ impl<'a> Settler<'a> {
                 .recorder
                 .forget_retry(delivery.headers()),
         }
-        self.with_oldest(|job| job.failed_attempt = Some(Box::new(attempt)));
+        self.with_oldest(|entry| entry.failed_attempt = Some(Box::new(attempt)));
     }
 
     /// Returns whether the oldest message was turned away before its attempt began.
     fn is_deferred(&self) -> bool {
-        self.with_oldest(|job| {
-            job.call
+        self.with_oldest(|entry| {
+            entry
+                .call
                 .as_ref()
                 .is_some_and(|it| it.invocation.is_deferred)
         }) == Some(true)
@@ -638,11 +646,11 @@ impl<'a> Settler<'a> {
         let Some(tracker) = &self.chain.tracker else {
             return Ok(());
         };
-        let parts = |job: &mut Job| {
-            let call = job.call.as_mut();
+        let parts = |entry: &mut WindowEntry| {
+            let call = entry.call.as_mut();
             let is_stored = call.as_ref().is_some_and(|it| it.custody.has_message());
             let error = call.and_then(|it| it.failure_text.take());
-            (job.deliveries().to_vec(), is_stored, error)
+            (entry.deliveries().to_vec(), is_stored, error)
         };
         let Some((deliveries, is_stored, mut error)) = self.with_oldest(parts) else {
             return Ok(());
@@ -683,7 +691,7 @@ impl<'a> Settler<'a> {
             _ => Vec::new(),
         };
 
-        let next = self.with_oldest(|job| job.failed_attempt.as_ref()?.next);
+        let next = self.with_oldest(|entry| entry.failed_attempt.as_ref()?.next);
         let Some(next) = next.flatten() else {
             return stored;
         };
@@ -723,8 +731,8 @@ impl<'a> Settler<'a> {
             tracing::warn!(listener, %error, ?delay, "the broker has refused a reply; retrying");
         }
         let is_acknowledged = self.window.lock().has_held_ack();
-        let can_return =
-            !is_acknowledged && self.with_oldest(|job| !job.delivery.is_settled()) == Some(true);
+        let can_return = !is_acknowledged
+            && self.with_oldest(|entry| !entry.delivery.is_settled()) == Some(true);
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
             () = self.shared.lifecycle.wait_for_suspension(Duration::ZERO), if can_return => {}
@@ -742,12 +750,12 @@ impl<'a> Settler<'a> {
             mut is_final,
         }: Release,
     ) {
-        let parts = |job: &mut Job| {
-            let refusal = job
+        let parts = |entry: &mut WindowEntry| {
+            let refusal = entry
                 .call
                 .as_mut()
                 .map_or_default(|call| take(&mut call.refusal));
-            (job.delivery.clone(), job.span.clone(), refusal)
+            (entry.delivery.clone(), entry.span.clone(), refusal)
         };
         let Some((delivery, span, refusal)) = self.with_oldest(parts) else {
             return;
@@ -864,7 +872,7 @@ impl<'a> Settler<'a> {
             };
             self.note_release(&kind);
             let batch = self
-                .with_oldest(|job| job.deliveries().to_vec())
+                .with_oldest(|entry| entry.deliveries().to_vec())
                 .unwrap_or_default();
             for delivery in self.store(&batch, &kind).await {
                 if let Err(error) = self
@@ -913,10 +921,10 @@ impl<'a> Settler<'a> {
             position, error, ..
         } in &rejections
         {
-            if let Some((job, _)) = self.window.lock().oldest(run.len).nth(*position) {
+            if let Some((entry, _)) = self.window.lock().oldest(run.len).nth(*position) {
                 // Dropping the transaction rolls it back.
-                job.transaction = None;
-                if let Some(reply) = job.call.as_mut().and_then(|call| call.reply.as_mut()) {
+                entry.transaction = None;
+                if let Some(reply) = entry.call.as_mut().and_then(|call| call.reply.as_mut()) {
                     reply.rejection = Some(error.clone());
                 }
             }
@@ -957,27 +965,27 @@ impl<'a> Settler<'a> {
     /// Calls `read` with the oldest message of the window.
     ///
     /// Returns `None` if the worker has been abandoned. The running step is then over.
-    fn with_oldest<T>(&self, read: impl FnOnce(&mut Job) -> T) -> Option<T> {
+    fn with_oldest<T>(&self, read: impl FnOnce(&mut WindowEntry) -> T) -> Option<T> {
         self.window
             .lock()
             .oldest(1)
             .next()
-            .map(|(job, _)| read(job))
+            .map(|(entry, _)| read(entry))
     }
 
     /// Takes the call of the oldest message, so that user code can use it without the machine's
     /// lock.
     fn borrow_call(&self) -> Option<(Box<Call>, Scope)> {
-        self.with_oldest(|job| {
-            let call = job
+        self.with_oldest(|entry| {
+            let call = entry
                 .call
                 .take()
                 .expect("a message that needs more than an ack has its call");
             let scope = Scope {
                 deliveries: call.invocation.deliveries().to_vec(),
-                is_batch: job.batch.is_some(),
-                span: job.span.clone(),
-                outputs: job.outputs.clone(),
+                is_batch: entry.batch.is_some(),
+                span: entry.span.clone(),
+                outputs: entry.outputs.clone(),
             };
             (call, scope)
         })
@@ -987,8 +995,8 @@ impl<'a> Settler<'a> {
     /// the caller can pass it the step's result.
     fn return_call(&self, call: Box<Call>) -> MutexGuard<'_, WorkerMachine> {
         let mut machine = self.window.lock();
-        if let Some((job, _)) = machine.oldest(1).next() {
-            job.call = Some(call);
+        if let Some((entry, _)) = machine.oldest(1).next() {
+            entry.call = Some(call);
         }
         machine
     }
@@ -997,8 +1005,8 @@ impl<'a> Settler<'a> {
 impl Drop for Settler<'_> {
     fn drop(&mut self) {
         // The window is empty unless the worker has been aborted or has panicked.
-        let jobs = self.window.abandon();
-        report::report_abandoned(self.shared, &jobs);
+        let entries = self.window.abandon();
+        report::report_abandoned(self.shared, &entries);
         self.shared.workers.pool().set_window(self.worker, None);
     }
 }

@@ -35,7 +35,7 @@ use crate::settlement::{self, Arrival, Custody, Machine, Setup, Turn, Unsettled}
 const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub(crate) type WorkerMachine = Machine<Job, Output>;
+pub(crate) type WorkerMachine = Machine<WindowEntry, Output>;
 
 /// All deliveries of a batch, or `None` for a single message.
 pub(crate) type Gathered = Option<Arc<Vec<Delivery>>>;
@@ -44,7 +44,7 @@ pub(crate) type Gathered = Option<Arc<Vec<Delivery>>>;
 ///
 /// This value is moved several times for every message, so its rarely used parts are behind
 /// pointers.
-pub(crate) struct Job {
+pub(crate) struct WindowEntry {
     /// The message, or the first one of the batch.
     pub(crate) delivery: Delivery,
     pub(crate) batch: Gathered,
@@ -69,7 +69,7 @@ pub(crate) struct Job {
     pub(crate) outputs: Option<Outputs>,
 }
 
-impl Job {
+impl WindowEntry {
     #[inline]
     pub(crate) fn deliveries(&self) -> &[Delivery] {
         deliveries_of(&self.delivery, &self.batch)
@@ -204,9 +204,9 @@ impl Window {
 
     /// Adds a message whose handler is about to start.
     #[inline]
-    pub(crate) fn add(&self, job: Job, arrival: Arrival) {
+    pub(crate) fn add(&self, entry: WindowEntry, arrival: Arrival) {
         let mut machine = self.lock();
-        machine.on_received(job, arrival);
+        machine.on_received(entry, arrival);
         self.has_current.store(true, Ordering::Release);
     }
 
@@ -279,10 +279,10 @@ impl Window {
         let is_running = machine
             .unsettled()
             .any(|it| it.is_current && !it.has_succeeded);
-        let Some(job) = machine.newest() else {
+        let Some(entry) = machine.newest() else {
             return Ok(None);
         };
-        let has_message = job
+        let has_message = entry
             .deliveries()
             .iter()
             .any(|it| it.headers().jms_message_id().as_deref() == Some(id));
@@ -290,26 +290,26 @@ impl Window {
             return Ok(None);
         }
 
-        if job.thread.is_some() {
+        if entry.thread.is_some() {
             return Err(
                 "its handler is a plain `fn`, which cannot be cancelled; restart the instance",
             );
         }
-        if job.batch.is_some() {
+        if entry.batch.is_some() {
             return Err(
                 "the message is part of a batch; set `timeout`, which splits a batch that hangs",
             );
         }
 
-        let is_cancelled = job.cancellation.get_or_insert_default().subscribe();
+        let is_cancelled = entry.cancellation.get_or_insert_default().subscribe();
         self.cancelled.notify_one();
         Ok(Some(is_cancelled))
     }
 
     /// Tells the callers of [`Self::cancel`] that the current handler has been cancelled.
     pub(crate) fn confirm_cancellation(&self) {
-        if let Some(job) = self.lock().newest()
-            && let Some(cancellation) = &job.cancellation
+        if let Some(entry) = self.lock().newest()
+            && let Some(cancellation) = &entry.cancellation
         {
             cancellation.send_replace(true);
         }
@@ -324,7 +324,7 @@ impl Window {
             if self
                 .lock()
                 .newest()
-                .is_some_and(|job| job.cancellation.is_some())
+                .is_some_and(|entry| entry.cancellation.is_some())
             {
                 return;
             }
@@ -397,7 +397,7 @@ impl Window {
         // waits for something else, such as the commit of an inbox.
         let watch = machine
             .newest()
-            .map(|job| LossWatch::new(&job.delivery, job.last_delivery()));
+            .map(|entry| LossWatch::new(&entry.delivery, entry.last_delivery()));
         if watch.is_some_and(|watch| watch.is_disconnected()) {
             return Some(ConsumerProblem::Down(
                 "the connection to the broker was lost".into(),
@@ -410,7 +410,7 @@ impl Window {
     /// no outcome yet.
     ///
     /// The current message is not requeued. It is left for [`Self::take_abandoned`].
-    pub(crate) fn abandon(&self) -> Vec<Job> {
+    pub(crate) fn abandon(&self) -> Vec<WindowEntry> {
         let unsettled = {
             let mut machine = self.lock();
             self.unmark_held_ack(&mut machine);
@@ -439,10 +439,10 @@ impl Window {
     #[inline]
     pub(crate) fn unmark_held_ack(&self, machine: &mut WorkerMachine) {
         if machine.has_held_ack()
-            && let Some(job) = machine.newest()
+            && let Some(entry) = machine.newest()
         {
-            self.session.unmark_held_ack(&job.delivery);
-            if let Some(reply) = job.call.as_mut().and_then(|call| call.reply.as_mut()) {
+            self.session.unmark_held_ack(&entry.delivery);
+            if let Some(reply) = entry.call.as_mut().and_then(|call| call.reply.as_mut()) {
                 reply.is_input_settled = false;
             }
         }
@@ -506,11 +506,11 @@ impl Window {
     }
 }
 
-fn activities<'a>(unsettled: impl Iterator<Item = Unsettled<&'a Job>>) -> Vec<Activity> {
+fn activities<'a>(unsettled: impl Iterator<Item = Unsettled<&'a WindowEntry>>) -> Vec<Activity> {
     let shown = unsettled
         .enumerate()
         .filter(|(position, it)| *position == 0 || it.is_current);
-    let activity = |(_, it): (usize, Unsettled<&Job>)| Activity {
+    let activity = |(_, it): (usize, Unsettled<&WindowEntry>)| Activity {
         delivery: it.message.delivery.clone(),
         started_at: it.message.started_at,
         has_succeeded: it.has_succeeded,
@@ -540,8 +540,8 @@ impl SessionOwner for Window {
     }
 
     fn visit_inputs(&self, visit: &mut dyn FnMut(&Message)) {
-        if let Some(job) = self.lock().newest() {
-            for delivery in job.deliveries() {
+        if let Some(entry) = self.lock().newest() {
+            for delivery in entry.deliveries() {
                 visit(delivery);
             }
         }

@@ -4,14 +4,14 @@
 //! and `Drop` implementations of handler errors.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::client::{LossWatch, Output};
 use corriere_core::internal::{DeliveryInternals, DestinationInternals};
 use corriere_core::{Delivery, Message};
-use corriere_templates::send_middleware::Outputs;
+use corriere_templates::send_middleware::{Inputs, Outputs};
 use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
@@ -26,7 +26,7 @@ use crate::listener_container::settle::{outcome_log, reply, span};
 use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::state::window::{
-    Call, Gathered, Job, SentReply, Window, deliveries_of,
+    Call, Gathered, SentReply, Window, WindowEntry, deliveries_of,
 };
 use crate::middleware::Next;
 use crate::settlement::{Arrival, Custody, Ending};
@@ -82,7 +82,7 @@ pub(crate) fn admit(
         outputs: shared.settings.history.is_some().then(Outputs::default),
     };
 
-    let job = Job {
+    let entry = WindowEntry {
         delivery: delivery.clone(),
         batch: batch.clone(),
         started_at: admitted.started_at,
@@ -95,7 +95,7 @@ pub(crate) fn admit(
         notes: None,
         outputs: admitted.outputs.clone(),
     };
-    window.add(job, arrival);
+    window.add(entry, arrival);
 
     admitted
 }
@@ -117,41 +117,87 @@ pub(crate) async fn handle(
     settler: &Settler<'_>,
     shutdown: &Shutdown,
     admitted: &mut Admitted,
-    mut delivery: Delivery,
+    delivery: Delivery,
     batch: Gathered,
 ) -> bool {
     let permit = admitted.permit.take();
-    let session = &settler.window.session;
-    let span = &admitted.span;
     // This guard keeps the session open even if the handler calls `close`. The guard must outlive
     // the handler, because a message that is *alone* is settled within this function.
-    let _running = session.enter_handler();
+    let _running = settler.window.session.enter_handler();
 
-    let converter = Arc::clone(&shared.settings.converter);
-    let watch = LossWatch::new(
-        &delivery,
-        deliveries_of(&delivery, &batch).last().unwrap_or(&delivery),
-    );
+    let deliveries = deliveries_of(&delivery, &batch);
+    let layers = chain.layers_for(deliveries);
+    let watch = LossWatch::new(&delivery, deliveries.last().unwrap_or(&delivery));
     // A dead letter that is being retried cannot return to the broker, so no other consumer can get
     // it.
     let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
-    let shutdown = shutdown.watching(can_return.then(|| watch.clone()));
-
-    let layers = chain.layers_for(deliveries_of(&delivery, &batch));
     let may_skip_manual_handler =
         shared.settings.acknowledge == AckMode::Manual && !layers.is_empty();
-    if may_skip_manual_handler {
-        delivery = delivery.with_own_message();
+    let delivery = if may_skip_manual_handler {
+        delivery.with_own_message()
+    } else {
+        delivery
+    };
+    let converter = Arc::clone(&shared.settings.converter);
+    let beans = Arc::clone(&chain.beans);
+    let mut invocation = Invocation::new(shared.listener.id, delivery, converter, beans);
+    invocation.shutdown = Some(shutdown.watching(can_return.then(|| watch.clone())));
+    describe_call(shared, admitted, batch, &mut invocation);
+
+    if admitted.is_redelivered || chain.arrival_order.is_some() {
+        wait_for_turn(shared, chain, admitted, &invocation).await;
     }
 
-    let mut invocation = Invocation::new(
-        shared.listener.id,
-        delivery,
-        converter,
-        Arc::clone(&chain.beans),
-    );
-    invocation.thread = admitted.thread.clone();
-    invocation.shutdown = Some(shutdown);
+    let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
+    let inputs = inputs.collecting(admitted.outputs.take());
+    let outcome = {
+        let handled = invocation.delivery().clone();
+        // Pinning the future keeps each wrapper from storing and copying it.
+        let called = pin!(Next::new(layers, &shared.listener).run(&mut invocation));
+        let called = pin!(HANDLED_MESSAGE.scope(handled, called));
+        let called = pin!(in_scope_of(&inputs, &admitted.span, called));
+        let running = RunningCall {
+            shared,
+            chain,
+            settler,
+            watch: &watch,
+            permit: permit.as_ref(),
+            can_return,
+            started_at: admitted.started_at,
+        };
+        running.run(called).await
+    };
+
+    update_statistics(shared, admitted, &invocation, &watch);
+    if may_skip_manual_handler {
+        acknowledge_if_skipped(&mut invocation);
+    }
+    outcome_log::note_call(shared, &settler.window, &invocation);
+    let should_yield = submit_outcome(shared, settler, admitted, &inputs, invocation, outcome);
+
+    // Some messages, such as failed messages, must be settled before the worker moves on. The
+    // settlement machine calls them *alone*.
+    let window = &settler.window;
+    if window.has_current() {
+        window.wait_until(|machine| !machine.has_current()).await;
+    }
+    if let (Some(permit), Some(thread)) = (permit, &admitted.thread)
+        && thread.is_running()
+    {
+        tokio::spawn(keep_permit(shared.listener.id, permit, Arc::clone(thread)));
+    }
+    should_yield
+}
+
+/// Gives the middleware what the worker knows about the call.
+#[inline]
+fn describe_call(
+    shared: &Shared,
+    admitted: &Admitted,
+    batch: Gathered,
+    invocation: &mut Invocation,
+) {
+    invocation.thread.clone_from(&admitted.thread);
     invocation.is_dead_letter = admitted.is_dead_letter;
     if let Some(batch) = batch {
         invocation.set_deliveries(batch.to_vec());
@@ -165,10 +211,18 @@ pub(crate) async fn handle(
             .deliveries()
             .iter()
             .all(|delivery| delivery.group_id().is_none());
+}
 
+/// Waits for the calls that have arrived earlier, and until a redelivered message may run.
+async fn wait_for_turn(
+    shared: &Shared,
+    chain: &Chain,
+    admitted: &Admitted,
+    invocation: &Invocation,
+) {
     // Without this lock, a redelivery would lose each turn of a slow `rate_limit` to a later
     // message that does not have to wait below.
-    let in_order = match &chain.arrival_order {
+    let _in_order = match &chain.arrival_order {
         Some(order) => Some(order.write().await),
         None => None,
     };
@@ -180,36 +234,25 @@ pub(crate) async fn handle(
             delivery.attempt_recorded().await;
         }
     }
-    drop(in_order);
+}
 
-    let inputs = shared.settings.send_chain.inputs(invocation.deliveries());
-    let inputs = inputs.collecting(admitted.outputs.take());
-    let outcome = {
-        let handled = invocation.delivery().clone();
-        // Pinning the future keeps each wrapper from storing and copying it.
-        let called = pin!(Next::new(layers, &shared.listener).run(&mut invocation));
-        let called = pin!(HANDLED_MESSAGE.scope(handled, called));
-        let called = pin!(async {
-            if inputs.has_no_effect() && span.is_none() {
-                called.await
-            } else {
-                inputs.clone().scope(called).instrument(span.clone()).await
-            }
-        });
-        let started_at = admitted.started_at;
-        RunningCall {
-            shared,
-            chain,
-            settler,
-            watch: &watch,
-            permit: permit.as_ref(),
-            can_return,
-            started_at,
-        }
-        .run(called)
-        .await
-    };
+/// Runs `call` where send middleware sees `inputs`, and log lines have `span`.
+async fn in_scope_of<F: Future>(inputs: &Inputs, span: &Span, call: Pin<&mut F>) -> F::Output {
+    if inputs.has_no_effect() && span.is_none() {
+        call.await
+    } else {
+        inputs.clone().scope(call).instrument(span.clone()).await
+    }
+}
 
+/// Notes what a call that has ended says about lost messages and about the handler's own acks.
+#[inline]
+fn update_statistics(
+    shared: &Shared,
+    admitted: &Admitted,
+    invocation: &Invocation,
+    watch: &LossWatch,
+) {
     if admitted.is_redelivered && !watch.is_lost() {
         shared.statistics.losses.remove(invocation.delivery());
     }
@@ -226,58 +269,50 @@ pub(crate) async fn handle(
             .handler_acks
             .on_success(shared.listener.id, invocation.deliveries());
     }
-    if may_skip_manual_handler {
-        acknowledge_if_skipped(&mut invocation);
-    }
-    outcome_log::note_call(shared, &settler.window, &invocation);
+}
 
+/// Prepares the reply, if there is one, and passes the call's outcome to the settler.
+///
+/// Returns whether the worker should yield to the runtime.
+#[inline]
+fn submit_outcome(
+    shared: &Arc<Shared>,
+    settler: &Settler<'_>,
+    admitted: &Admitted,
+    inputs: &Inputs,
+    mut invocation: Invocation,
+    outcome: Outcome,
+) -> bool {
+    let session = &settler.window.session;
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
-    let should_yield = match outcome {
+    let result = match outcome {
         // The message only needs an ack. No more user code will run for it, so the invocation need
         // not be kept.
         Outcome::Handled { reply: None }
             if !has_participant && !session.session().is_transacted() =>
         {
-            settler.finish(
-                Ending::Succeeded {
-                    has_participant,
-                    needs_session: false,
-                },
-                None,
-                None,
-            )
+            let ending = Ending::Succeeded {
+                has_participant,
+                needs_session: false,
+            };
+            return settler.finish(ending, None, None);
         }
-        Outcome::Handled { reply: None } => finish(settler, invocation, has_participant, Ok(None)),
+        Outcome::Handled { reply: None } => Ok(None),
         Outcome::Handled { reply: Some(reply) } => {
             let prepare = || reply::prepare(shared, session, invocation.delivery(), *reply);
-            let result = span.in_scope(|| inputs.sync_scope(prepare));
-            finish(settler, invocation, has_participant, result)
+            admitted
+                .span
+                .in_scope(|| inputs.clone().sync_scope(prepare))
         }
         Outcome::Failed(error) => {
             // A handler that stops early would do the same with the rest of the backlog.
             if invocation.is_interrupted_by(&error) {
                 shared.lifecycle.leave_backlog();
             }
-            finish(settler, invocation, has_participant, Err(error))
+            Err(error)
         }
     };
-
-    // Some messages, such as failed messages, must be settled before the worker moves on. The
-    // settlement machine calls them *alone*.
-    if settler.window.has_current() {
-        settler
-            .window
-            .wait_until(|machine| !machine.has_current())
-            .await;
-    }
-
-    if let (Some(permit), Some(thread)) = (permit, &admitted.thread)
-        && thread.is_running()
-    {
-        tokio::spawn(keep_permit(shared.listener.id, permit, Arc::clone(thread)));
-    }
-
-    should_yield
+    finish(settler, invocation, has_participant, result)
 }
 
 /// Acknowledges the message of a `manual` listener after a success, if middleware has succeeded in

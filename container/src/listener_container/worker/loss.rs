@@ -108,7 +108,7 @@ impl RunningCall<'_> {
             .window
             .lock()
             .newest()
-            .map_or_default(|job| job.deliveries().to_vec());
+            .map_or_default(|entry| entry.deliveries().to_vec());
         // A shutdown may have abandoned the worker.
         let Some(first) = deliveries.first() else {
             return pending().await;
