@@ -35,9 +35,9 @@ pub use corriere_container::job::Occurrence;
 #[cfg(feature = "validation")]
 pub use corriere_container::listener::Valid;
 pub use corriere_container::listener::{
-    Batch, Concurrency, ConcurrencyError, Disposition, FromDelivery, FromHeader, IntoHandler,
-    IntoListenerError, Invocation, ListenerDef, ListenerError, OrListenerError, Outcome,
-    OutgoingReply, Payload, Reply, Shutdown, ShuttingDown, secs,
+    Batch, CallContext, Concurrency, ConcurrencyError, Disposition, FromDelivery, FromHeader,
+    IntoHandler, IntoListenerError, Invocation, ListenerDef, ListenerError, OrListenerError,
+    Outcome, OutgoingReply, Payload, Reply, Shutdown, ShuttingDown, secs,
 };
 
 /// Marker types that select a [`FromDelivery`] implementation.

@@ -12,6 +12,7 @@
 mod scenario;
 
 mod admin;
+mod call_context;
 mod console;
 mod docs;
 mod faults;

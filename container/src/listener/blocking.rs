@@ -2,18 +2,14 @@
 
 use std::sync::Arc;
 
-use corriere_core::client::run_blocking_handler;
 use corriere_templates::MessageConverter;
-use corriere_templates::send_middleware::Inputs;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
-use tracing::Span;
 
-use super::current::ContainerId;
-use super::{HANDLED_MESSAGE, Invocation, ListenerError, Outcome};
+use super::{CallContext, Invocation, ListenerError, Outcome};
 
-/// Runs a handler on the blocking thread pool. If the handler uses a template, the template joins
-/// the listener's transaction. Panics propagate to the caller.
+/// Runs a handler on the blocking thread pool, in the caller's [`CallContext`]. Panics
+/// propagate to the caller.
 ///
 /// Dropping the future cancels a call that is still waiting for a thread. A call that has started
 /// runs to completion.
@@ -21,20 +17,9 @@ pub async fn call_blocking(
     invocation: &Invocation,
     function: impl FnOnce(&dyn MessageConverter) -> Outcome + Send + 'static,
 ) -> Outcome {
-    let session = invocation.session().clone();
     let converter = invocation.converter().clone();
-    let span = Span::current();
-    let container = ContainerId::current();
-
-    let call = move || run_blocking_handler(&session, || span.in_scope(|| function(&*converter)));
-    let delivery = invocation.delivery().clone();
-    let call = move || HANDLED_MESSAGE.sync_scope(delivery, call);
-    let inputs = Inputs::current();
-    let call = move || inputs.sync_scope(call);
-    let call = move || match container {
-        Some(container) => container.sync_scope(call),
-        None => call(),
-    };
+    let context = CallContext::current();
+    let call = move || context.sync_scope(|| function(&*converter));
 
     let pending = PendingCall(Arc::new(Mutex::new(Some(call))));
     let slot = Arc::clone(&pending.0);

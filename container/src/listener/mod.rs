@@ -6,6 +6,7 @@
 
 mod batch;
 mod blocking;
+mod call_context;
 pub(crate) mod current;
 pub(crate) mod definition;
 mod destination_constant;
@@ -27,6 +28,7 @@ mod valid;
 
 pub use batch::Batch;
 pub use blocking::call_blocking;
+pub use call_context::CallContext;
 pub use definition::{ListenerDef, ListenerRegistration};
 pub use destination_constant::{DestinationConstant, PayloadOf, ReplyOf};
 pub use error::{IntoListenerError, ListenerError, OrListenerError, secs};

@@ -89,26 +89,9 @@ impl Inputs {
 
 /// Makes the message that the calling handler is processing available inside `future`.
 ///
-/// Use this function when a handler spawns a task that sends messages. `propagate_headers` and send
-/// middleware can then read the handler's incoming message from that task. If the handler awaits
-/// the task, the listener's history also links the sends. Outside a handler, the function has no
-/// effect.
-///
-/// ```
-/// // Needs the crate `tokio`.
-/// use corriere::middleware::with_current_input;
-/// use corriere::prelude::*;
-///
-/// async fn on_order(id: u64, template: Bean<JmsTemplate>) -> Result<(), ListenerError> {
-///     let audit = async move { template.convert_and_send_to("audit", &id).await };
-///     tokio::spawn(with_current_input(audit)).await??;
-///     Ok(())
-/// }
-///
-/// fn main() {
-///     let listener = ListenerDef::new("on_order", on_order).queue("orders");
-/// }
-/// ```
+/// `propagate_headers` and send middleware can then read that message. If the handler awaits the
+/// future, the listener's history also links the sends. The sends stay outside the handler's
+/// transaction. To carry everything to a spawned task, use `corriere::listener::CallContext`.
 pub fn with_current_input<F: Future>(future: F) -> impl Future<Output = F::Output> {
     Inputs::current().scope(future)
 }
