@@ -4,5 +4,6 @@
 pub use crate::admin::browse::QueueCursorInternals;
 pub use crate::admin::queue_admin::QueueAdminInternals;
 pub use crate::broker::BrokerInternals;
+pub use crate::status::metrics::{DESTINATION_COUNTERS, DESTINATION_GAUGES, Metric};
 pub use crate::status::problem::Problem;
 pub use crate::status::stats::DestinationStatsInternals;

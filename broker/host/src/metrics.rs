@@ -3,79 +3,15 @@
 
 use std::collections::HashMap;
 
-use corriere_broker::internal::BrokerInternals;
-use corriere_broker::{Broker, DestinationStats, DestinationStatus};
+use corriere_broker::internal::{BrokerInternals, DESTINATION_COUNTERS, DESTINATION_GAUGES};
+use corriere_broker::{Broker, DestinationStats};
 use corriere_core::Destination;
 use corriere_templates::telemetry::metrics::destination_labels;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
-/// The name of a metric, its description and the function that reads its value.
-type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
-
-const GAUGES: &[Metric<DestinationStatus>] = &[
-    (
-        "corriere_destination_pending_messages",
-        "Messages in the destination.",
-        |status| status.stats.pending,
-    ),
-    (
-        "corriere_destination_in_flight_messages",
-        "Messages held by consumers.",
-        |status| status.stats.in_flight,
-    ),
-    (
-        "corriere_destination_consumers",
-        "Open consumers.",
-        |status| status.consumers as u64,
-    ),
-    (
-        "corriere_destination_blocked_sends",
-        "Blocked sends.",
-        |status| status.blocked_sends as u64,
-    ),
-    (
-        "corriere_destination_paused",
-        "Whether the queue is paused.",
-        |status| status.is_paused.into(),
-    ),
-];
-
 const OLDEST_AGE: &str = "corriere_destination_oldest_message_age_seconds";
 
 const DAMAGED: &str = "corriere_destination_damaged_messages";
-
-const COUNTERS: &[Metric<DestinationStats>] = &[
-    (
-        "corriere_destination_enqueued_total",
-        "Messages added.",
-        |stats| stats.enqueued + stats.moved_in,
-    ),
-    (
-        "corriere_destination_acknowledged_total",
-        "Messages acknowledged.",
-        |stats| stats.acknowledged,
-    ),
-    (
-        "corriere_destination_redelivered_total",
-        "Redeliveries.",
-        |stats| stats.redelivered,
-    ),
-    (
-        "corriere_destination_dead_lettered_total",
-        "Messages dead-lettered.",
-        |stats| stats.dead_lettered,
-    ),
-    (
-        "corriere_destination_expired_total",
-        "Messages that expired.",
-        |stats| stats.expired,
-    ),
-    (
-        "corriere_destination_dropped_total",
-        "Messages dropped.",
-        |stats| stats.discarded + stats.evicted,
-    ),
-];
 
 /// Publishes broker statistics as metrics.
 ///
@@ -125,11 +61,12 @@ impl BrokerMetrics {
             self.previous.insert(now.destination.clone(), now.stats);
         }
 
-        for &(name, description, read) in GAUGES {
-            describe_gauge!(name, description);
+        for &(name, description, read) in DESTINATION_GAUGES {
+            let name = format!("corriere_{name}");
+            describe_gauge!(name.clone(), description);
             for (labels, samples) in &groups {
                 let total: u64 = samples.iter().map(|(_, now)| read(now)).sum();
-                gauge!(name, labels.clone()).set(total as f64);
+                gauge!(name.clone(), labels.clone()).set(total as f64);
             }
         }
         describe_gauge!(OLDEST_AGE, "Time since the oldest pending message arrived.");
@@ -153,14 +90,15 @@ impl BrokerMetrics {
                 gauge!(DAMAGED, labels.clone()).set(counts.sum::<u64>() as f64);
             }
         }
-        for &(name, description, read) in COUNTERS {
-            describe_counter!(name, description);
+        for &(name, description, read) in DESTINATION_COUNTERS {
+            let name = format!("corriere_{name}");
+            describe_counter!(name.clone(), description);
             for (labels, samples) in &groups {
                 let increases = samples.iter().map(|(before, now)| {
                     let now = read(&now.stats);
                     now.checked_sub(read(before)).unwrap_or(now)
                 });
-                counter!(name, labels.clone()).increment(increases.sum());
+                counter!(name.clone(), labels.clone()).increment(increases.sum());
             }
         }
     }

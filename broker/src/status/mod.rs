@@ -1,5 +1,6 @@
 //! Snapshots of the broker's state, for monitoring.
 
+pub(crate) mod metrics;
 pub(crate) mod operation_counts;
 pub(crate) mod problem;
 pub(crate) mod stats;

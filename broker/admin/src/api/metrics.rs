@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use corriere_broker::internal::BrokerInternals;
+use corriere_broker::internal::{BrokerInternals, DESTINATION_COUNTERS, DESTINATION_GAUGES};
 use corriere_broker::{
     BranchState, BranchStatus, BrokerStatus, DestinationStatus, DurableSubscription,
 };
@@ -23,7 +23,7 @@ use corriere_core::{Clock, DiscardReason};
 use super::destinations::describe;
 use crate::application::BridgeMetrics;
 use crate::context::Caller;
-use crate::model::{DestinationInfo, MemberInfo, QuotaInfo};
+use crate::model::{MemberInfo, QuotaInfo};
 
 /// The number of destinations, and of durable subscriptions, that have series. Clients choose their
 /// names.
@@ -36,68 +36,6 @@ const MAX_BRANCH_SERIES: usize = 20;
 /// The age from which a prepared XA branch is named. Otherwise every scrape of a busy broker would
 /// create series.
 const MIN_BRANCH_AGE_SECONDS: u64 = 60;
-
-/// The definition of a per-destination metric: its name, its help text and a function that reads
-/// its value.
-type DestinationMetric = (&'static str, &'static str, fn(&DestinationInfo) -> u64);
-
-const DESTINATION_METRICS: [DestinationMetric; 13] = [
-    (
-        "pending_messages",
-        "Messages in the destination, including those in flight.",
-        |it| it.counts.pending,
-    ),
-    (
-        "in_flight_messages",
-        "Messages dispatched but not acknowledged.",
-        |it| it.counts.in_flight,
-    ),
-    ("consumers", "Open consumers.", |it| it.consumers as u64),
-    (
-        "memory_used_bytes",
-        "Size of the destination's messages in memory.",
-        |it| it.memory_used,
-    ),
-    ("blocked_sends", "Sends blocked by flow control.", |it| {
-        it.blocked_sends as u64
-    }),
-    (
-        "oldest_message_age_seconds",
-        "Time since the oldest pending message arrived, or 0.",
-        |it| it.oldest_message_age_seconds.unwrap_or(0),
-    ),
-    (
-        "paused",
-        "Whether an operator has paused the queue.",
-        |it| it.paused.into(),
-    ),
-    (
-        "enqueued_total",
-        "Messages sent, moved or imported to the destination.",
-        |it| it.counts.enqueued,
-    ),
-    (
-        "acknowledged_total",
-        "Messages acknowledged by consumers.",
-        |it| it.counts.acknowledged,
-    ),
-    ("redelivered_total", "Redeliveries.", |it| {
-        it.counts.redelivered
-    }),
-    (
-        "dead_lettered_total",
-        "Messages dead-lettered after failed deliveries.",
-        |it| it.counts.dead_lettered,
-    ),
-    ("expired_total", "Messages that expired.", |it| {
-        it.counts.expired
-    }),
-    (
-        "dropped_total",
-        "Messages discarded by a policy or limit.",
-        |it| it.counts.dropped,
-    ),
-];
 
 /// Returns the metrics of the broker in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "monitoring", responses((status = 200, body = String)))]
@@ -269,13 +207,7 @@ pub(super) async fn metrics(caller: Caller) -> Response {
         .iter()
         .map(|it| (destination_labels(it), describe(context, it)))
         .collect();
-    for (name, help, value) in DESTINATION_METRICS {
-        text.add(
-            &format!("destination_{name}"),
-            help,
-            destinations.iter().map(|(labels, it)| (labels, value(it))),
-        );
-    }
+    add_destinations(&mut text, &named);
     let dead_letters = destinations
         .iter()
         .filter(|(_, it)| it.dead_letter_queue && !it.suppressed_duplicates)
@@ -443,6 +375,33 @@ fn add_environment(text: &mut Exposition, caller: &Caller) {
         "Time that an fsync of a file took.",
         &FSYNC_LATENCY,
     );
+}
+
+fn add_destinations(text: &mut Exposition, named: &[&DestinationStatus]) {
+    let labelled = Vec::from_iter(named.iter().map(|it| (destination_labels(it), *it)));
+    let mut add = |name, help, read: &dyn Fn(&DestinationStatus) -> u64| {
+        text.add(
+            name,
+            help,
+            labelled.iter().map(|(labels, it)| (labels, read(it))),
+        );
+    };
+    for (name, help, read) in DESTINATION_GAUGES {
+        add(name, help, read);
+    }
+    add(
+        "destination_memory_used_bytes",
+        "Size of the destination's messages in memory.",
+        &|it| it.memory_used,
+    );
+    add(
+        "destination_oldest_message_age_seconds",
+        "Time since the oldest pending message arrived, or 0.",
+        &|it| it.oldest_message_age.unwrap_or_default().as_secs(),
+    );
+    for (name, help, read) in DESTINATION_COUNTERS {
+        add(name, help, &|it| read(&it.stats));
+    }
 }
 
 fn add_scrubbing(text: &mut Exposition, status: &BrokerStatus, named: &[&DestinationStatus]) {
