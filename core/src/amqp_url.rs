@@ -1,5 +1,7 @@
 //! Reads the URLs that RabbitMQ's own clients use.
 
+use crate::user_info;
+
 /// Rewrites `amqp[s]://USER:PASSWORD@HOST/VHOST?OPTIONS` as a `rabbitmq[+ssl]:` URL.
 ///
 /// The credentials are moved into options, because errors and logs never quote the options that
@@ -18,10 +20,7 @@ pub(crate) fn normalize(url: &str) -> Option<String> {
         _ => return None,
     };
 
-    let (login, rest) = match rest.split(['/', '?']).next()?.rfind('@') {
-        Some(end) => (&rest[..end], &rest[end + 1..]),
-        None => ("", rest),
-    };
+    let (login, rest) = user_info::split_user_info(rest, &['/', '?']);
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
 
     let mut options = Vec::new();
@@ -36,18 +35,8 @@ pub(crate) fn normalize(url: &str) -> Option<String> {
         });
     }
 
-    // The credentials are already percent-encoded, except for the characters that are special only
-    // in a query.
-    let login = login
-        .replace('&', "%26")
-        .replace('+', "%2B")
-        .replace('@', "%40");
-    let (user, password) = login.split_once(':').unwrap_or((&login, ""));
-    for (name, value) in [("jms.userName", user), ("jms.password", password)] {
-        if !value.is_empty() {
-            options.push(format!("{name}={value}"));
-        }
-    }
+    let names = ["jms.userName", "jms.password"];
+    options.extend(user_info::to_options(login.unwrap_or_default(), names));
 
     Some(format!("{scheme}://{address}?{}", options.join("&")))
 }

@@ -1,5 +1,7 @@
 //! Rules for broker URLs that several crates share.
 
+use crate::user_info;
+
 use std::net::Ipv6Addr;
 use std::num::NonZeroU16;
 use std::ops::Range;
@@ -112,24 +114,12 @@ pub(crate) fn without_database_login(url: &str) -> Option<String> {
     }
 
     let (scheme, rest) = url.split_once("://")?;
-    let authority = rest.split(['/', '?', '#']).next()?;
-    let login = &rest[..authority.rfind('@')?];
-    let rest = &rest[authority.rfind('@')? + 1..];
+    let (login, rest) = user_info::split_user_info(rest, &['/', '?', '#']);
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
 
-    // The credentials are already percent-encoded, except for the characters that are special only
-    // in a query.
-    let login = login
-        .replace('&', "%26")
-        .replace('+', "%2B")
-        .replace('@', "%40");
-    let (user, password) = login.split_once(':').unwrap_or((&login, ""));
-
-    let mut options = Vec::new();
-    for (name, value) in [("user=", user), ("password=", password), ("", query)] {
-        if !value.is_empty() {
-            options.push(format!("{name}{value}"));
-        }
+    let mut options = user_info::to_options(login?, ["user", "password"]);
+    if !query.is_empty() {
+        options.push(query.to_owned());
     }
     Some(format!("{scheme}://{address}?{}", options.join("&")))
 }

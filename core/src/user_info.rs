@@ -1,6 +1,33 @@
-//! Redacts the credentials in URLs such as `tcp://user:password@host:1`.
-//!
-//! Corriere rejects such URLs, and the error message must not leak the password.
+//! Finds and redacts the credentials in URLs such as `tcp://user:password@host:1`.
+
+/// Splits the part of a URL after its `://` into the user info, if there is one, and the rest.
+///
+/// The user info ends at the last `@` before the first of the `delimiters`. Each kind of URL has
+/// its own delimiters, which are the characters that its passwords cannot contain.
+#[must_use]
+pub fn split_user_info<'a>(text: &'a str, delimiters: &[char]) -> (Option<&'a str>, &'a str) {
+    let end = text.find(delimiters).unwrap_or(text.len());
+    match text[..end].rfind('@') {
+        Some(at) => (Some(&text[..at]), &text[at + 1..]),
+        None => (None, text),
+    }
+}
+
+/// Turns `user:password` into the URL options with the two `names`. An empty value gets no option.
+pub(crate) fn to_options(user_info: &str, names: [&str; 2]) -> Vec<String> {
+    // The credentials are already percent-encoded, except for the characters that are special only
+    // in a query.
+    let login = user_info
+        .replace('&', "%26")
+        .replace('+', "%2B")
+        .replace('@', "%40");
+    let values: [&str; 2] = login.split_once(':').unwrap_or((&login, "")).into();
+    let options = names.into_iter().zip(values);
+    options
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect()
+}
 
 /// Replaces the user info in `url` with `***` and removes the query. Returns `None` if there is no
 /// user info.
@@ -29,7 +56,7 @@ pub fn redact_user_info(url: &str) -> Option<String> {
 ///
 /// Part 0 is normally the scheme, but can contain credentials if the URL has no `://`.
 fn redact_part((index, part): (usize, &str)) -> String {
-    let Some((user_info, rest)) = part.rsplit_once('@') else {
+    let (Some(user_info), rest) = split_user_info(part, &[]) else {
         return part.to_owned();
     };
     let scheme = user_info

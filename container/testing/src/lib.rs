@@ -374,7 +374,7 @@ impl TestApp {
 fn database_address(url: &str) -> &str {
     let url = url.split_once('?').map_or(url, |(address, _)| address);
     let url = url.split_once("://").map_or(url, |(_, address)| address);
-    url.rsplit_once('@').map_or(url, |(_, address)| address)
+    corriere_core::user_info::split_user_info(url, &[]).1
 }
 
 #[cfg(not(feature = "sql"))]

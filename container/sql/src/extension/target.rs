@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 
 use corriere_container::extension::{DataSourcePlan, vm_name};
 use corriere_core::internal::ConnectionFactoryInternals;
+use corriere_core::user_info::split_user_info;
 use corriere_core::{ConnectionFactory, ConnectionId};
 use corriere_database::{DataSource, Dialect};
 
@@ -100,13 +101,8 @@ fn addresses(urls: &[String]) -> String {
     let mut addresses = Vec::new();
     for url in urls {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
-        let rest = rest
-            .split('?')
-            .next()
-            .unwrap_or_default()
-            .rsplit('@')
-            .next()
-            .unwrap_or_default();
+        let (_, rest) = split_user_info(rest, &['?']);
+        let rest = rest.split('?').next().unwrap_or_default();
         let (hosts, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         for host in hosts.split(',') {
             let server = format!("{scheme}://{host}")
