@@ -5,6 +5,7 @@ use std::fmt;
 use lettre::transport::smtp::authentication::Credentials;
 use percent_encoding::percent_decode_str;
 use thiserror::Error;
+use url::{Host, ParseError, Url};
 
 const DEFAULT_PORT: u16 = 25;
 
@@ -17,64 +18,54 @@ pub(crate) struct SmtpUrl {
 }
 
 /// An invalid SMTP URL. The message omits the URL because it may contain a password.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("invalid SMTP URL: {0}; expected `smtp://[user:password@]host[:port]`")]
-pub(crate) struct SmtpUrlError(&'static str);
+pub(crate) struct SmtpUrlError(String);
+
+impl SmtpUrlError {
+    fn new(cause: impl fmt::Display) -> Self {
+        Self(cause.to_string())
+    }
+}
 
 impl SmtpUrl {
     /// Parses `smtp://[user:password@]host[:port]`. The user name and password are percent-decoded.
     pub(crate) fn parse(url: &str) -> Result<Self, SmtpUrlError> {
-        if url.starts_with("smtps:") {
-            return Err(SmtpUrlError("TLS is not supported"));
+        let url = Url::parse(url).map_err(SmtpUrlError::new)?;
+        match url.scheme() {
+            "smtp" => {}
+            "smtps" => return Err(SmtpUrlError::new("TLS is not supported")),
+            _ => return Err(SmtpUrlError::new("scheme must be `smtp`")),
+        }
+        if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
+            return Err(SmtpUrlError::new("unexpected text after the host"));
         }
 
-        let rest = url
-            .strip_prefix("smtp://")
-            .ok_or(SmtpUrlError("scheme must be `smtp`"))?;
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
-        let (user, address) = rest
-            .rsplit_once('@')
-            .map_or((None, rest), |(user, rest)| (Some(user), rest));
-
-        let (host, port) = host_and_port(address)?;
-        let credentials = user.map(credentials).transpose()?;
+        let host = match url.host() {
+            // Without the brackets.
+            Some(Host::Ipv6(address)) => address.to_string(),
+            Some(host) => host.to_string(),
+            None => return Err(SmtpUrlError::new(ParseError::EmptyHost)),
+        };
+        let credentials = match (url.username(), url.password()) {
+            ("", None) => None,
+            (user, password) => {
+                let password = password.unwrap_or_default();
+                Some(Credentials::new(decode(user)?, decode(password)?))
+            }
+        };
         Ok(Self {
-            host: host.to_owned(),
-            port,
+            host,
+            port: url.port().unwrap_or(DEFAULT_PORT),
             credentials,
         })
     }
 }
 
-fn host_and_port(address: &str) -> Result<(&str, u16), SmtpUrlError> {
-    // IPv6 addresses are enclosed in brackets.
-    let (host, port) = match address.strip_prefix('[') {
-        Some(address) => address
-            .split_once(']')
-            .ok_or(SmtpUrlError("unclosed `[`"))?,
-        None => address.split_at(address.find(':').unwrap_or(address.len())),
-    };
-    if host.is_empty() || host.contains(['/', '?', '#', ' ']) {
-        return Err(SmtpUrlError("missing or invalid host"));
-    }
-
-    let port = match port.strip_prefix(':') {
-        Some(port) => port.parse().map_err(|_| SmtpUrlError("invalid port"))?,
-        None if port.is_empty() => DEFAULT_PORT,
-        None => return Err(SmtpUrlError("unexpected text after `]`")),
-    };
-
-    Ok((host, port))
-}
-
-fn credentials(text: &str) -> Result<Credentials, SmtpUrlError> {
-    let decoded = |text: &str| {
-        let text = percent_decode_str(text).decode_utf8();
-        text.map(String::from)
-            .map_err(|_| SmtpUrlError("user name or password is not UTF-8"))
-    };
-    let (user, password) = text.split_once(':').unwrap_or((text, ""));
-    Ok(Credentials::new(decoded(user)?, decoded(password)?))
+fn decode(text: &str) -> Result<String, SmtpUrlError> {
+    let text = percent_decode_str(text).decode_utf8();
+    text.map(String::from)
+        .map_err(|_| SmtpUrlError::new("user name or password is not UTF-8"))
 }
 
 impl fmt::Display for SmtpUrl {
@@ -131,16 +122,16 @@ mod tests {
     #[test]
     fn error_for_an_invalid_smtp_url_includes_the_cause() {
         for (url, cause) in [
-            ("", "scheme must be `smtp`"),
+            ("", "relative URL"),
             ("mail.example:25", "scheme must be `smtp`"),
             ("smtps://mail.example", "TLS is not supported"),
-            ("smtp://", "missing or invalid host"),
-            ("smtp://:25", "missing or invalid host"),
-            ("smtp://mail.example/inbox", "missing or invalid host"),
-            ("smtp://mail.example:", "invalid port"),
+            ("smtp://", "empty host"),
+            ("smtp://:25", "empty host"),
+            ("smtp://mail.example/inbox", "unexpected text"),
+            ("smtp://mail.example:x", "invalid port"),
             ("smtp://mail.example:65536", "invalid port"),
-            ("smtp://[::1", "unclosed `[`"),
-            ("smtp://[::1]25", "unexpected text after `]`"),
+            ("smtp://[::1", "invalid IPv6 address"),
+            ("smtp://[::1]25", "invalid IPv6 address"),
             ("smtp://%ff@mail.example", "not UTF-8"),
         ] {
             assert!(

@@ -246,24 +246,15 @@ fn correlation_id(data: &[u8]) -> Arc<str> {
     {
         return text.into();
     }
-    let mut id = BINARY_PREFIX.to_owned();
-    for byte in data {
-        let _ = write!(id, "{byte:02X}");
-    }
-    id.into()
+    format!("{BINARY_PREFIX}{}", hex::encode_upper(data)).into()
 }
 
 /// The inverse of [`correlation_id`].
 fn correlation_data(id: &str) -> Bytes {
-    if let Some(digits) = id.strip_prefix(BINARY_PREFIX) {
-        let byte_at = |index: usize| u8::from_str_radix(digits.get(index..index + 2)?, 16).ok();
-        if let Some(data) = (0..digits.len())
-            .step_by(2)
-            .map(byte_at)
-            .collect::<Option<Vec<u8>>>()
-        {
-            return data.into();
-        }
+    if let Some(digits) = id.strip_prefix(BINARY_PREFIX)
+        && let Ok(data) = hex::decode(digits)
+    {
+        return data.into();
     }
     Bytes::copy_from_slice(id.as_bytes())
 }

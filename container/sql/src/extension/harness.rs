@@ -60,8 +60,7 @@ impl TestSchema {
             }
 
             let digest = Sha256::digest(ConnectionId::unique().as_str());
-            let name =
-                format!("corriere_test_{:02x?}", &digest[..8]).replace([',', ' ', '[', ']'], "");
+            let name = format!("corriere_test_{}", hex::encode(&digest[..8]));
             run(
                 &source,
                 &format!("CREATE SCHEMA {name}; CREATE SCHEMA {name}_queues"),

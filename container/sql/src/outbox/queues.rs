@@ -82,7 +82,7 @@ impl DatabaseQueues {
 
 /// Returns `bytes` in PostgreSQL's text format for `bytea`, or `None` if the slice is empty.
 fn bytea(bytes: &[u8]) -> Option<String> {
-    (!bytes.is_empty()).then(|| format!("\\x{bytes:02x?}").replace([',', ' ', '[', ']'], ""))
+    (!bytes.is_empty()).then(|| format!("\\x{}", hex::encode(bytes)))
 }
 
 fn postgres(connection: &mut dyn Any) -> sqlx::Result<Connection<'_>> {

@@ -1,7 +1,6 @@
 //! Converts message ids and correlation ids between AMQP and JMS, as Qpid JMS does. A JMS id is
 //! always a string, so other AMQP types are marked with a prefix such as `ID:AMQP_UUID:`.
 
-use std::fmt::Write;
 use std::sync::Arc;
 
 use corriere_core::id::AMQP_NO_PREFIX;
@@ -25,9 +24,7 @@ pub(super) fn decode(id: Value<'_>) -> Option<Arc<str>> {
     Some(match id {
         Value::Unsigned(number) => format!("{PREFIX}ULONG:{number}").into(),
         Value::Uuid(bytes) => format!("{PREFIX}UUID:{}", format_uuid(bytes)).into(),
-        Value::Binary(bytes) => {
-            format!("{PREFIX}BINARY:{}", format_hex(bytes).to_uppercase()).into()
-        }
+        Value::Binary(bytes) => format!("{PREFIX}BINARY:{}", hex::encode_upper(bytes)).into(),
         Value::String(text) if has_type_prefix(text) => format!("{PREFIX}STRING:{text}").into(),
         other => other.text()?.into(),
     })
@@ -50,10 +47,10 @@ fn encode_typed(writer: &mut Writer<'_>, id: &str) -> Option<()> {
         ("ULONG", text) => writer.ulong(text.parse().ok()?),
         ("UUID", text) => {
             writer.uuid(u128::from_be_bytes(
-                parse_hex(&text.replace('-', ""))?.try_into().ok()?,
+                hex::decode(text.replace('-', "")).ok()?.try_into().ok()?,
             ));
         }
-        ("BINARY", text) => writer.binary(&parse_hex(text)?),
+        ("BINARY", text) => writer.binary(&hex::decode(text).ok()?),
         ("STRING" | "NO_PREFIX", text) => writer.string(text),
         _ => return None,
     }
@@ -63,20 +60,6 @@ fn encode_typed(writer: &mut Writer<'_>, id: &str) -> Option<()> {
 /// Formats the 16 bytes of a UUID.
 pub(super) fn format_uuid(bytes: &[u8]) -> String {
     [0..4, 4..6, 6..8, 8..10, 10..16]
-        .map(|group| format_hex(&bytes[group]))
+        .map(|group| hex::encode(&bytes[group]))
         .join("-")
-}
-
-pub(super) fn format_hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-fn parse_hex(text: &str) -> Option<Vec<u8>> {
-    (0..text.len())
-        .step_by(2)
-        .map(|start| u8::from_str_radix(text.get(start..start + 2)?, 16).ok())
-        .collect()
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use corriere_core::Value as JmsValue;
 
-use super::identifier::{format_hex, format_uuid};
+use super::identifier::format_uuid;
 use crate::codec::{Value, Writer};
 
 /// Converts an AMQP value. Returns `None` if JMS has no type that can represent the value.
@@ -38,7 +38,7 @@ pub(super) fn decode(value: Value<'_>) -> Option<JmsValue> {
 pub(super) fn decode_property(value: Value<'_>) -> Option<JmsValue> {
     match value {
         Value::Char(code) => Some(char::from_u32(code)?.to_string().into()),
-        Value::Binary(bytes) => Some(format_hex(bytes).into()),
+        Value::Binary(bytes) => Some(hex::encode(bytes).into()),
         other => decode(other),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_broker_net::security::{User, Users};
 use corriere_core::encoding;
@@ -200,15 +200,7 @@ impl Translator {
 
 fn random_password() -> Result<String> {
     let mut bytes = [0; 32];
-    #[expect(
-        deprecated,
-        reason = "the broker also uses ring, which builds much faster than aws-lc"
-    )]
-    let provider = rustls::crypto::ring::default_provider();
-    provider
-        .secure_random
-        .fill(&mut bytes)
-        .map_err(|_| anyhow!("cannot generate a random password"))?;
+    getrandom::fill(&mut bytes).context("cannot generate a random password")?;
     Ok(BASE64_STANDARD.encode(bytes))
 }
 
