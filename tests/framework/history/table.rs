@@ -553,7 +553,9 @@ async fn statements_of_the_guide_erase_records_on_postgres() {
 
     let mut operator = Operator::connect(&database).await;
     let page = include_str!("../../../docs/reference/finding-a-message.md");
-    for (rest, remaining) in page.split("```sql").skip(1).zip([1, 0]) {
+    let blocks = Vec::from_iter(page.split("```sql").skip(1));
+    assert_eq!(blocks.len(), 2, "the page's blocks of SQL");
+    for (rest, remaining) in blocks.into_iter().zip([1, 0]) {
         operator.execute(rest.split_once("```").unwrap().0).await;
         wait_for_attempts(&emails, remaining).await;
     }
