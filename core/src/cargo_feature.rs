@@ -8,7 +8,7 @@
 pub fn required(feature: &str) -> String {
     format!(
         "requires the `{feature}` feature; add it in Cargo.toml: \
-         corriere = {{ path = \"../corriere\", features = [\"{feature}\"] }}"
+         corriere = {{ git = \"REPOSITORY_URL\", features = [\"{feature}\"] }}"
     )
 }
 

@@ -47,12 +47,8 @@ run_until_confirmed() {
   return 1
 }
 
-run_until_confirmed
-
-# With the README's lines for a journal, the second run reopens the directory of the killed first
-# one.
+# The second run reopens the directory of the killed first one.
 rm -rf data
-printf '\n[broker]\ndata_directory = "data"\n' >>config.toml
 run_until_confirmed
 test -d data
 run_until_confirmed

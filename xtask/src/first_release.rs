@@ -26,19 +26,14 @@ const EDITS: &[(&str, &str, &str)] = &[
     ),
     (
         "README.md",
-        "`corriere = { path = \"../corriere\" }`, a checkout of this repository,",
-        "`corriere = \"{version}\"`,\n",
+        "# REPOSITORY_URL is a placeholder: replace it with the Git URL of this repository.\n\
+         corriere = { git = \"REPOSITORY_URL\" }",
+        "corriere = \"{version}\"",
     ),
     (
         "README.md",
         "has had no release, no independent audit",
         "has had no independent audit",
-    ),
-    ("README.md", "It is not on\ncrates.io, but its", "Its"),
-    (
-        "README.md",
-        "already hold for `main`",
-        "follow Cargo's rules",
     ),
     (
         "SECURITY.md",
@@ -57,13 +52,13 @@ const EDITS: &[(&str, &str, &str)] = &[
     ),
     (
         "core/src/cargo_feature.rs",
-        "path = \\\"../corriere\\\"",
+        "git = \\\"REPOSITORY_URL\\\"",
         "version = \\\"{version}\\\"",
     ),
     (
         "docs/guide/getting-started.md",
-        "Corriere is not on crates.io yet. Run `cargo new shop` next to a checkout of the repository,",
-        "Run `cargo new shop`,",
+        "Corriere is not on crates.io yet, so replace the placeholder `REPOSITORY_URL` with its Git URL.\n\n",
+        "",
     ),
     (
         "docs/reference/how-corriere-is-tested.md",
@@ -75,10 +70,9 @@ const EDITS: &[(&str, &str, &str)] = &[
         "has had no release, no independent audit",
         "has had no independent audit",
     ),
-    ("docs/guide/limitations.md", " It is not on crates.io.", ""),
     (
         "docs/guide/limitations.md",
-        "already hold\n  for `main`",
+        "already hold for `main`",
         "follow Cargo's rules",
     ),
     (
@@ -95,16 +89,16 @@ const EDITS: &[(&str, &str, &str)] = &[
 
 /// The edits that apply wherever the guide has the old text.
 const GUIDE_EDITS: &[(&str, &str)] = &[
-    ("{ path = \"../corriere\" }", "\"{version}\""),
     (
-        "{ path = \"../corriere/providers/conformance\" }",
-        "\"={exact_version}\"",
+        "corriere-conformance = { git = \"REPOSITORY_URL\" }",
+        "corriere-conformance = \"={exact_version}\"",
     ),
     (
-        "{ path = \"../corriere/providers/kit\" }",
-        "\"={exact_version}\"",
+        "corriere-provider-kit = { git = \"REPOSITORY_URL\" }",
+        "corriere-provider-kit = \"={exact_version}\"",
     ),
-    ("path = \"../corriere\",", "version = \"{version}\","),
+    ("{ git = \"REPOSITORY_URL\" }", "\"{version}\""),
+    ("git = \"REPOSITORY_URL\",", "version = \"{version}\","),
     ("--path broker/server", "corriere-server"),
 ];
 
@@ -208,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edits_apply_and_leave_no_path_to_a_checkout() {
+    fn edits_apply_and_leave_no_placeholder() {
         let workspace = Workspace::load().unwrap();
         if is_done(&workspace).unwrap() {
             return;
@@ -220,8 +214,8 @@ mod tests {
         let files = edited_files(&workspace, &options).unwrap();
         for (path, text) in &files {
             assert!(
-                !text.contains("../corriere"),
-                "{} still refers to a checkout",
+                !text.contains("REPOSITORY_URL"),
+                "{} still has the placeholder",
                 path.display()
             );
         }

@@ -60,6 +60,18 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     shell.change_dir(&directory);
     install_server(&shell, &server_chapter)?;
     check_new_project(workspace, &shell, &readme)?;
+    let version = &workspace.facade()?.version;
+    for (name, dependency) in [
+        ("from-packages", format!(r#""{version}""#)),
+        (
+            "from-git",
+            format!(r#"{{ git = "file://{}" }}"#, clone.display()),
+        ),
+    ] {
+        let _directory = shell.push_dir(shell.create_dir(name)?);
+        readme::write_project(&shell, &readme, &dependency)?;
+        readme::run_project(&shell)?;
+    }
     // The builds take several gigabytes, and a later rehearsal cannot reuse them.
     Ok(workspace.shell.remove_path(&directory)?)
 }
