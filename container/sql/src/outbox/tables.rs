@@ -400,7 +400,9 @@ impl Tables {
     ///
     /// Each statement commits by itself, so that a process that stalls here holds no database
     /// locks.
-    pub(super) async fn record(&self, result: &Outcomes) -> sqlx::Result<()> {
+    ///
+    /// Unless `backs_off` is set, a failed row is due again at once.
+    pub(super) async fn record(&self, result: &Outcomes, backs_off: bool) -> sqlx::Result<()> {
         if !result.published.is_empty() {
             // The statement contains the ids of this batch, so it is never used again. Caching it
             // would push a useful prepared statement out of the cache.
@@ -434,13 +436,14 @@ impl Tables {
             // assignment.
             let postpone = "UPDATE corriere_outbox SET last_error = ?, \
                 retry_at = {now} + (1000 + id * (attempts + 1) * 131 % 500) \
-                    * CASE WHEN attempts < 7 THEN 1 + attempts * attempts ELSE 40 END, \
+                    * CASE WHEN attempts < 7 THEN 1 + attempts * attempts ELSE 40 END * ?, \
                 attempts = attempts + 1 WHERE id = ? AND created_at = ?";
 
             // The error is reduced to printable ASCII, which is valid in every database encoding.
             let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
             let error: String = error.chars().take(1_000).map(printable).collect();
             let postpone = self.database.statement(postpone).bind(error);
+            let postpone = postpone.bind(i64::from(backs_off));
             self.database
                 .execute(postpone.bind(row.id).bind(row.created_at))
                 .await?;

@@ -45,6 +45,8 @@ const FAILURES_TO_SUSPEND: usize = 10;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two attempts to get a lease that another relay has.
 const CONTENDED_PAUSE: Duration = Duration::from_millis(20);
+/// The shortest time for which a relay gives way. A resting relay looks for rows once a second.
+const MIN_GIVE_WAY: Duration = Duration::from_secs(2);
 /// The relay pauses at least this many times as long as its last look for rows has taken.
 const PAUSE_FACTOR: u32 = 4;
 
@@ -145,7 +147,7 @@ impl<'a> Publisher<'a> {
                     Ok(Next::Continue) => {}
                     Ok(Next::Wait) => self.wait(minimum).await,
                     Ok(Next::Contend) => self.wait(minimum.max(CONTENDED_PAUSE)).await,
-                    Ok(Next::GiveWay) => sleep(self.lease.length() / 3).await,
+                    Ok(Next::GiveWay) => sleep(MIN_GIVE_WAY.max(self.lease.length() / 3)).await,
                     Err(_) => sleep(RETRY_INTERVAL).await,
                 }
             };
@@ -321,7 +323,9 @@ impl<'a> Publisher<'a> {
     async fn record(&mut self) -> sqlx::Result<()> {
         self.unrecorded.append(&mut self.reported.lock());
         let database = &self.relay.database;
-        let record = || self.relay.tables.record(&self.unrecorded);
+        // Another relay can take over only a row that is due while this relay gives way.
+        let backs_off = !self.must_give_way;
+        let record = || self.relay.tables.record(&self.unrecorded, backs_off);
         let recorded = database.failover().repeating(record);
         self.lease.kept_during(recorded).await?;
 
