@@ -1,10 +1,10 @@
 //! Rules for broker URLs that several crates share.
 
-use crate::user_info;
-
 use std::net::Ipv6Addr;
 use std::num::NonZeroU16;
 use std::ops::Range;
+
+use crate::user_info;
 
 const MAX_HOST_BYTES: usize = 253;
 

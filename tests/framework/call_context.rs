@@ -2,8 +2,10 @@
 
 use corriere::core::with_session;
 use corriere::listener::CallContext;
-use corriere::middleware::with_current_input;
+use corriere::middleware::{ErrorHandler, async_trait, with_current_input};
 use corriere::prelude::*;
+use corriere_tests::application_helpers::application_builder;
+use corriere_tests::client_helpers::or_timeout;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
@@ -84,4 +86,59 @@ async fn send_of_a_task_that_outlives_its_transaction_is_refused(app: TestApp) {
         .unwrap();
     assert_eq!(app.take_one::<u32>("out").await, 2);
     app.assert_empty("out");
+}
+
+#[corriere::test]
+async fn task_that_outlives_its_handler_gets_an_ordinary_stop(app: TestApp) {
+    let (contexts, mut captured) = tokio::sync::mpsc::unbounded_channel();
+    let capture = async move |_: u32| contexts.send(CallContext::current()).unwrap();
+    let app = app.listeners(ListenerDef::new("capture", capture).queue("in"));
+    let app = app.start().await;
+    app.send("in", &1).await;
+    app.idle().await;
+
+    let listener = app
+        .application()
+        .listener_registry()
+        .get("capture")
+        .unwrap();
+    let report = captured.recv().await.unwrap().scope(listener.stop()).await;
+    assert!(!report.deferred);
+}
+
+/// Reports each error from a task.
+struct Alert;
+
+#[async_trait]
+impl ErrorHandler for Alert {
+    async fn on_error(&self, _: &ListenerError, invocation: &Invocation) -> Disposition {
+        let template = invocation.bean::<JmsTemplate>().unwrap();
+        let alert = async move { template.convert_and_send_to("alerts", &1).await.unwrap() };
+        tokio::spawn(CallContext::current().scope(alert))
+            .await
+            .unwrap();
+        Disposition::DeadLetter
+    }
+}
+
+/// An ordinary send of the worker's session would wait until the rejected reply is settled.
+#[tokio::test]
+async fn task_of_an_error_handler_sends_while_a_rejected_reply_is_unsettled() {
+    let config = "[broker]\nname = 'rejected-reply'\n\
+                  policies.full = { queue = 'full', max_messages = 1, full_policy = 'fail' }";
+    let listener = ListenerDef::new("echo", async |number: u32| number).queue("in");
+    let listener = listener.set("send_to", "full").set("auto_start", "false");
+    let builder = application_builder(config).error_handler(Alert);
+    let app = builder.listeners([listener]).start().await.unwrap();
+    let template = app.template().unwrap().with_receive_timeout(secs(60));
+    for queue in ["full", "in", "in", "in"] {
+        template.convert_and_send_to(queue, &0).await.unwrap();
+    }
+
+    app.listener_registry().start("echo").await.unwrap();
+    for _ in 0..3 {
+        let alert = or_timeout(template.receive_and_convert_from::<u32>("alerts")).await;
+        assert_eq!(alert.unwrap(), Some(1));
+    }
+    app.stop().await;
 }

@@ -3,8 +3,8 @@
 use std::future::poll_fn;
 use std::pin::pin;
 
-use corriere_core::client::{BlockedTime, run_blocking_handler};
-use corriere_core::{Delivery, Session};
+use corriere_core::Delivery;
+use corriere_core::client::SessionScope;
 use corriere_templates::send_middleware::Inputs;
 use tracing::Span;
 
@@ -18,12 +18,12 @@ use super::current::ContainerId;
 /// - Its sends join the handler's transaction or `Inbox`.
 /// - Its sends get the propagated headers, and the history links them to the incoming message.
 /// - Its log lines have the message's id and the handler's span.
-/// - A send that a full broker blocks does not count towards the handler's timeout.
 ///
 /// The handler must await the task. A transaction or an `Inbox` ends with the handler, and the
 /// task's later sends then fail unless they use a `detached()` template.
 ///
-/// The context does not include the transaction of a template's `execute`.
+/// The context does not include the transaction of a template's `execute`. Unlike the handler's own
+/// sends, a task's send counts towards the `timeout` while a full broker blocks it.
 ///
 /// ```
 /// // Needs the crate `tokio`.
@@ -42,11 +42,10 @@ use super::current::ContainerId;
 /// ```
 #[derive(Clone, Debug)]
 pub struct CallContext {
-    session: Option<Session>,
+    session: Option<SessionScope>,
     delivery: Option<Delivery>,
     inputs: Inputs,
     container: Option<ContainerId>,
-    blocked_time: Option<BlockedTime>,
     span: Span,
 }
 
@@ -57,11 +56,10 @@ impl CallContext {
     #[must_use]
     pub fn current() -> Self {
         Self {
-            session: Session::current(),
+            session: SessionScope::current(),
             delivery: HANDLED_MESSAGE.try_with(Delivery::clone).ok(),
             inputs: Inputs::current(),
             container: ContainerId::current(),
-            blocked_time: BlockedTime::current(),
             span: Span::current(),
         }
     }
@@ -74,20 +72,21 @@ impl CallContext {
 
     /// Calls `run` in this context, for example on a thread of `spawn_blocking`.
     pub fn sync_scope<R>(self, run: impl FnOnce() -> R) -> R {
+        // A listener's stop does not wait if its handler asks for it. No worker waits for a task that
+        // has outlived the call, so that task gets an ordinary stop.
+        let has_ended = self.session.as_ref().is_some_and(SessionScope::has_ended);
+        let container = if has_ended { None } else { self.container };
+
         let run = || self.span.in_scope(|| self.inputs.sync_scope(run));
         let run = || match self.session {
-            Some(session) => run_blocking_handler(&session, run),
+            Some(session) => session.enter(run),
             None => run(),
         };
         let run = || match self.delivery {
             Some(delivery) => HANDLED_MESSAGE.sync_scope(delivery, run),
             None => run(),
         };
-        let run = || match self.blocked_time {
-            Some(blocked_time) => blocked_time.measure_blocking(run),
-            None => run(),
-        };
-        match self.container {
+        match container {
             Some(container) => container.sync_scope(run),
             None => run(),
         }

@@ -28,8 +28,8 @@ pub use session::{
 };
 pub use session::{
     AcknowledgeMode, CallId, CallToken, Consumer, ConsumerOptions, Delivery, HookAccess,
-    ListenerFailure, Messages, Producer, QueueBrowser, Release, SendOptions, Session, XaSession,
-    pipeline_acks, prepare_message_key, run_blocking_handler, run_handler, run_hook,
+    ListenerFailure, Messages, Producer, QueueBrowser, Release, SendOptions, Session, SessionScope,
+    XaSession, pipeline_acks, prepare_message_key, run_blocking_handler, run_handler, run_hook,
     set_send_headers, with_session,
 };
 pub use slow_consumer::SlowConsumer;

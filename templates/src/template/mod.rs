@@ -101,9 +101,9 @@ use crate::converter::MessageConverter;
 /// The transaction belongs to one call of the middleware and the handler. In an `on_success` action
 /// or an error handler, a template therefore behaves like a detached one.
 ///
-/// A task that a listener spawns joins the transaction only if you wrap the task in
-/// [`with_session`](corriere_core::with_session). A template that was injected into a transacted
-/// listener logs a warning if it is used outside the transaction.
+/// A task that a listener spawns joins the transaction if the task runs in the handler's
+/// `corriere::listener::CallContext`. A template that was injected into a transacted listener
+/// logs a warning if it is used outside the transaction.
 ///
 /// Calls that do not join a transaction are independent of each other. If the template is
 /// [transacted](JmsTemplateBuilder::transacted), each of these calls runs in its own transaction.
@@ -582,8 +582,8 @@ impl JmsTemplate {
 #[ext(JmsTemplateInternals)]
 pub impl JmsTemplate {
     /// Returns a clone for injection into a transacted listener. The clone logs a warning the first
-    /// time it is used outside a transaction, for example in a task spawned without
-    /// [`with_session`](corriere_core::with_session).
+    /// time it is used outside a transaction, for example in a task spawned without the handler's
+    /// `CallContext`.
     fn for_transaction(&self) -> Self {
         match self.propagation {
             Propagation::Detached(_) => self.clone(),

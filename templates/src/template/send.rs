@@ -149,8 +149,8 @@ impl<'a, D> SendBuilder<'a, D> {
 
     /// Prepares `message` and sends it on a borrowed session.
     ///
-    /// `BorrowedSession::settle` ends the loan of the session. If the template runs the send in a transaction
-    /// of its own, `settle` also commits that transaction.
+    /// `BorrowedSession::settle` ends the loan of the session. If the template runs the send in a
+    /// transaction of its own, `settle` also commits that transaction.
     pub(super) async fn send_owned(
         &mut self,
         message: Arc<Message>,

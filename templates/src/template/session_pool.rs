@@ -34,8 +34,8 @@ const MIN_REMAINING_TIMEOUT: Duration = Duration::from_millis(1);
 /// A pool of sessions that share one connection. The connection is opened lazily and reopened after
 /// a failure.
 ///
-/// Each template call borrows its own session, so calls can run concurrently. A session is discarded
-/// after any error, so that uncommitted sends cannot leak into the next call.
+/// Each template call borrows its own session, so calls can run concurrently. A session is
+/// discarded after any error, so that uncommitted sends cannot leak into the next call.
 pub(super) struct SessionPool {
     factory: ConnectionFactory,
     mode: AcknowledgeMode,
@@ -102,8 +102,8 @@ pub(super) enum Purpose<'a> {
 
 /// A session borrowed for one template call.
 ///
-/// Dropping this value without calling [`BorrowedSession::settle`] closes a pooled session, which rolls back
-/// any uncommitted work. A session borrowed from the caller's transaction stays open.
+/// Dropping this value without calling [`BorrowedSession::settle`] closes a pooled session, which
+/// rolls back any uncommitted work. The session of a joined transaction stays open.
 pub(super) struct BorrowedSession<'a> {
     session: Session,
     slot: Option<PoolSlot<'a>>,
@@ -219,7 +219,7 @@ impl SessionPool {
         self.mode == AcknowledgeMode::Transacted
     }
 
-    /// Borrows an idle session from the pool. Returns `None` if no session is immediately available.
+    /// Borrows an idle session from the pool. Returns `None` if none is available at once.
     fn try_borrow_idle(
         &self,
         mode: AcknowledgeMode,
@@ -575,10 +575,10 @@ impl<'a> BorrowedSession<'a> {
         self.session.clone()
     }
 
-    /// Returns the session. If `outcome` is `Ok`, the session's transaction, if any, is committed and
-    /// the session goes back to the pool. If `outcome` is `Err`, the session is closed.
+    /// Gives the session back. If `outcome` is `Ok`, the session's transaction, if any, is
+    /// committed and the session goes back to the pool. If `outcome` is `Err`, it is closed.
     ///
-    /// A session borrowed from the caller's transaction is neither committed nor closed.
+    /// The session of a joined transaction is neither committed nor closed.
     pub(super) async fn settle<R>(
         self,
         outcome: Result<R, TemplateError>,

@@ -94,6 +94,7 @@ fn following_getting_started_and_then_the_tutorial_gives_a_valid_configuration()
 
     let kept_files = configuration_snippets("docs/guide/getting-started.md");
     let additions = configuration_snippets("docs/guide/tutorial.md").concat();
+    assert!(!additions.is_empty(), "the tutorial has no configuration");
 
     for start in kept_files.iter().chain(&new_files) {
         let file = format!("{start}\n{additions}");

@@ -14,7 +14,7 @@ pub(crate) fn bounded(text: String) -> String {
     if text.len() <= MAX_KEY_BYTES && !text.contains('\0') {
         return text;
     }
-    format!("{:02x?}", &Sha256::digest(text)[..]).replace(", ", "")
+    format!("[{}]", hex::encode(Sha256::digest(text)))
 }
 
 /// Reads a key column, which is binary in MySQL and text in the other databases.

@@ -142,7 +142,7 @@ pub(crate) async fn handle(
     let beans = Arc::clone(&chain.beans);
     let mut invocation = Invocation::new(shared.listener.id, delivery, converter, beans);
     invocation.shutdown = Some(shutdown.watching(can_return.then(|| watch.clone())));
-    describe_call(shared, admitted, batch, &mut invocation);
+    prepare_invocation(shared, admitted, batch, &mut invocation);
 
     if admitted.is_redelivered || chain.arrival_order.is_some() {
         wait_for_turn(shared, chain, admitted, &invocation).await;
@@ -191,7 +191,7 @@ pub(crate) async fn handle(
 
 /// Gives the middleware what the worker knows about the call.
 #[inline]
-fn describe_call(
+fn prepare_invocation(
     shared: &Shared,
     admitted: &Admitted,
     batch: Gathered,

@@ -41,11 +41,6 @@ impl BlockedTime {
         CURRENT.scope(self.clone(), future)
     }
 
-    /// Calls `run`, and measures the sends that it waits for.
-    pub fn measure_blocking<R>(self, run: impl FnOnce() -> R) -> R {
-        CURRENT.sync_scope(self, run)
-    }
-
     /// Returns the `BlockedTime` that is measuring the calling future, if any.
     #[must_use]
     pub fn current() -> Option<Self> {

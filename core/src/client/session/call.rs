@@ -83,7 +83,7 @@ impl Calls {
     }
 
     #[inline]
-    fn is_running(&self, call: CallId) -> bool {
+    pub(super) fn is_running(&self, call: CallId) -> bool {
         self.outermost.load(Ordering::Acquire) == Some(call) || self.inner.lock().contains(&call)
     }
 }
@@ -226,8 +226,9 @@ impl SessionInner {
         let Some(call) = call else {
             return false;
         };
-        (self.mode == AcknowledgeMode::Transacted
-                || self.calls.has_captured.load(Ordering::Acquire))
+        let has_transaction = self.mode == AcknowledgeMode::Transacted
+            || self.calls.has_captured.load(Ordering::Acquire);
+        has_transaction
             && !self.calls.is_running(call)
             // An error handler beside another call is already kept out of every transaction.
             && !is_handling_rejection()

@@ -95,10 +95,13 @@ impl Session {
         let of_handle = self.call?;
         let of_task =
             SCOPE.try_with(|scope| scope.session.is_same(self).then_some(scope.session.call));
+        let Ok(Some(of_task)) = of_task else {
+            return Some(of_handle);
+        };
         match of_task {
-            Ok(Some(None)) => self.inner.calls.polled(),
-            Ok(Some(Some(call))) => Some(call.max(of_handle)),
-            Ok(None) | Err(_) => Some(of_handle),
+            Some(call) => Some(call.max(of_handle)),
+            // This is the worker's task.
+            None => self.inner.calls.polled(),
         }
     }
 }
@@ -157,6 +160,43 @@ pub async fn run_handler<F: Future>(session: &Session, future: F) -> F::Output {
 pub fn run_blocking_handler<R>(session: &Session, run: impl FnOnce() -> R) -> R {
     let _running = session.inner().handlers().enter();
     SCOPE.sync_scope(Scope::new(session.clone()), run)
+}
+
+/// A copy of a task's session scope, which another task or a thread can enter.
+#[derive(Clone, Debug)]
+pub struct SessionScope {
+    session: Session,
+    is_handling_rejection: bool,
+}
+
+impl SessionScope {
+    /// Copies the scope of the calling task, if it has a current session.
+    #[must_use]
+    pub fn current() -> Option<Self> {
+        Some(Self {
+            session: Session::current()?,
+            is_handling_rejection: is_handling_rejection(),
+        })
+    }
+
+    /// Returns whether the scope is that of a handler or a layer of middleware that has ended.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        let calls = &self.session.inner.calls;
+        self.session
+            .call
+            .is_some_and(|call| call.kind == CallKind::Handler && !calls.is_running(call))
+    }
+
+    /// Calls `run` in this scope.
+    pub fn enter<R>(self, run: impl FnOnce() -> R) -> R {
+        let run = || run_blocking_handler(&self.session, run);
+        if self.is_handling_rejection {
+            IS_HANDLING_REJECTION.sync_scope((), run)
+        } else {
+            run()
+        }
+    }
 }
 
 /// Counts the running handlers of a session.

@@ -66,7 +66,8 @@ pub use capture::SendCapture;
 pub use consumer::{Consumer, Messages};
 pub use delivery::{Delivery, Release};
 pub use handler::{
-    HandlerGuard, HookAccess, run_blocking_handler, run_handler, run_hook, with_session,
+    HandlerGuard, HookAccess, SessionScope, run_blocking_handler, run_handler, run_hook,
+    with_session,
 };
 pub use listener::ListenerFailure;
 pub use loss::LossWatch;

@@ -1,4 +1,5 @@
-//! The promised order, and the four rules for a service at rest in `docs/reference/observability.md`.
+//! The promised order, and the four rules for a service at rest in
+//! `docs/reference/observability.md`.
 
 use std::time::Duration;
 
