@@ -72,8 +72,8 @@ impl CallContext {
 
     /// Calls `run` in this context, for example on a thread of `spawn_blocking`.
     pub fn sync_scope<R>(self, run: impl FnOnce() -> R) -> R {
-        // A listener's stop does not wait if its handler asks for it. No worker waits for a task that
-        // has outlived the call, so that task gets an ordinary stop.
+        // A listener's stop does not wait if its handler asks for it. No worker waits for a task
+        // that has outlived the call, so that task gets an ordinary stop.
         let has_ended = self.session.as_ref().is_some_and(SessionScope::has_ended);
         let container = if has_ended { None } else { self.container };
 
