@@ -553,10 +553,11 @@ async fn statements_of_the_guide_erase_records_on_postgres() {
 
     let mut operator = Operator::connect(&database).await;
     let page = include_str!("../../../docs/reference/finding-a-message.md");
-    let blocks = Vec::from_iter(page.split("```sql").skip(1));
-    assert_eq!(blocks.len(), 2, "the page's blocks of SQL");
-    for (rest, remaining) in blocks.into_iter().zip([1, 0]) {
-        operator.execute(rest.split_once("```").unwrap().0).await;
+    let blocks = page.split("```").filter_map(|it| it.strip_prefix("sql"));
+    let statements = Vec::from_iter(blocks.filter(|it| it.contains("corriere_queues.")));
+    assert_eq!(statements.len(), 2, "the page's statements for PostgreSQL");
+    for (statement, remaining) in statements.into_iter().zip([1, 0]) {
+        operator.execute(statement).await;
         wait_for_attempts(&emails, remaining).await;
     }
     app.stop().await;
