@@ -16,7 +16,8 @@ async fn forward(
     delivery: Delivery,
 ) -> Result<(), ListenerError> {
     let send = async move { template.convert_and_send_to("out", "sent").await };
-    let (context, runtime) = (CallContext::current(), Handle::current());
+    let context = CallContext::current();
+    let runtime = Handle::current();
     let task = match wrapper.as_str() {
         "task" => tokio::spawn(context.scope(send)),
         "thread" => spawn_blocking(move || context.sync_scope(|| runtime.block_on(send))),

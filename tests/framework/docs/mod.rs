@@ -49,7 +49,8 @@ fn snippets(page: &str, language: &str) -> Vec<String> {
 
 #[test]
 fn every_chapter_is_listed_in_the_summary_and_compiled_as_a_doctest() {
-    let (summary, doctests) = (read("docs/README.md"), read("tests/src/docs.rs"));
+    let summary = read("docs/README.md");
+    let doctests = read("tests/src/docs.rs");
     for chapter in chapters() {
         assert!(
             summary.contains(&format!("({chapter})")),

@@ -15,7 +15,8 @@ use crate::peer::{Peer, shared_postgres};
 #[ignore = "needs RabbitMQ and PostgreSQL"]
 async fn message_that_a_consumer_has_is_not_missing() {
     static GATE: Semaphore = Semaphore::const_new(0);
-    let (broker, database) = (Peer::rabbitmq(), shared_postgres().create_unique());
+    let broker = Peer::rabbitmq();
+    let database = shared_postgres().create_unique();
     let address = format!("127.0.0.1:{}", shared_postgres().port());
     let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
     let start = async |database: &str, listeners: Vec<ListenerDef>| {
@@ -32,7 +33,8 @@ async fn message_that_a_consumer_has_is_not_missing() {
     let cut_off = start(&through_proxy, vec![slow.set("prefetch", "10")]).await;
     let app = start(&database, vec![batch.set("batch.linger", "45s")]).await;
 
-    let (template, pool) = (app.template().unwrap(), app.bean::<AnyPool>("db").unwrap());
+    let template = app.template().unwrap();
+    let pool: AnyPool = app.bean("db").unwrap();
     let track = async |queue: &str, delay: u64| {
         let mut transaction = pool.begin_write().await.unwrap();
         let send = template.to(queue).delay(secs(delay)).tracked();
