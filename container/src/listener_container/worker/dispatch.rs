@@ -117,7 +117,7 @@ pub(crate) async fn handle(
     settler: &Settler<'_>,
     shutdown: &Shutdown,
     admitted: &mut Admitted,
-    delivery: Delivery,
+    mut delivery: Delivery,
     batch: Gathered,
 ) -> bool {
     let permit = admitted.permit.take();
@@ -133,11 +133,9 @@ pub(crate) async fn handle(
     let can_return = shared.settings.outlives_connection() && !admitted.is_dead_letter;
     let may_skip_manual_handler =
         shared.settings.acknowledge == AckMode::Manual && !layers.is_empty();
-    let delivery = if may_skip_manual_handler {
-        delivery.with_own_message()
-    } else {
-        delivery
-    };
+    if may_skip_manual_handler {
+        delivery = delivery.with_own_message();
+    }
     let converter = Arc::clone(&shared.settings.converter);
     let beans = Arc::clone(&chain.beans);
     let mut invocation = Invocation::new(shared.listener.id, delivery, converter, beans);
@@ -173,7 +171,15 @@ pub(crate) async fn handle(
         acknowledge_if_skipped(&mut invocation);
     }
     outcome_log::note_call(shared, &settler.window, &invocation);
-    let should_yield = submit_outcome(shared, settler, admitted, &inputs, invocation, outcome);
+    let should_yield = if needs_only_ack(settler, &mut invocation, &outcome) {
+        let ending = Ending::Succeeded {
+            has_participant: false,
+            needs_session: false,
+        };
+        settler.finish(ending, None, None)
+    } else {
+        submit_outcome(shared, settler, admitted, &inputs, invocation, outcome)
+    };
 
     // Some messages, such as failed messages, must be settled before the worker moves on. The
     // settlement machine calls them *alone*.
@@ -271,6 +277,16 @@ fn update_statistics(
     }
 }
 
+/// Returns whether the message only needs an ack. No more user code will then run for it, so the
+/// invocation need not be kept.
+#[inline]
+fn needs_only_ack(settler: &Settler<'_>, invocation: &mut Invocation, outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Handled { reply: None })
+        && !invocation.has_participant()
+        && !invocation.has_success_actions()
+        && !settler.window.session.session().is_transacted()
+}
+
 /// Prepares the reply, if there is one, and passes the call's outcome to the settler.
 ///
 /// Returns whether the worker should yield to the runtime.
@@ -286,17 +302,6 @@ fn submit_outcome(
     let session = &settler.window.session;
     let has_participant = invocation.has_participant() || invocation.has_success_actions();
     let result = match outcome {
-        // The message only needs an ack. No more user code will run for it, so the invocation need
-        // not be kept.
-        Outcome::Handled { reply: None }
-            if !has_participant && !session.session().is_transacted() =>
-        {
-            let ending = Ending::Succeeded {
-                has_participant,
-                needs_session: false,
-            };
-            return settler.finish(ending, None, None);
-        }
         Outcome::Handled { reply: None } => Ok(None),
         Outcome::Handled { reply: Some(reply) } => {
             let prepare = || reply::prepare(shared, session, invocation.delivery(), *reply);

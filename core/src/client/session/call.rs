@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use easy_ext::ext;
 use parking_lot::Mutex;
 
-use super::call_id::{AtomicCallId, CallKind};
+use super::call_id::AtomicCallId;
 use super::handler::is_handling_rejection;
 use super::{Access, AcknowledgeMode, CallId, Output, Session, SessionInner};
 use crate::error::JmsError;
@@ -41,7 +41,7 @@ pub struct CallToken {
 /// The running calls of a session. Only the worker's task begins and ends calls.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
-    last: AtomicU64,
+    count: AtomicU64,
     outermost: AtomicCallId,
     /// The running calls inside the outermost call. No other lock is taken under this lock.
     inner: Mutex<Vec<CallId>>,
@@ -56,12 +56,9 @@ impl Calls {
     /// Returns the id for a new call.
     #[inline]
     pub(super) fn next(&self) -> CallId {
-        let number = self.last.load(Ordering::Relaxed) + 1;
-        self.last.store(number, Ordering::Relaxed);
-        CallId {
-            number,
-            kind: CallKind::Handler,
-        }
+        let count = self.count.load(Ordering::Relaxed);
+        self.count.store(count + 1, Ordering::Relaxed);
+        CallId::after(count)
     }
 
     #[inline]
@@ -189,8 +186,7 @@ pub impl Session {
 
     /// Returns whether the caller uses this session on behalf of a hook.
     fn is_in_hook(&self) -> bool {
-        self.calling()
-            .is_some_and(|call| call.kind == CallKind::Hook)
+        self.calling().is_some_and(CallId::is_hook)
     }
 
     /// Keeps the open transaction from committing. The failed commit reports `reason`.

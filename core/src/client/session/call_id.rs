@@ -1,21 +1,31 @@
 //! Identifies the calls of the user's code on a session.
 
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A call on a session. A later call is greater, and a call's hooks come directly after the call.
+///
+/// Each message copies an `Option<CallId>` several times, so that must fit into one word. The calls
+/// are therefore 1, 3, 5 and so on, and their hooks 2, 4, 6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CallId {
-    /// The number of the call on its session, from 1.
-    pub(super) number: u64,
-    pub(super) kind: CallKind,
-}
+pub struct CallId(NonZeroU64);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum CallKind {
-    /// The handler, or a layer of middleware.
-    Handler,
-    /// An `on_success` action or an error handler, after the call of the same number.
-    Hook,
+impl CallId {
+    /// The id of the handler, or the layer of middleware, that follows `count` earlier calls.
+    #[inline]
+    pub(super) fn after(count: u64) -> Self {
+        Self(NonZeroU64::MIN | count << 1)
+    }
+
+    /// The id of the `on_success` actions and the error handler that follow this call.
+    pub(super) fn hook(self) -> Self {
+        Self(self.0.saturating_add(u64::from(!self.is_hook())))
+    }
+
+    #[inline]
+    pub(super) fn is_hook(self) -> bool {
+        self.0.get().is_multiple_of(2)
+    }
 }
 
 /// An `Option<CallId>` that threads share without a lock.
@@ -25,18 +35,11 @@ pub(super) struct AtomicCallId(AtomicU64);
 impl AtomicCallId {
     #[inline]
     pub(super) fn load(&self, order: Ordering) -> Option<CallId> {
-        let bits = self.0.load(order);
-        let kind = match bits & 1 {
-            0 => CallKind::Handler,
-            _ => CallKind::Hook,
-        };
-        let number = bits >> 1;
-        (number != 0).then_some(CallId { number, kind })
+        NonZeroU64::new(self.0.load(order)).map(CallId)
     }
 
     #[inline]
     pub(super) fn store(&self, call: Option<CallId>, order: Ordering) {
-        let bits = call.map_or(0, |call| call.number << 1 | call.kind as u64);
-        self.0.store(bits, order);
+        self.0.store(call.map_or(0, |call| call.0.get()), order);
     }
 }

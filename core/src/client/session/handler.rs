@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
-use super::call_id::CallKind;
 use super::{CallId, Session};
 use crate::internal::SessionInternals;
 
@@ -123,10 +122,7 @@ pub async fn run_hook<F: Future>(session: &Session, access: HookAccess, future: 
     let mut session = session.clone();
     // A message can fail before its call has begun.
     let call = session.call.unwrap_or_else(|| session.inner.calls.next());
-    session.call = Some(CallId {
-        kind: CallKind::Hook,
-        ..call
-    });
+    session.call = Some(call.hook());
     let _call = (access == HookAccess::OwnTransaction).then(|| HookCall::begin(&session));
     run_handler(&session, future).await
 }
@@ -185,7 +181,7 @@ impl SessionScope {
         let calls = &self.session.inner.calls;
         self.session
             .call
-            .is_some_and(|call| call.kind == CallKind::Handler && !calls.is_running(call))
+            .is_some_and(|call| !call.is_hook() && !calls.is_running(call))
     }
 
     /// Calls `run` in this scope.
