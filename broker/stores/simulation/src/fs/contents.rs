@@ -20,7 +20,7 @@ type Sector = Option<Arc<[u8; SECTOR_BYTES]>>;
 
 /// A file's current contents, plus the earlier versions to which a power failure could revert the
 /// file.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Contents {
     length: u64,
     sectors: BTreeMap<u64, Arc<[u8; SECTOR_BYTES]>>,
@@ -55,7 +55,27 @@ impl Contents {
     }
 
     pub(super) fn write(&mut self, bytes: &[u8], offset: u64) {
-        self.write_sectors(bytes, offset, |_| true);
+        if !self.changes_only_the_length(bytes, offset) {
+            return self.write_sectors(bytes, offset, |_| true);
+        }
+        // Most bytes that a short test writes preallocate a file, so this path is worth having.
+        let end = offset + bytes.len() as u64;
+        let mut written = offset;
+        while written < end {
+            written = end.min((written + 1).next_multiple_of(SECTOR_BYTES as u64));
+            self.record_length(self.length.max(written));
+        }
+    }
+
+    /// Returns whether `bytes` are zeros, and replace only zeros that no fsync has failed on.
+    fn changes_only_the_length(&self, bytes: &[u8], offset: u64) -> bool {
+        let end = (offset + bytes.len() as u64).div_ceil(SECTOR_BYTES as u64);
+        let sectors = offset / SECTOR_BYTES as u64..end;
+        // Comparing slices is fast also in a debug build.
+        let is_zeros = bytes.first() == Some(&0) && bytes[1..] == bytes[..bytes.len() - 1];
+        is_zeros
+            && self.sectors.range(sectors.clone()).next().is_none()
+            && self.failed_sync.range(sectors).next().is_none()
     }
 
     /// Simulates a torn write by writing only the sectors for which `keep` returns `true`. The
@@ -258,4 +278,36 @@ fn pieces(length: usize, offset: u64) -> impl Iterator<Item = Piece> {
         start += piece.length;
         (piece.length > 0).then_some(piece)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whole_write_leaves_the_same_history_as_its_sectors() {
+        let mut rng = SeededRng::new(1);
+        let mut whole = Contents::default();
+        let mut by_sector = Contents::default();
+        for step in 0..300 {
+            let offset = rng.below(whole.length as usize + 2 * SECTOR_BYTES) as u64;
+            let mut bytes = vec![0; rng.below(20 * SECTOR_BYTES)];
+            if let Some(byte) = bytes.get_mut(rng.below(80 * SECTOR_BYTES)) {
+                *byte = 1;
+            }
+            whole.write(&bytes, offset);
+            by_sector.write_sectors(&bytes, offset, |_| true);
+            assert!(whole == by_sector, "step {step}");
+
+            let event = rng.below(6);
+            for contents in [&mut whole, &mut by_sector] {
+                match event {
+                    0 => contents.sync(),
+                    1 => contents.fail_sync(),
+                    2 => contents.set_length(offset),
+                    _ => {}
+                }
+            }
+        }
+    }
 }
