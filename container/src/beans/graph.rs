@@ -119,6 +119,8 @@ pub(crate) fn wire(nodes: &[Node], dependents: &[Dependent]) -> Result<Wiring, V
             wrapped,
         }
     }));
+    // One argument can need several beans of the same data source.
+    errors.dedup_by_key(|error| error.to_string());
 
     let mut order = Vec::with_capacity(nodes.len());
     errors.extend(sort(nodes, &dependencies, &mut order));

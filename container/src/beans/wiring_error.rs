@@ -271,7 +271,7 @@ fn missing(path: &[WiringStep], type_name: &str) -> String {
     let following = path.iter().skip(1).map(|step| step.owner.to_string());
     let steps = path
         .iter()
-        .zip(following.chain([format!("a bean of type `{type_name}`")]))
+        .zip(following.chain([needed(type_name)]))
         .enumerate();
     let steps = steps.map(|(index, (step, next))| {
         let subject = if index == 0 {
@@ -284,6 +284,23 @@ fn missing(path: &[WiringStep], type_name: &str) -> String {
     steps.collect()
 }
 
+/// Describes the missing bean. An `Inbox` needs a pool and an `Outbox`, which its user never names.
+fn needed(type_name: &str) -> String {
+    if comes_from_any_data_source(type_name) {
+        return "a data source".to_owned();
+    }
+    format!("a bean of type `{type_name}`")
+}
+
+fn comes_from_any_data_source(type_name: &str) -> bool {
+    let prefixes = [
+        "corriere_sql::",
+        "corriere_database::",
+        "sqlx_core::pool::Pool<sqlx_core::any::",
+    ];
+    prefixes.iter().any(|it| type_name.starts_with(it))
+}
+
 /// Suggests how to define a bean of the missing type.
 fn remedy(type_name: &str, bean_types: &[&str], wrapped: Option<&str>) -> String {
     if let Some(wrapped) = wrapped {
@@ -291,10 +308,10 @@ fn remedy(type_name: &str, bean_types: &[&str], wrapped: Option<&str>) -> String
     }
 
     let is = |request: BeanRequest| (request.type_name)() == type_name;
-    if ["corriere_sql::", "corriere_database::", "sqlx_core::pool::"]
-        .iter()
-        .any(|it| type_name.starts_with(it))
-    {
+    if comes_from_any_data_source(type_name) {
+        return "add `[data_sources.NAME]` with its `url`".to_owned();
+    }
+    if type_name.starts_with("sqlx_core::pool::") {
         return "add `[data_sources.NAME]` with a `url` for this kind of database".to_owned();
     }
     if is(BeanRequest::of::<JmsTemplate>()) {

@@ -239,6 +239,24 @@ async fn invalid_data_source_fails_startup() {
 }
 
 #[tokio::test]
+async fn inbox_without_a_data_source_asks_for_one() {
+    let broker = support::broker();
+    let listener = ListenerDef::new("record", async |_: Inbox| {}).queue("orders");
+    let error = Application::without_config()
+        .listeners([])
+        .connection_factory("broker", vm_factory(&broker, ""))
+        .add_listener(listener)
+        .start()
+        .await
+        .unwrap_err();
+    assert_eq!(
+        error.to_string().trim_end(),
+        "listener `record` needs a data source for argument 1, but none is defined; add \
+         `[data_sources.NAME]` with its `url`"
+    );
+}
+
+#[tokio::test]
 async fn startup_fails_if_an_inbox_listener_is_misconfigured() {
     let record = || ListenerDef::new("record", inbox::record);
     for (listener, factory, expected) in [
