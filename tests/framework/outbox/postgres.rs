@@ -484,6 +484,14 @@ async fn work_resumes_after_an_outage_and_after_a_read_only_failover() {
         for _ in 0..10 {
             assert_eq!(shop.receive("booked").await, id);
         }
+        // A receive does not wait for its acknowledgement, which the next outage would lose.
+        let count = "SELECT COUNT(*) FROM corriere_queues.queue_messages";
+        with_timeout("the replies are acknowledged", async {
+            while shop.number(count).await > 0 {
+                tokio::time::sleep(secs(1) / 100).await;
+            }
+        })
+        .await;
     };
     resume(1).await;
     database.stop();
