@@ -28,7 +28,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // Schedules, fan-outs and unique sends on further brokers, and rates in real time.
     "job_features::elsewhere::",
     // Waits for the summary of an instance to expire.
-    "job_features::hidden_messages::",
+    "message_that_a_consumer_has_is_not_missing_on_rabbitmq",
     // Further states of a service whose alerts CI tests.
     "backlog_behind_a_shared_rate_limit_is_silent",
     "lost_broker_fires_in_every_role",

@@ -17,6 +17,7 @@ use super::error::{Result, unavailable};
 use super::handles::Service;
 use super::instances::Member;
 use super::messages::{LocalBroker, QueueFinder, blockers};
+use super::{missing, presence};
 use crate::beans::{Bean, Beans};
 use crate::controls::{ControlKeys, Controls, EntryKind, ServiceStore};
 #[cfg(feature = "metrics")]
@@ -212,10 +213,15 @@ impl RunningService {
         )));
     }
 
-    /// Starts a task that finds the tracked messages that have left their queue.
+    /// Starts the tasks that find the tracked messages that have left their queue.
     pub(crate) fn watch_missing_messages(&self) {
-        self.components
-            .spawn(super::missing::watch(Arc::clone(&self.components)));
+        let components = &self.components;
+        if components.tracked.is_empty() {
+            return;
+        }
+        components.spawn(missing::watch(Arc::clone(components)));
+        let member = Arc::clone(&components.member);
+        components.spawn(presence::show(member, presence::SILENCE));
     }
 
     /// Publishes the gauges of the whole service. Counting dead letters can burden a broker, so

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::components::ServiceComponents;
 use super::instances::{Instance, ListenerSummary, Member};
 use super::messages::CatalogProvider;
+use super::presence;
 use super::source::ACTIVEMQ_BROWSE_LIMIT;
 use crate::internal::ListenerContainerInternals;
 use crate::listener_container::ListenerContainer;
@@ -25,8 +26,9 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_mins(5);
 /// A pause lasts this many times as long as the search, which reads all rows of a backlog.
 const PAUSE_FACTOR: u32 = 50;
-/// The time between two looks. One look can miss a message that moves, such as to its retry.
-const SECOND_LOOK_DELAY: Duration = Duration::from_secs(3);
+/// The time between two looks. One look can miss a message that moves, such as to its retry, or
+/// come between two holders of the [`presence`].
+const SECOND_LOOK_DELAY: Duration = presence::INTERVAL.saturating_add(Duration::from_secs(2));
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most messages that one look reads. ActiveMQ lists no more, so a longer queue is skipped.
 const MAX_MESSAGES: usize = ACTIVEMQ_BROWSE_LIMIT as usize;
@@ -150,11 +152,18 @@ impl<'a> Search<'a> {
             return Ok(());
         }
 
-        let found = find_messages(store.connection_factory(), queue, &listeners, is_idle);
+        let brokers = brokers_of(store.connection_factory(), &listeners);
+        let found = find_messages(&brokers, queue, &listeners, is_idle);
         let found = timeout(LOOK_TIMEOUT, found).await;
         match found.context("the broker does not answer")?? {
             Some(present) => rows.retain(|(id, _)| !present.contains(id)),
             None => rows.clear(),
+        }
+        // The summary of a silent instance does not last for ever.
+        for (factory, _) in brokers {
+            if !rows.is_empty() && presence::is_shown(factory).await? {
+                rows.clear();
+            }
         }
         Ok(())
     }
@@ -176,16 +185,29 @@ fn is_idle(listener: &ListenerSummary) -> bool {
     listener.busy == 0 && listener.waiting_retries == 0 && listener.hold.is_none()
 }
 
+/// Returns each broker on which a message for `listeners` can wait, with the listener's group.
+fn brokers_of<'a>(
+    outbox_factory: &'a ConnectionFactory,
+    listeners: &'a [ListenerContainer],
+) -> Vec<(&'a ConnectionFactory, Option<String>)> {
+    let settings = listeners.iter().map(ListenerContainer::settings);
+    let mut brokers = Vec::from_iter(settings.map(|it| (&it.factory, it.log_group())));
+    // A bridge can take the message to a listener on another broker.
+    if brokers.iter().all(|it| it.0.url() != outbox_factory.url()) {
+        brokers.push((outbox_factory, None));
+    }
+    brokers
+}
+
 /// Returns the ids of all tracked messages in `queue` and among its stored retries, or `None` if
 /// they cannot all be listed.
 async fn find_messages(
-    outbox_factory: &ConnectionFactory,
+    brokers: &[(&ConnectionFactory, Option<String>)],
     queue: &Destination,
     listeners: &[ListenerContainer],
     is_idle: bool,
 ) -> Result<Option<HashSet<String>>> {
     let mut present = HashSet::new();
-    let mut brokers = Vec::new();
     for listener in listeners {
         if let Some((table, owner)) = listener.stored_retries() {
             let retries = table.list(&owner, 0, None, MAX_MESSAGES).await?;
@@ -194,16 +216,10 @@ async fn find_messages(
             }
             present.extend(retries.iter().filter_map(|it| id_of(&it.message)));
         }
-        let settings = listener.settings();
-        brokers.push((&settings.factory, settings.log_group()));
-    }
-    // A bridge can take the message to a listener on another broker.
-    if brokers.iter().all(|it| it.0.url() != outbox_factory.url()) {
-        brokers.push((outbox_factory, None));
     }
 
     for (factory, group) in brokers {
-        let factory = factory.clone().without_client_id();
+        let factory = (*factory).clone().without_client_id();
         let connection = factory.create_connection().await?;
         let capabilities = connection.capabilities();
         // RabbitMQ and Artemis hide the messages that a consumer has. Our own brokers do not.
@@ -214,7 +230,10 @@ async fn find_messages(
         } else if capabilities.has(Capability::Browse) {
             browse(&connection, queue, &mut present).await?
         } else {
-            connection.count(queue, group.map(Into::into)).await? == 0
+            connection
+                .count(queue, group.as_deref().map(Into::into))
+                .await?
+                == 0
         };
         connection.close().await?;
         if !is_complete {

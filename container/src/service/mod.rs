@@ -10,6 +10,7 @@
 //! | `lifecycle`, `gauges` | Start and stop with the application, and publish the counts as metrics |
 //! | `handles`, `selection`, `action`, `schedules`, `tracked` | Provide the methods that a user calls |
 //! | `missing` | Finds the tracked messages that have left their queue |
+//! | `presence` | Shows through the broker that an instance without its data source is alive |
 //! | `history` | Searches the recorded attempts, and follows a message to its outputs |
 //! | `criteria`, `components` | Find the messages of a selection across all sources |
 //! | `dead_letters` | Reads and retries dead letters |
@@ -33,6 +34,7 @@ mod lifecycle;
 pub mod messages;
 mod missing;
 pub(crate) mod model;
+mod presence;
 mod query_locks;
 mod schedules;
 pub(crate) mod selection;

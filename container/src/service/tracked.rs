@@ -10,6 +10,7 @@ use super::components::ServiceComponents;
 use super::error::{Result, needs_job_tables, unavailable};
 use super::handles::Service;
 use super::missing::Search;
+use super::presence;
 use crate::tracking::{FanOutStatus, FanOutSummary, TrackedStatus, TrackedStore};
 
 impl Service {
@@ -58,6 +59,13 @@ pub impl Service {
         let components = ServiceComponents::of(&self.0)?;
         let mut search = Search::new(&components.member, Duration::ZERO);
         search.run(&components.tracked).await.map_err(unavailable)
+    }
+
+    /// Makes the instance show itself to the broker after a shorter `silence`, for a test.
+    fn show_presence_after(&self, silence: Duration) -> Result<()> {
+        let components = ServiceComponents::of(&self.0)?;
+        components.spawn(presence::show(Arc::clone(&components.member), silence));
+        Ok(())
     }
 
     /// Reads and counts one fan-out.

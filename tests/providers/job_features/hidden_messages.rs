@@ -1,10 +1,16 @@
-//! RabbitMQ counts no message that a consumer has, so an empty queue does not prove a removal.
+//! RabbitMQ and Artemis show no message that a consumer has, so an empty queue does not prove a
+//! removal.
+
+use std::sync::Arc;
 
 use corriere::prelude::*;
 use corriere::service::TrackedState;
-use corriere::sql::sqlx::AnyPool;
+use corriere::sql::sqlx::{AnyPool, Executor};
 use corriere_container::internal::ServiceTrackingInternals;
+use corriere_core::provider::ProviderError;
+use corriere_core::{ConnectionFactory, JmsError};
 use corriere_tests::application_helpers::application_builder;
+use corriere_tests::artemis::Artemis;
 use corriere_tests::fault_proxy::FaultProxy;
 use tokio::sync::Semaphore;
 
@@ -13,9 +19,19 @@ use crate::peer::{Peer, shared_postgres};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ and PostgreSQL"]
-async fn message_that_a_consumer_has_is_not_missing() {
-    static GATE: Semaphore = Semaphore::const_new(0);
-    let broker = Peer::rabbitmq();
+async fn message_that_a_consumer_has_is_not_missing_on_rabbitmq() {
+    held_messages_are_not_missing(&Peer::rabbitmq()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
+async fn message_that_a_consumer_has_is_not_missing_on_artemis() {
+    let server = Artemis::start();
+    held_messages_are_not_missing(&Peer::on_artemis(&server)).await;
+}
+
+async fn held_messages_are_not_missing(broker: &Peer) {
+    let gate = Arc::new(Semaphore::new(0));
     let database = shared_postgres().create_unique();
     let address = format!("127.0.0.1:{}", shared_postgres().port());
     let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
@@ -27,7 +43,9 @@ async fn message_that_a_consumer_has_is_not_missing() {
         let builder = application_builder(&config).listeners(listeners);
         builder.start().await.unwrap()
     };
-    let slow = ListenerDef::new("slow", async |_: i64| _ = GATE.acquire().await).queue("slow");
+    let inner_gate = Arc::clone(&gate);
+    let slow = async move |_: i64| _ = inner_gate.acquire().await;
+    let slow = ListenerDef::new("slow", slow).queue("slow");
     let batch = ListenerDef::new("batch", async |_: Batch<i64>| ()).queue("batch");
     let through_proxy = database.replace(&address, &proxy.url()["tcp://".len()..]);
     let cut_off = start(&through_proxy, vec![slow.set("prefetch", "10")]).await;
@@ -73,7 +91,25 @@ async fn message_that_a_consumer_has_is_not_missing() {
     app.service().find_missing_messages().await.unwrap();
     assert_none_is_missing().await;
 
+    // Within an hour, the instance shows itself to the broker, and its summary is deleted.
+    let probe = ConnectionFactory::from_url(broker.url()).unwrap();
+    let probe = probe.with_client_id("corriere-without-database");
+    let is_shown = async || match probe.create_connection().await {
+        Ok(connection) => connection.close().await.is_err(),
+        Err(error) => matches!(
+            error,
+            JmsError::Provider(ProviderError::ClientIdInUse { .. })
+        ),
+    };
+    cut_off.service().show_presence_after(secs(15)).unwrap();
+    wait_for("the instance shows itself", is_shown).await;
+    let forget = "DELETE FROM corriere_queues.corriere_service WHERE kind = 'instance'";
+    pool.execute(forget).await.unwrap();
+    app.service().find_missing_messages().await.unwrap();
+    assert_none_is_missing().await;
+
     proxy.set_target(&format!("tcp://{address}"));
-    GATE.close();
+    wait_for("the instance gives up the id", async || !is_shown().await).await;
+    gate.close();
     tokio::join!(cut_off.stop(), app.stop());
 }

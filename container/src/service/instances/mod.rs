@@ -132,6 +132,7 @@ pub(super) struct Member {
     /// The lock that keeps an older reading of the pauses from being applied after a newer one.
     refreshing: tokio::sync::Mutex<()>,
     summarizer: Mutex<Summarizer>,
+    published_at: Mutex<Instant>,
     /// Notified to publish this instance's summary at once.
     pub(super) state_changed: Notify,
     /// The orders (requests from other instances) that this instance has not answered yet.
@@ -173,6 +174,7 @@ impl Member {
             pauses: Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
             summarizer: Mutex::default(),
+            published_at: Mutex::new(Instant::now()),
             state_changed: Notify::new(),
             open_orders: TaskTracker::new(),
         }
@@ -296,6 +298,11 @@ impl Member {
 
         instances.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
         Ok(instances)
+    }
+
+    /// Returns the time since this instance has last published its summary.
+    pub(super) fn silent_for(&self) -> Duration {
+        self.published_at.lock().elapsed()
     }
 
     /// Returns the last summaries of the instances that have fallen silent without stopping.
@@ -515,10 +522,9 @@ impl Member {
 
     async fn publish(&self, store: &dyn ServiceStore) {
         let mut published = String::new();
-        let mut published_at = Instant::now();
         loop {
             let summary = json!(self.summary().await).to_string();
-            if (summary != published || published_at.elapsed() >= RENEWAL_INTERVAL)
+            if (summary != published || self.silent_for() >= RENEWAL_INTERVAL)
                 && store
                     .put(
                         EntryKind::Instance,
@@ -530,7 +536,7 @@ impl Member {
                     .is_ok()
             {
                 published = summary;
-                published_at = Instant::now();
+                *self.published_at.lock() = Instant::now();
             }
             _ = timeout(SUMMARY_INTERVAL, self.state_changed.notified()).await;
         }

@@ -138,7 +138,7 @@ impl NewTrackedRow {
     /// Checks that `message` can be tracked, and marks it with `id`.
     pub(super) fn mark(id: &MessageId, message: &mut Message) -> Result<Self, TemplateError> {
         let destination = keys::destination(message);
-        if let Some(setting) = tracking_conflict(message) {
+        if let Some(setting) = tracking_conflict(message, &destination) {
             return Err(TemplateError::Invalid(format!(
                 "a tracked message for `{destination}` cannot have {setting}"
             )));
@@ -153,7 +153,7 @@ impl NewTrackedRow {
         let sent_at = message.headers().timestamp;
         Ok(Self {
             id,
-            destination: columns::bounded(destination),
+            destination,
             delay: delay::due_time(message, sent_at).map_or_default(|due| due.since(sent_at)),
             key: None,
         })
@@ -175,8 +175,8 @@ impl UniqueKey {
     }
 }
 
-/// Describes the setting through which the message could have no end, or several ends.
-fn tracking_conflict(message: &Message) -> Option<&'static str> {
+/// Describes the setting through which the message could have no recorded end, or several ends.
+fn tracking_conflict(message: &Message, destination: &str) -> Option<&'static str> {
     let has = |name| message.properties().get(name).is_some();
     let is_one_queue = |it: &Destination| !it.is_topic() && it.is_physical();
     Some(
@@ -187,6 +187,8 @@ fn tracking_conflict(message: &Message) -> Option<&'static str> {
             .is_some_and(is_one_queue)
         {
             "a topic or several destinations; send it to one queue"
+        } else if !fits(destination) {
+            "a destination with more than 255 bytes; shorten the queue's name"
         } else if message.headers().expiration.is_some() {
             "a time to live, because no listener sees an expiry; remove it, also from the template"
         } else if Schedule::of(message).is_ok_and(|it| it.is_some_and(|it| it.is_recurring())) {
@@ -203,8 +205,12 @@ fn tracking_conflict(message: &Message) -> Option<&'static str> {
     )
 }
 
+/// Returns whether a key column holds `text` itself, instead of its digest.
+fn fits(text: &str) -> bool {
+    columns::bounded(text.to_owned()) == text
+}
+
 fn schedule_conflict(message: &Message, destination: &str, key: &str) -> Option<&'static str> {
-    let fits = |text: &str| columns::bounded(text.to_owned()) == text;
     Some(if !fits(key) || !fits(destination) {
         "a key or a destination with more than 255 bytes, or with a NUL character"
     } else if !matches!(Schedule::of(message), Ok(None)) {
