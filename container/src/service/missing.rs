@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::components::ServiceComponents;
 use super::instances::{Instance, ListenerSummary, Member};
-use super::messages::CatalogProvider;
 use super::presence;
 use super::source::ACTIVEMQ_BROWSE_LIMIT;
 use crate::internal::ListenerContainerInternals;
@@ -26,8 +25,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_mins(5);
 /// A pause lasts this many times as long as the search, which reads all rows of a backlog.
 const PAUSE_FACTOR: u32 = 50;
-/// The time between two looks. One look can miss a message that moves, such as to its retry, or
-/// come between two holders of the [`presence`].
+/// The time between two looks. One look can miss a message that moves, such as to its retry. It
+/// can also come before a silent instance's next attempt to show its [`presence`].
 const SECOND_LOOK_DELAY: Duration = presence::INTERVAL.saturating_add(Duration::from_secs(2));
 const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most messages that one look reads. ActiveMQ lists no more, so a longer queue is skipped.
@@ -159,10 +158,10 @@ impl<'a> Search<'a> {
             Some(present) => rows.retain(|(id, _)| !present.contains(id)),
             None => rows.clear(),
         }
-        // The summary of a silent instance does not last for ever.
-        for (factory, _) in brokers {
-            if !rows.is_empty() && presence::is_shown(factory).await? {
-                rows.clear();
+        // A silent instance's summary is deleted after an hour, but it can still have messages.
+        if !rows.is_empty() {
+            for (factory, _) in brokers {
+                presence::check_nobody_is_silent(factory).await?;
             }
         }
         Ok(())
@@ -224,7 +223,7 @@ async fn find_messages(
         let capabilities = connection.capabilities();
         // RabbitMQ and Artemis hide the messages that a consumer has. Our own brokers do not.
         let shows_all = capabilities.has(Capability::BrokerRedelivery)
-            || CatalogProvider::catalog_of(&factory).is_some();
+            || presence::has_queues_in_postgres(&factory);
         let is_complete = if !shows_all && !is_idle {
             false
         } else if capabilities.has(Capability::Browse) {

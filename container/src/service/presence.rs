@@ -5,13 +5,14 @@
 //! to only one connection, and free when that connection ends.
 
 use std::collections::HashMap;
+use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Connection, ConnectionFactory, JmsError};
-use futures_util::future::join_all;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::instances::Member;
@@ -20,60 +21,82 @@ use crate::internal::ListenerContainerInternals;
 
 /// All instances and releases use this id, so that one attempt finds any of them.
 const CLIENT_ID: &str = "corriere-without-database";
-/// How long an instance is silent before it takes the id. For an hour, its last summary shows it.
+/// How long an instance is silent before it takes the id. This must be shorter than the hour for
+/// which its last summary remains. It is long, because a broker logs each refused attempt.
 pub(super) const SILENCE: Duration = Duration::from_mins(30);
-/// How soon another silent instance takes the id that one has given up.
+/// How often a silent instance tries to take the id.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Holds the id on each listener's broker while the summary is older than `silence`.
 pub(super) async fn show(member: Arc<Member>, silence: Duration) {
-    let mut connections = HashMap::<String, Connection>::new();
     loop {
         sleep(INTERVAL).await;
-        if member.silent_for() < silence {
-            connections.clear();
-            continue;
+        if member.silent_for() >= silence {
+            tracing::warn!(
+                client_id = CLIENT_ID,
+                "this instance is still without its database; it takes a client id on its brokers, \
+                 so that no service there calls a tracked message missing"
+            );
+            hold(&member, silence).await;
         }
+    }
+}
 
+async fn hold(member: &Member, silence: Duration) {
+    let mut connections = HashMap::<String, Connection>::new();
+    // The attempts overlap, because an earlier one may wait in the backoff of a `failover:` URL
+    // while the listeners have already reconnected.
+    let mut attempts = JoinSet::new();
+    let mut has_warned = false;
+    while member.silent_for() >= silence {
         connections.retain(|_, it| it.is_open() && !it.is_interrupted());
         let listeners = member.listeners.all();
         let factories = listeners.iter().map(|it| &it.settings().factory);
-        let factories = factories.filter(|it| !is_database(it));
-        let mut factories = HashMap::<_, _>::from_iter(factories.map(|it| (it.url(), it)));
-        factories.retain(|url, _| !connections.contains_key(*url));
-        // Another silent instance may hold the id, which serves as well.
-        let attempts = factories
-            .into_iter()
-            .map(async |(url, factory)| Some((url.to_owned(), connect(factory).await.ok()??)));
-        connections.extend(join_all(attempts).await.into_iter().flatten());
+        for (url, factory) in HashMap::<_, _>::from_iter(factories.map(|it| (it.url(), it))) {
+            if !connections.contains_key(url) && !has_queues_in_postgres(factory) {
+                attempts.spawn(connect(factory.clone()));
+            }
+        }
+
+        sleep(INTERVAL).await;
+        while let Some(Ok(attempt)) = attempts.try_join_next() {
+            match attempt {
+                // If another silent instance holds the id, that serves as well.
+                Ok(held) => connections.extend(held.map(|it| (it.factory().url().to_owned(), it))),
+                Err(error) if !replace(&mut has_warned, true) => tracing::warn!(
+                    error = format!("{error:#}"),
+                    "other instances may call this instance's tracked messages missing; trying again"
+                ),
+                Err(_) => {}
+            }
+        }
     }
 }
 
-/// Returns whether a silent instance is connected to the broker of `factory`.
-pub(super) async fn is_shown(factory: &ConnectionFactory) -> Result<bool> {
-    if is_database(factory) {
-        return Ok(false);
+/// Fails if another connection holds the id. That is a silent instance or, briefly, another search.
+pub(super) async fn check_nobody_is_silent(factory: &ConnectionFactory) -> Result<()> {
+    if has_queues_in_postgres(factory) {
+        return Ok(());
     }
-    let connection = connect(factory).await;
-    match connection.with_context(|| format!("cannot try the client id `{CLIENT_ID}`"))? {
-        Some(connection) => connection.close().await?,
-        None => return Ok(true),
-    }
-    Ok(false)
+    let connection = connect(factory.clone()).await?.with_context(|| {
+        format!("the client id `{CLIENT_ID}` is in use, so some instance lacks its database")
+    })?;
+    Ok(connection.close().await?)
 }
 
-/// Queues in PostgreSQL hide no message.
-fn is_database(factory: &ConnectionFactory) -> bool {
+/// Such queues hide no message.
+pub(super) fn has_queues_in_postgres(factory: &ConnectionFactory) -> bool {
     CatalogProvider::catalog_of(factory).is_some()
 }
 
 /// Returns `None` if another connection has the id.
-async fn connect(factory: &ConnectionFactory) -> Result<Option<Connection>> {
-    let factory = factory.clone().with_client_id(CLIENT_ID);
+async fn connect(factory: ConnectionFactory) -> Result<Option<Connection>> {
+    let factory = factory.with_client_id(CLIENT_ID);
+    let failure = || format!("cannot take the client id `{CLIENT_ID}`");
     let connected = timeout(CONNECT_TIMEOUT, factory.create_connection()).await;
-    match connected.context("the broker does not answer")? {
+    match connected.with_context(failure)? {
         Err(JmsError::Provider(ProviderError::ClientIdInUse { .. })) => Ok(None),
-        connection => Ok(Some(connection?)),
+        connection => connection.map(Some).with_context(failure),
     }
 }

@@ -635,7 +635,7 @@ async fn send_that_could_not_be_tracked_or_repeated_is_refused() {
     for (send, cause) in [
         (shop.template.to("topic://exports"), "a topic"),
         (shop.template.to("a,b"), "several destinations"),
-        (shop.template.to(&*"a".repeat(248)), "255 bytes"),
+        (shop.template.to(&*"a".repeat(248)), "247 bytes"),
         (to().time_to_live(HOUR), "a time to live"),
         (to().schedule(Schedule::every(HOUR)), "a repeating"),
         (to().replace_key("7"), "`replace_key`"),

@@ -105,8 +105,9 @@ async fn held_messages_are_not_missing(broker: &Peer) {
     wait_for("the instance shows itself", is_shown).await;
     let forget = "DELETE FROM corriere_queues.corriere_service WHERE kind = 'instance'";
     pool.execute(forget).await.unwrap();
-    app.service().find_missing_messages().await.unwrap();
+    let search = app.service().find_missing_messages().await;
     assert_none_is_missing().await;
+    assert!(search.is_err(), "the search gives no reason for a warning");
 
     proxy.set_target(&format!("tcp://{address}"));
     wait_for("the instance gives up the id", async || !is_shown().await).await;

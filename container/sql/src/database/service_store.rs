@@ -16,8 +16,8 @@ use crate::database::columns::{bounded, duration, millis, text};
 
 /// The lifetime of an entry that does not expire.
 pub(crate) const FOREVER_MILLIS: i64 = i64::MAX / 2;
-/// How long an expired summary remains. After half of this time, a silent instance that is alive
-/// shows itself through its broker instead.
+/// How long an expired summary remains. It must exceed the container's `presence::SILENCE`, after
+/// which a living instance holds a client id on its brokers.
 const SILENCE_LIMIT: Duration = Duration::from_hours(1);
 const NEW_ROW: &str = "INTO corriere_service (version, content, expires_at, kind, name) VALUES (1, ?, {now} + ?, ?, ?)";
 

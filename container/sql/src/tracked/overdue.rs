@@ -37,7 +37,7 @@ impl Tracked {
         let select = self.tables.statement(&select);
         let mut queues = Vec::new();
         for row in self.tables.database.fetch_all(select.query()).await? {
-            // A name of more than 255 bytes is stored as a digest, which names no queue.
+            // An earlier release has stored a long name as a digest, which names no queue.
             let name = columns::text(&row, 0)?;
             if name.starts_with("queue://")
                 && let Ok(queue) = name.parse()

@@ -188,7 +188,7 @@ fn tracking_conflict(message: &Message, destination: &str) -> Option<&'static st
         {
             "a topic or several destinations; send it to one queue"
         } else if !fits(destination) {
-            "a destination with more than 255 bytes; shorten the queue's name"
+            "a queue name with more than 247 bytes; rename the queue"
         } else if message.headers().expiration.is_some() {
             "a time to live, because no listener sees an expiry; remove it, also from the template"
         } else if Schedule::of(message).is_ok_and(|it| it.is_some_and(|it| it.is_recurring())) {
