@@ -41,7 +41,7 @@ async fn configured_queue_is_not_created_without_the_exchange_that_its_listener_
 
 /// The fault is a race, so the test has several rounds.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn listener_does_not_bring_back_a_queue_that_is_being_deleted() {
     let peer = Peer::rabbitmq();
     for round in 0..30 {

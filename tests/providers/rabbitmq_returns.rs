@@ -403,7 +403,7 @@ async fn auto_delete_queue_survives_resizing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn auto_delete_queue_survives_a_pause() {
     let peer = Peer::rabbitmq();
     let read_only = read_only_url(&peer);
@@ -451,7 +451,7 @@ async fn auto_delete_queue_survives_a_pause() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn single_active_consumer_keeps_its_turn_whatever_its_speed() {
     let peer = Peer::rabbitmq();
     let read_only = read_only_url(&peer);
@@ -604,7 +604,7 @@ async fn listener_that_has_become_slow_shares_what_it_has_prefetched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn straggler_holds_up_nothing_that_a_slow_listener_was_about_to_return() {
     let peer = Peer::rabbitmq();
     // With 1,200 jobs, the other worker finds some beyond the window. With 450, it is idle.
@@ -649,7 +649,7 @@ async fn straggler_holds_up_nothing_that_a_slow_listener_was_about_to_return() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn instances_that_become_slow_together_return_no_message_twice() {
     let peer = Peer::rabbitmq();
     let queue = limited_queue(&peer, "q", 1, 2_000).await;

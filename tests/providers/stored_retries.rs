@@ -1096,7 +1096,7 @@ fn kafka_url() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs RabbitMQ and PostgreSQL; run `cargo xtask interop`"]
+#[ignore = "needs RabbitMQ and PostgreSQL; run `cargo xtask release-check slow`"]
 async fn retries_of_rabbitmq_wait_in_postgres() {
     run_scenarios(Peer::rabbitmq().url(), &in_postgres).await;
 }

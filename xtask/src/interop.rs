@@ -5,6 +5,7 @@
 //! missing.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::{panic, thread};
 
 use anyhow::{Context, Result, ensure};
@@ -186,8 +187,23 @@ pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
 /// repository.
 const ORDERS_VARIABLE: &str = "CORRIERE_ORDERS_DIR";
 
-pub(crate) fn run(workspace: &Workspace) -> Result<()> {
-    install_peers(workspace)?;
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Only install the peers and build the tests of the extended tier.
+    #[arg(long)]
+    no_run: bool,
+}
+
+pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+    // The installation mostly waits for downloads and the disk.
+    let mut build = Command::from(Tier::Extended.cargo_test(workspace).arg("--no-run")).spawn()?;
+    let installed = install_peers(workspace);
+    ensure!(build.wait()?.success(), "cannot build the tests");
+    installed?;
+    if options.no_run {
+        return Ok(());
+    }
+
     deny::run(workspace)?;
     book::run(workspace, &book::Options::default())?;
     // The chaos tests and the mixed soak are short here. `cargo xtask soak` runs them for longer.

@@ -45,7 +45,7 @@ enum Task {
     /// Check formatting, layering, dependencies, Clippy's lints and the API documentation.
     Lint(checks::LintOptions),
     /// Install Java, ActiveMQ, Spring and an SMTP server, then run the tests that need them.
-    Interop,
+    Interop(interop::Options),
     /// Check the licences, sources and security advisories of the dependencies. `interop` does this
     /// too.
     Deny,
@@ -84,6 +84,7 @@ fn run(task: Task) -> Result<()> {
         task,
         Task::TestExtended(_)
             | Task::Lint(_)
+            | Task::Interop(_)
             | Task::ReleaseCheck(_)
             | Task::Soak(_)
             | Task::Bench { .. }
@@ -95,7 +96,7 @@ fn run(task: Task) -> Result<()> {
         Task::TestFramework(options) => framework::run(&workspace, &options),
         Task::TestExtended(options) => checks::test_extended(&workspace, &options),
         Task::Lint(options) => checks::lint(&workspace, &options),
-        Task::Interop => interop::run(&workspace),
+        Task::Interop(options) => interop::run(&workspace, &options),
         Task::Deny => deny::run(&workspace),
         Task::Book(options) => book::run(&workspace, &options),
         Task::Dist(options) => dist::run(&workspace, &options),

@@ -32,6 +32,7 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     // Further states of a service whose alerts CI tests.
     "backlog_behind_a_shared_rate_limit_is_silent",
     "lost_broker_fires_in_every_role",
+    "lost_database_fires_in_every_role_until_it_is_back",
     // Waits for the collector in each round.
     "dead_letters_collected_in_a_data_source",
     // Waits for the timeouts of statements.
@@ -40,10 +41,26 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "handler_that_blocks_the_runtime_beyond_the_heartbeat_runs_once",
     // Waits for the renewal of a silent consumer on RabbitMQ.
     "listener_receives_from_a_queue_that_is_recreated_at_once",
+    // Further cases in which RabbitMQ's consumers are renewed, after long waits.
+    "auto_delete_queue_survives_a_pause",
+    "instances_that_become_slow_together_return_no_message_twice",
+    "listener_does_not_bring_back_a_queue_that_is_being_deleted",
+    "single_active_consumer_keeps_its_turn_whatever_its_speed",
+    "straggler_holds_up_nothing_that_a_slow_listener_was_about_to_return",
+    // Waits for the timeouts of Kafka's and NATS's clients, or for a slow link.
+    "idle_connection_ends_when_the_cluster_is_unreachable",
+    "instances_at_different_distances_take_turns_at_a_slow_rate",
+    "large_row_passes_a_thin_link_once_to_nats",
+    "large_row_passes_a_thin_link_once_to_rabbitmq",
+    "listener_resumes_after_an_outage_of_the_identity_provider",
+    "new_message_of_a_recreated_stream_is_not_taken_for_a_held_one",
+    "offsets_of_a_distant_topic_are_not_queried_one_partition_at_a_time",
+    "standby_is_down_while_its_coordinator_is_lost_and_takes_over_afterwards",
     // Stored retries at scale, and on further peers.
     "fifty_thousand_failures_stop_no_healthy_message",
     "retries_of_kafka_wait_in_postgres",
     "retries_of_nats_wait_in_mariadb",
+    "retries_of_rabbitmq_wait_in_postgres",
     // Repetitions, bounds and timeouts of tests with `faults`.
     "checkout_passes_with_faults_100_times",
     "correct_services_of_every_kind_pass_with_faults_100_times",
@@ -134,15 +151,18 @@ pub(crate) const SLOW_TESTS: &[&str] = &[
     "relay_continues_if_its_search_for_other_destinations_times_out",
     // Scenarios that `interop` runs on another server.
     "abandoned_statements_stay_within_the_limits_on_mariadb",
+    "each_order_has_one_outcome_with_two_processes_on_rabbitmq",
     "every_northwind_order_gets_its_email_on_kafka",
     "every_northwind_order_gets_its_email_on_nats",
     "history::table::on_mariadb::",
+    "job_features_on_the_embedded_broker",
     "outbox::on_mariadb::",
     "sagas::on_mariadb::",
     "committed_messages_survive_a_restart_on_mariadb",
     "open_transaction_does_not_block_the_relay_on_mariadb",
     "outage_dead_letters_nothing_on_mariadb",
     "own_connections_commit_whatever_the_default_of_mariadb",
+    "two_relays_lose_reorder_and_repeat_nothing_on_nats",
     "wait_for_an_abandoned_transaction_costs_no_attempt_on_mariadb",
     "spring_and_rust_exchange_json_requests_through_a_corriere_broker",
     // Compiles the framework a second time.

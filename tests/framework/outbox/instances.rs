@@ -360,7 +360,7 @@ async fn message_that_waits_for_a_limit_survives_a_pause_and_a_stop_without_an_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
+#[ignore = "needs PostgreSQL; run `cargo xtask release-check slow`"]
 async fn instances_at_different_distances_take_turns_at_a_slow_rate() {
     const CALLS: usize = 15;
     const INTERVAL: Duration = Duration::from_millis(800);

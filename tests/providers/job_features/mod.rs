@@ -251,7 +251,7 @@ fn postgres() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "kills processes; run `cargo xtask interop`"]
+#[ignore = "kills processes; run `cargo xtask release-check slow`"]
 async fn job_features_on_the_embedded_broker() {
     run_scenarios(None, None).await;
 }

@@ -233,7 +233,7 @@ async fn two_relays_lose_and_reorder_nothing_on_corriere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs NATS; run `cargo xtask interop`"]
+#[ignore = "needs NATS; run `cargo xtask release-check slow`"]
 async fn two_relays_lose_reorder_and_repeat_nothing_on_nats() {
     assert_eq!(check_two_relays(&Site::nats().await).await, 0);
 }

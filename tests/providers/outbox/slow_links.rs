@@ -48,13 +48,13 @@ async fn check_large_row(site: &Site) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs NATS; run `cargo xtask interop`"]
+#[ignore = "needs NATS; run `cargo xtask release-check slow`"]
 async fn large_row_passes_a_thin_link_once_to_nats() {
     check_large_row(&Site::nats().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+#[ignore = "needs RabbitMQ; run `cargo xtask release-check slow`"]
 async fn large_row_passes_a_thin_link_once_to_rabbitmq() {
     check_large_row(&Site::of(Peer::rabbitmq()).await).await;
 }

@@ -53,7 +53,7 @@ async fn each_order_has_one_outcome_with_two_processes_on_a_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs PostgreSQL and RabbitMQ; run `cargo xtask interop`"]
+#[ignore = "needs PostgreSQL and RabbitMQ; run `cargo xtask release-check slow`"]
 async fn each_order_has_one_outcome_with_two_processes_on_rabbitmq() {
     let (rabbitmq, database) = (
         RabbitMq::start(1, &std::env::temp_dir(), ""),

@@ -114,7 +114,7 @@ async fn client_logs_in_over_tls_and_explains_a_refusal() {
 
 /// Readiness depends on this, because a listener is ready only while its connection is open.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kafka; run `cargo xtask interop`"]
+#[ignore = "needs Kafka; run `cargo xtask release-check slow`"]
 async fn idle_connection_ends_when_the_cluster_is_unreachable() {
     let _turn = PROXY_PORT.lock().await;
     let proxy = start_proxy(Arc::default()).await;
@@ -127,7 +127,7 @@ async fn idle_connection_ends_when_the_cluster_is_unreachable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kafka; run `cargo xtask interop`"]
+#[ignore = "needs Kafka; run `cargo xtask release-check slow`"]
 async fn offsets_of_a_distant_topic_are_not_queried_one_partition_at_a_time() {
     create_topics(&["distant"], 128).await;
     fill(
@@ -173,7 +173,7 @@ async fn offsets_of_a_distant_topic_are_not_queried_one_partition_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kafka; run `cargo xtask interop`"]
+#[ignore = "needs Kafka; run `cargo xtask release-check slow`"]
 async fn standby_is_down_while_its_coordinator_is_lost_and_takes_over_afterwards() {
     let _turn = PROXY_PORT.lock().await;
     let state = Arc::<ProxyState>::default();

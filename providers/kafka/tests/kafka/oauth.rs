@@ -60,7 +60,7 @@ async fn connection_outlives_the_tokens_of_a_callback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kafka; run `cargo xtask interop`"]
+#[ignore = "needs Kafka; run `cargo xtask release-check slow`"]
 async fn listener_resumes_after_an_outage_of_the_identity_provider() {
     let provider = IdentityProvider::start();
     let listener = ListenerDef::new("oauth", async |_: String| {}).queue("oauth.outage");

@@ -64,7 +64,7 @@ async fn retry_after_a_reset_is_not_taken_for_an_acknowledged_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs NATS; run `cargo xtask interop`"]
+#[ignore = "needs NATS; run `cargo xtask release-check slow`"]
 async fn new_message_of_a_recreated_stream_is_not_taken_for_a_held_one() {
     static RELEASE: Semaphore = Semaphore::const_new(0);
     let nats = Nats::start(1, "");
