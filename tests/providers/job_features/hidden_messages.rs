@@ -15,30 +15,33 @@ use corriere_tests::fault_proxy::FaultProxy;
 use tokio::sync::Semaphore;
 
 use super::{PATIENCE, wait_for};
-use crate::peer::{Peer, shared_postgres};
+use crate::peer::{Peer, shared_postgres, shared_rabbitmq};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs RabbitMQ and PostgreSQL"]
 async fn message_that_a_consumer_has_is_not_missing_on_rabbitmq() {
-    held_messages_are_not_missing(&Peer::rabbitmq()).await;
+    // Other tests have queues with these names, and the client id would hold back their searches.
+    shared_rabbitmq().control(0, "add_vhost hidden");
+    shared_rabbitmq().control(0, "set_permissions -p hidden guest .* .* .*");
+    let url = format!("{}/hidden", Peer::rabbitmq().url().trim_end_matches('/'));
+    held_messages_are_not_missing(&url).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and Artemis; run `cargo xtask release-check versions`"]
 async fn message_that_a_consumer_has_is_not_missing_on_artemis() {
     let server = Artemis::start();
-    held_messages_are_not_missing(&Peer::on_artemis(&server)).await;
+    held_messages_are_not_missing(server.url()).await;
 }
 
-async fn held_messages_are_not_missing(broker: &Peer) {
+async fn held_messages_are_not_missing(broker: &str) {
     let gate = Arc::new(Semaphore::new(0));
     let database = shared_postgres().create_unique();
     let address = format!("127.0.0.1:{}", shared_postgres().port());
     let proxy = FaultProxy::start(&format!("tcp://{address}")).await;
     let start = async |database: &str, listeners: Vec<ListenerDef>| {
         let config = format!(
-            "[connection_factories.default]\nurl = '{}'\n[data_sources.db]\nurl = '{database}'",
-            broker.url()
+            "[connection_factories.default]\nurl = '{broker}'\n[data_sources.db]\nurl = '{database}'"
         );
         let builder = application_builder(&config).listeners(listeners);
         builder.start().await.unwrap()
@@ -92,7 +95,7 @@ async fn held_messages_are_not_missing(broker: &Peer) {
     assert_none_is_missing().await;
 
     // Within an hour, the instance shows itself to the broker, and its summary is deleted.
-    let probe = ConnectionFactory::from_url(broker.url()).unwrap();
+    let probe = ConnectionFactory::from_url(broker).unwrap();
     let probe = probe.with_client_id("corriere-without-database");
     let is_shown = async || match probe.create_connection().await {
         Ok(connection) => connection.close().await.is_err(),
