@@ -58,6 +58,11 @@ impl Failure {
         }
     }
 
+    /// Returns whether a pooler lacks a setting.
+    pub(crate) fn is_pooler_misconfigured(&self) -> bool {
+        matches!(self, Self::Sql(error) if !pooler_advice(error).is_empty())
+    }
+
     /// Returns whether the database may accept the same request later, without a change to the
     /// configuration.
     pub(crate) fn is_unavailable(&self) -> bool {

@@ -155,8 +155,9 @@ impl Instance {
 
         let insert = async {
             match self.insert_client(client_id.as_deref()).await {
-                // An idle connection may have been reset.
-                Err(failure) if failure.ends_session() => {
+                // An idle connection may have been reset. A pooler's error is final, because the
+                // next attempt could pass on a new session, and hide the missing setting.
+                Err(failure) if failure.ends_session() && !failure.is_pooler_misconfigured() => {
                     self.insert_client(client_id.as_deref()).await
                 }
                 result => result,
