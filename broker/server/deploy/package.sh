@@ -106,7 +106,8 @@ corriere ($version) unstable; urgency=medium
 END
 cd "$work"
 gzip -9n <debian/changelog | put share/doc/corriere/changelog.gz
-dpkg-shlibdeps "$prefix/bin/corriere"
+# A compiler outside Debian's packages can put its own libgcc first, which no package provides.
+dpkg-shlibdeps -l"/usr/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH)" "$prefix/bin/corriere"
 dpkg-gencontrol -P"$root"
 (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum >DEBIAN/md5sums)
 package=$output/corriere_${version}_$(dpkg --print-architecture).deb
