@@ -154,8 +154,8 @@ pub(crate) async fn cancelled_message_is_skipped_but_a_running_handler_continues
     );
     let (inner_gate, seen) = (Arc::clone(&gate), Arc::clone(&handled));
     let export = listener("exports", async move |value: i64| {
-        inner_gate.acquire().await.unwrap().forget();
         seen.lock().unwrap().push(value);
+        inner_gate.acquire().await.unwrap().forget();
     });
     let shop = Fixture::start_with(url, |it| it.listeners([export])).await;
     let ids = [
@@ -163,7 +163,9 @@ pub(crate) async fn cancelled_message_is_skipped_but_a_running_handler_continues
         shop.track("exports", 2).await,
         shop.track("exports", 3).await,
     ];
-    shop.reach(&ids[0], TrackedState::Running).await;
+    // On MySQL, a cancellation can still skip a message whose row has just become `running`.
+    wait_until("the handler runs", || !handled.lock().unwrap().is_empty()).await;
+    assert_eq!(shop.state(&ids[0]).await, TrackedState::Running);
     assert_eq!(
         shop.status(&ids[1]).await.unwrap().state,
         TrackedState::Waiting
