@@ -1,5 +1,9 @@
 //! The guide's ways to create tables, in two instances that start at the same time.
 
+#[allow(dead_code, reason = "the other tests use the rest")]
+#[path = "../src/databases.rs"]
+mod databases;
+
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -8,7 +12,7 @@ use corriere::prelude::Application;
 use sqlx::{AnyPool, Executor};
 use tokio::sync::Barrier;
 
-use crate::databases::Database;
+use self::databases::Database;
 
 /// Expands to the code, and checks that the guide shows it.
 macro_rules! from_the_guide {

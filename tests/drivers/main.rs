@@ -1,7 +1,6 @@
-//! Runs the guide's recipes that need further crates: sending in the transactions of other database
-//! drivers, and migrations. Needs PostgreSQL and `libpq`.
+//! Runs the guide's recipes for sending in the transactions of other database drivers. Needs
+//! PostgreSQL and `libpq`.
 
-mod creating_tables;
 #[allow(dead_code, reason = "the other tests use the rest")]
 #[path = "../src/databases.rs"]
 mod databases;
