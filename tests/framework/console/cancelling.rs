@@ -165,7 +165,7 @@ fn reading(url: &str) -> corriere::ApplicationBuilder {
         .set("data_sources.db.url", url)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn cancel_stops_a_statement_that_keeps_sending_rows_on_postgres() {
     let url = Database::shared_postgres().create_unique();

@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use sqlx::pool::PoolConnection;
 use sqlx::{AssertSqlSafe, Connection, Pool, SqlSafeStr};
 use sqlx_core::transaction::TransactionManager;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::Database;
@@ -233,6 +235,27 @@ impl<DB: Driver> HandlerTransaction<DB> {
     }
 }
 
+/// Runs `future` on a blocking thread, until it ends or the runtime shuts down.
+///
+/// The driver does not yield while rows keep arriving. On a worker, it could therefore stop all
+/// timers and sockets of the runtime, including those of the statement's cancellation. Every
+/// rollback comes here, because the driver does not reveal whether an answer is outstanding.
+fn spawn_off_the_workers(future: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(async move {
+        let (_is_running, has_shut_down) = oneshot::channel::<()>();
+        let runtime = Handle::current();
+        let guarded = async {
+            tokio::select! {
+                // A timer panics if it is polled after the shutdown.
+                biased;
+                _ = has_shut_down => {}
+                () = future => {}
+            }
+        };
+        _ = spawn_blocking(move || runtime.block_on(guarded)).await;
+    });
+}
+
 impl<DB: Driver> Drop for HandlerTransaction<DB> {
     fn drop(&mut self) {
         let mut connection = self.connection.take().expect(IN_USE);
@@ -252,7 +275,7 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
                 permit: self.permit.take(),
                 handover: None,
             };
-            tokio::spawn(transaction.end_statement(cancellation));
+            spawn_off_the_workers(transaction.end_statement(cancellation));
             return;
         }
 
