@@ -519,6 +519,23 @@ fn types_that_serde_reads_by_their_shape_arrive_equal() {
         });
         round_trip(&Any(value.clone()));
     }
+
+    // With `arbitrary_precision`, these keep their spelling, and reach the converter as structs.
+    for digits in ["7", "1.50", "1e21", "0.0000001", "100000000000000000000"] {
+        let number: serde_json::Value = serde_json::from_str(digits).unwrap();
+        let field = json!({"@a": number, "b": [number], "c": {"@d": 1, "$text": number}});
+        round_trip(&Any(number));
+        round_trip(&Flat {
+            inner: One {
+                field: field.clone(),
+            },
+        });
+        round_trip(&One {
+            field: field.clone(),
+        });
+        let message = XML.encode(&One { field }).unwrap();
+        assert!(!message.text().unwrap().contains("serde_json"), "{digits}");
+    }
 }
 
 #[test]

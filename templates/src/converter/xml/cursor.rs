@@ -61,6 +61,8 @@ pub(super) enum Shape<'a> {
     Unit,
     Some,
     Scalar(Scalar),
+    /// The digits of a JSON number.
+    Number(&'a str),
     String(&'a str),
     List,
     Map,
@@ -313,6 +315,9 @@ impl<'a> Cursor<'a> {
         }
 
         let text = self.text()?;
+        if node.has(Hint::Number) && text.parse::<serde_json::Number>().is_ok() {
+            return Ok(Shape::Number(text));
+        }
         match Scalar::parse(text) {
             Some(scalar) if untyped == Untyped::Scalars && !is_quoted => Ok(Shape::Scalar(scalar)),
             _ => Ok(Shape::String(text)),

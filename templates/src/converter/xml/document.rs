@@ -332,8 +332,13 @@ impl Parser<'_> {
         let document = &mut self.document;
         match hint {
             Hint::None | Hint::Empty => self.push(Kind::Omitted, &name, "").hints |= bit,
-            Hint::List | Hint::Key if name.is_empty() => self.next_hints |= bit,
-            Hint::List | Hint::Key => {
+            Hint::Number if name == TEXT && self.is_in_text => {
+                if let Some(text) = document.nodes.last_mut() {
+                    text.hints |= bit;
+                }
+            }
+            Hint::List | Hint::Key | Hint::Number if name.is_empty() => self.next_hints |= bit,
+            Hint::List | Hint::Key | Hint::Number => {
                 let mut candidates = (parent + 1..document.nodes.len()).take(MAX_SEARCH);
                 if let Some(attribute) = candidates.find(|it| document.name(*it) == name) {
                     document.nodes[attribute].hints |= bit;

@@ -60,10 +60,13 @@ pub(super) enum Hint {
     UnitVariant,
     /// The `$value` of the enclosing element is a list.
     Values,
+    /// The next element or the named attribute is a JSON number whose digits a [`Scalar`] would
+    /// not keep. With the name `$text`, the hint follows its text.
+    Number,
 }
 
 const PREFIX: &str = "serde:";
-const WORDS: [(Hint, &str); 12] = [
+const WORDS: [(Hint, &str); 13] = [
     (Hint::None, "none"),
     (Hint::Empty, "empty"),
     (Hint::List, "list"),
@@ -76,6 +79,7 @@ const WORDS: [(Hint, &str); 12] = [
     (Hint::Variant, "variant"),
     (Hint::UnitVariant, "unit-variant"),
     (Hint::Values, "values"),
+    (Hint::Number, "number"),
 ];
 
 impl Hint {

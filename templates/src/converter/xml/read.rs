@@ -151,6 +151,10 @@ impl<'de> Deserializer<'de> for Cursor<'_> {
             Shape::Scalar(Scalar::Unsigned(value)) => visitor.visit_u64(value),
             Shape::Scalar(Scalar::Signed(value)) => visitor.visit_i64(value),
             Shape::Scalar(Scalar::Float(value)) => visitor.visit_f64(value),
+            // The visitor's error can quote the value.
+            Shape::Number(digits) => serde_json::Deserializer::from_reader(digits.as_bytes())
+                .deserialize_any(visitor)
+                .map_err(|_| Error::new("the type does not accept this number")),
             Shape::String(text) => visitor.visit_str(text),
             Shape::List => self.deserialize_seq(visitor),
             Shape::Map => self.visit_fields(&[], self.document().has_values, visitor),

@@ -43,6 +43,8 @@ pub(super) enum Keys {
     /// A struct with a flattened field, whose keys can be names of fields or data.
     Flattened,
     Map,
+    /// The struct as which `serde_json` presents a number with its feature `arbitrary_precision`.
+    JsonNumber,
 }
 
 pub(super) struct Slot<'a> {
@@ -100,6 +102,35 @@ impl<'a> Slot<'a> {
 
     pub(super) fn float(self, value: &dyn Display) -> Result<(), Error> {
         self.formatted(&|word| write_float(value, word))
+    }
+
+    /// Starts a [`Keys::JsonNumber`], whose only field goes to [`Output::word`].
+    pub(super) fn json_number(self) -> Compound<'a> {
+        let depth = self.output.depth();
+        self.compound(Place::Key, Keys::JsonNumber, depth)
+    }
+
+    /// Writes a JSON number with all of its `digits`.
+    fn exact_number(self, digits: &str) -> Result<(), Error> {
+        let is_restored = match Scalar::parse(digits) {
+            Some(Scalar::Float(value)) => {
+                serde_json::Number::from_f64(value) == digits.parse().ok()
+            }
+            scalar => scalar.is_some(),
+        };
+        match self.place {
+            _ if is_restored => {}
+            Place::Root(_) | Place::Key => {}
+            Place::Word => return Err(self.refuse("this JSON number")),
+            Place::Field(_) | Place::Element(_) => self.output.hint(Hint::Number, ""),
+            Place::Attribute(name) => self.output.hint(Hint::Number, name),
+            Place::Text | Place::TextVariant | Place::Value | Place::ValueItem => {
+                Slot::new(self.output, self.place).text(digits, false)?;
+                self.output.hint(Hint::Number, TEXT);
+                return Ok(());
+            }
+        }
+        self.text(digits, false)
     }
 
     fn formatted(self, format: &dyn Fn(&mut String)) -> Result<(), Error> {
@@ -347,6 +378,10 @@ impl Compound<'_> {
     }
 
     pub(super) fn end_fields(self) -> Result<(), Error> {
+        if self.keys == Keys::JsonNumber {
+            let digits = std::mem::take(&mut self.output.word);
+            return Slot::new(self.output, self.place).exact_number(&digits);
+        }
         self.output.close_struct();
         self.output.close_to(self.depth);
         Ok(())

@@ -9,6 +9,8 @@ use crate::converter::type_name::declared_name;
 
 type Name = &'static str;
 
+const JSON_NUMBER: Name = "$serde_json::private::Number";
+
 /// Returns `value` as one element, or an empty string for `None`.
 pub(in crate::converter) fn to_string<T: Serialize + ?Sized>(value: &T) -> Result<String, Error> {
     // An erased value has lost the name of its type.
@@ -149,6 +151,9 @@ impl<'a> Serializer for Slot<'a> {
     }
 
     fn serialize_struct(self, name: Name, _: usize) -> Result<Compound<'a>, Error> {
+        if name == JSON_NUMBER {
+            return Ok(self.json_number());
+        }
         self.fields(Some(name), Keys::Struct)
     }
 
@@ -209,6 +214,9 @@ macro_rules! structs {
             where
                 T: Serialize + ?Sized,
             {
+                if self.keys == Keys::JsonNumber {
+                    return value.serialize(self.item());
+                }
                 write_field(self.output, key, self.keys, value)
             }
 
