@@ -22,6 +22,7 @@ mod queue_settings;
 mod receiver;
 mod subscriptions;
 mod topic_copy;
+mod topic_probe;
 mod topology;
 
 use std::sync::Arc;

@@ -364,10 +364,7 @@ impl Link for RabbitLink {
             topology: &mut topology,
             queue: &queue,
         };
-        let topics = queue.list_topics(topic).await;
-        topics
-            .map(Some)
-            .map_err(|error| self.connector.report(&error))
+        queue.list_topics(topic).await.map(Some)
     }
 
     async fn unsubscribe(&self, kind: &SubscriptionKind) -> Result<(), ProviderError> {

@@ -6,7 +6,7 @@
 //! only one succeeds. Each subscriber then brings the bindings in line with the records, which also
 //! completes a change that a crash has interrupted.
 //!
-//! If RabbitMQ cannot report a topic because the names are long, `topic_copy` supplies it.
+//! `topic_probe` reads the topic of such a queue.
 
 use corriere_core::internal::DestinationRoutingInternals;
 use corriere_core::provider::ProviderError;
@@ -17,7 +17,8 @@ use lapin::types::ShortString;
 use crate::connector::Connector;
 use crate::error::{ACCESS_REFUSED, reply};
 use crate::names::{binding_key, digest_name, exchange, matched_topic, short};
-use crate::topic_copy::{TopicCopy, quoted_value};
+use crate::topic_copy::TopicCopy;
+use crate::topic_probe::TopicProbe;
 use crate::topology::Topology;
 
 /// A queue with a longer name appears as a digest in the names of its records, which could
@@ -100,7 +101,7 @@ impl SubscriptionQueue<'_> {
         let topic = &subscription.destination;
         let is_durable = subscription.kind.is_durable();
         let keeps_backlog = is_durable && subscription.redelivery.listener.is_some();
-        let mut topics = self.read_topics(topic, is_durable).await.map_err(report)?;
+        let mut topics = self.read_topics(topic, is_durable).await?;
         if topics.last().and_then(Option::as_ref) != Some(topic) {
             let is_unused = self.topology.wait_until_unused(self.queue).await;
             if !is_unused.map_err(report)? {
@@ -115,8 +116,9 @@ impl SubscriptionQueue<'_> {
             }
         }
 
-        if keeps_backlog {
-            self.copy_topic(topic, topics.len() - 1).await?;
+        if is_durable {
+            self.copy_topic(topic, topics.len().saturating_sub(1))
+                .await?;
         }
 
         self.topology
@@ -146,8 +148,10 @@ impl SubscriptionQueue<'_> {
     pub(crate) async fn list_topics(
         &mut self,
         own: &Destination,
-    ) -> lapin::Result<Vec<Destination>> {
-        if self.topology.consumer_count(self.queue).await?.is_none() {
+    ) -> Result<Vec<Destination>, ProviderError> {
+        let consumers = self.topology.consumer_count(self.queue).await;
+        let consumers = consumers.map_err(|error| self.connector.report(&error))?;
+        if consumers.is_none() {
             return Ok(Vec::new());
         }
         let topics = self.read_topics(own, true).await?;
@@ -173,46 +177,23 @@ impl SubscriptionQueue<'_> {
         &mut self,
         own: &Destination,
         is_durable: bool,
-    ) -> lapin::Result<Vec<Option<Destination>>> {
-        let mut topics = vec![self.read_topic(self.queue, own, is_durable).await?];
+    ) -> Result<Vec<Option<Destination>>, ProviderError> {
+        let mut queues = vec![self.queue.clone()];
         if is_durable {
-            for record in self.records().await? {
-                topics.push(self.read_topic(&record, own, is_durable).await?);
-            }
+            let records = self.records().await;
+            queues.extend(records.map_err(|error| self.connector.report(&error))?);
+        }
+        let mut topics = Vec::new();
+        for queue in &queues {
+            let probe = TopicProbe {
+                connector: self.connector,
+                topology: self.topology,
+                queue,
+                is_durable,
+            };
+            topics.push(probe.read(own).await?);
         }
         Ok(topics)
-    }
-
-    /// Reads the topic of `queue` from the text of RabbitMQ's refusal to redeclare it, or else from
-    /// the topic's copy. Returns `None` if that text is cut off, and there is no copy.
-    async fn read_topic(
-        &mut self,
-        queue: &ShortString,
-        own: &Destination,
-        is_durable: bool,
-    ) -> lapin::Result<Option<Destination>> {
-        let Some(mut refusal) = self.declare_for(queue, own.name(), is_durable).await? else {
-            return Ok(Some(own.clone()));
-        };
-        // RabbitMQ cuts its refusal after 255 bytes, some of which repeat the rejected value.
-        if !refusal.ends_with('\'')
-            && let Some(shorter) = self.declare_for(queue, "", is_durable).await?
-        {
-            refusal = shorter;
-        }
-
-        if let Some(name) = quoted_value(&refusal)
-            && self.declare_for(queue, name, is_durable).await?.is_none()
-        {
-            return Ok(Destination::topic(name).ok());
-        }
-        let copy = self.copy_of(queue).read().await?;
-        if let Some(name) = copy
-            && self.declare_for(queue, &name, is_durable).await?.is_none()
-        {
-            return Ok(Destination::topic(&name).ok());
-        }
-        Ok(None)
     }
 
     /// Makes the current `topic` readable for a later subscriber. `changes` is the number of the
@@ -233,7 +214,7 @@ impl SubscriptionQueue<'_> {
                 tracing::warn!(
                     queue = self.queue.as_str(),
                     %error,
-                    "cannot record a subscription's topic, so a change of it will be refused"
+                    "cannot record a subscription's topic, so a change of it may be refused"
                 );
                 Ok(())
             }
@@ -310,27 +291,16 @@ impl SubscriptionQueue<'_> {
         subscription: &Subscription,
     ) -> Result<(), ProviderError> {
         let topic = subscription.destination.name();
+        let prefix = &self.connector.endpoint.queue_prefix;
         match self
-            .declare_for(queue, topic, subscription.kind.is_durable())
+            .topology
+            .declare_subscription(queue, topic, subscription.kind.is_durable(), prefix)
             .await
         {
             Ok(None) => Ok(()),
             Ok(Some(_)) => Err(self.in_use(subscription)),
             Err(error) => Err(self.connector.report(&error)),
         }
-    }
-
-    /// Returns RabbitMQ's refusal if `queue` exists for another topic.
-    async fn declare_for(
-        &mut self,
-        queue: &ShortString,
-        topic: &str,
-        is_durable: bool,
-    ) -> lapin::Result<Option<String>> {
-        let prefix = &self.connector.endpoint.queue_prefix;
-        self.topology
-            .declare_subscription(queue, topic, is_durable, prefix)
-            .await
     }
 
     fn in_use(&self, Subscription { kind, .. }: &Subscription) -> ProviderError {
