@@ -151,6 +151,7 @@ impl Housekeeper {
             closable,
             silent_attempts,
             expected_rows,
+            spares,
             has_old_fan_outs,
             ref old_rows @ ..,
         ] = values[..]
@@ -161,6 +162,7 @@ impl Housekeeper {
             .store(failing.unsigned_abs(), Ordering::Relaxed);
         let expects_messages = &self.tracked.expects_messages;
         expects_messages.store(expected_rows > 0, Ordering::Relaxed);
+        self.tracked.has_spares.store(spares > 0, Ordering::Relaxed);
 
         // One kind of work that keeps failing must not hold back the others.
         let mut results = Vec::new();
@@ -215,6 +217,7 @@ impl Housekeeper {
             any(&Tracked::closable_fan_outs()),
             any(&Tracked::silent_last_attempts()),
             any(&Tracked::expected_rows()),
+            any("FROM corriere_spare_messages"),
             any(&old_fan_outs().clauses()),
         ];
         columns.extend(expired.iter().map(|rows| any(&rows.clauses())));
@@ -312,7 +315,12 @@ fn expired_rows() -> [Expired; 3] {
         Expired {
             table: "corriere_unique_keys",
             scope: "expires_at > 0".to_owned(),
-            expiry: expired_for(EXPIRED_KEY_GRACE),
+            // A spare counts only while its holder has the key.
+            expiry: format!(
+                "{} AND NOT EXISTS (SELECT 1 FROM corriere_spare_messages s \
+                 WHERE s.holder = corriere_unique_keys.holder)",
+                expired_for(EXPIRED_KEY_GRACE)
+            ),
             order: "expires_at",
         },
         Expired {

@@ -77,6 +77,7 @@ impl<'a> Search<'a> {
                 let searched = self.search(&**store, &queue).await;
                 result = result.and(searched.with_context(|| format!("in `{queue}`")));
             }
+            result = result.and(store.settle_spares().await);
         }
         result
     }

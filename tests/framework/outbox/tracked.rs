@@ -494,6 +494,87 @@ pub(crate) async fn message_that_has_left_its_queue_is_missing_until_it_returns(
     shop.reach(&next.id, TrackedState::Succeeded).await;
 }
 
+pub(crate) async fn dropped_send_replaces_a_holder_that_has_left_its_queue(url: &str) {
+    let runs = Arc::new(Mutex::new(Vec::new()));
+    let record = |id| {
+        let runs = Arc::clone(&runs);
+        let handler = async move |value: String| runs.lock().unwrap().push(value);
+        listener(id, handler).set("auto_start", "false")
+    };
+    let shop = Timed::start(url, [record("short"), record("long")]).await;
+    let send = async |queue: &str, key: &str, number: u32| {
+        let mut transaction = shop.pool.begin_write().await.unwrap();
+        let send = shop.template.to(queue).unique_until_end(key, HOUR);
+        let value = format!("{key} {number}");
+        let sent = send.convert_and_send_in(&mut transaction, &value).await;
+        transaction.commit().await.unwrap();
+        sent.unwrap()
+    };
+
+    // A queue of this length hides a removal.
+    for _ in 0..400 {
+        let filler = shop.template.convert_and_send_to("long", "filler");
+        filler.await.unwrap();
+    }
+    let moved = send("short", "moved", 1).await.id;
+    let hidden = send("long", "hidden", 1).await.id;
+    let cancelled = send("short", "cancelled", 1).await.id;
+    for key in ["kept", "alone", "overtaken"] {
+        send("short", key, 1).await;
+    }
+    shop.pass(Duration::ZERO).await;
+    let admin = |name| shop.broker.queue(name).unwrap();
+    let has = |message: &Message, text| message.text().unwrap().contains(text);
+    let elsewhere = queue("elsewhere");
+    let short = admin("short");
+    short
+        .move_to(&elsewhere, |it| has(it, "moved"))
+        .await
+        .unwrap();
+    short.purge(|it| !has(it, "kept")).await.unwrap();
+    admin("long").purge(|it| has(it, "hidden")).await.unwrap();
+
+    for number in [2, 3] {
+        for key in ["moved", "cancelled", "kept", "overtaken"] {
+            assert!(!send("short", key, number).await.is_new);
+        }
+        assert!(!send("long", "hidden", number).await.is_new);
+    }
+    shop.app
+        .service()
+        .tracked(&cancelled)
+        .cancel()
+        .await
+        .unwrap();
+    shop.clock.advance(HOUR);
+    assert!(send("short", "overtaken", 4).await.is_new);
+
+    // The expired keys would be pruned by now.
+    shop.find_missing_after(DAY * 2).await;
+    let successor = send("short", "moved", 4).await;
+    assert!(!successor.is_new && successor.id != moved);
+    let replaced = shop.status(&moved).await.unwrap();
+    assert_eq!(replaced.state, TrackedState::Cancelled);
+    assert!(replaced.error.unwrap().contains(&successor.id.to_string()));
+    assert_eq!(shop.state(&hidden).await, TrackedState::Waiting);
+
+    let short = queue("short");
+    admin("elsewhere").move_to(&short, |_| true).await.unwrap();
+    shop.resume("short").await;
+    shop.reach(&successor.id, TrackedState::Succeeded).await;
+    shop.find_missing_after(DAY * 27).await;
+    shop.pass(Duration::ZERO).await;
+    shop.resume("long").await;
+    wait_until("the hidden message's replacement has run", || {
+        runs.lock().unwrap().len() >= 404
+    })
+    .await;
+    let mut runs = runs.lock().unwrap().clone();
+    runs.retain(|it| it != "filler");
+    assert_eq!(runs, ["kept 1", "overtaken 4", "moved 2", "hidden 2"]);
+    shop.wait_for_count("corriere_spare_messages", 0).await;
+}
+
 pub(crate) async fn fan_out_gets_one_summary_and_is_pruned_with_its_rows(url: &str) {
     let summaries = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&summaries);

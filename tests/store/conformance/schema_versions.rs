@@ -16,6 +16,7 @@ const TABLES: &[(&str, usize, u32)] = &[
     ("retries", 1, 3_492_714_192),
     ("history", 1, 2_986_948_152),
     ("job_tables", 1, 3_815_476_588),
+    ("job_tables", 2, 3_574_798_364),
     ("store", 1, 0),
     ("store", 2, 2_270_386_881),
     ("store", 3, 0),

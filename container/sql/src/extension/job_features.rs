@@ -34,6 +34,7 @@ pub(super) fn add_to(
         first_starts: FirstStarts::default(),
         last_attempts: LastAttempts::default(),
         expects_messages: false.into(),
+        has_spares: false.into(),
     });
     let rates = Bean::new(GroupRateTable { tables, pool });
     let housekeeper = Housekeeper::new(schedules.clone().into_arc(), tracked.clone().into_arc());

@@ -1,4 +1,4 @@
-//! The tables of stored schedules, tracked messages, unique keys, fan-outs and group rates.
+//! The tables of stored schedules, tracked messages, unique keys, spares, fan-outs and group rates.
 //!
 //! This module defines the tables, their clock, and the statements that both senders and listeners
 //! run. It sends no message.
@@ -27,37 +27,46 @@ use crate::database::{Bound, Database, columns};
 
 pub(crate) const SCHEMA: Schema<'_> = Schema {
     component: "job_tables",
-    versions: &[&[
-        // `id` is the digest of the destination and the key. `retry_at` is 0 unless the due
-        // occurrence has failed with `error`. Errors and labels are UTF-8 in every database.
-        "CREATE TABLE IF NOT EXISTS corriere_schedules (id {key} PRIMARY KEY, \
+    versions: &[
+        &[
+            // `id` is the digest of the destination and the key. `retry_at` is 0 unless the due
+            // occurrence has failed with `error`. Errors and labels are UTF-8 in every database.
+            "CREATE TABLE IF NOT EXISTS corriere_schedules (id {key} PRIMARY KEY, \
          destination {key} NOT NULL, schedule_key {key} NOT NULL, recurrence {text} NOT NULL, \
          due_at BIGINT NOT NULL, retry_at BIGINT NOT NULL, error {blob}, \
          headers {text} NOT NULL, body {blob} NOT NULL)",
-        "CREATE INDEX corriere_schedules_due ON corriere_schedules (retry_at, due_at)",
-        "CREATE INDEX corriere_schedules_name ON corriere_schedules (destination, schedule_key)",
-        // `fan_out` and `unique_key` hold an id of the following tables, or are empty.
-        "CREATE TABLE IF NOT EXISTS corriere_tracked (id {key} PRIMARY KEY, \
+            "CREATE INDEX corriere_schedules_due ON corriere_schedules (retry_at, due_at)",
+            "CREATE INDEX corriere_schedules_name ON corriere_schedules (destination, schedule_key)",
+            // `fan_out` and `unique_key` hold an id of the following tables, or are empty.
+            "CREATE TABLE IF NOT EXISTS corriere_tracked (id {key} PRIMARY KEY, \
          destination {key} NOT NULL, state {key} NOT NULL, attempts BIGINT NOT NULL, \
          fan_out {key} NOT NULL, unique_key {key} NOT NULL, start_frees_key BIGINT NOT NULL, \
          changed_at BIGINT NOT NULL, expires_at BIGINT NOT NULL, error {blob}, \
          is_result_too_large BIGINT NOT NULL DEFAULT 0, result_headers {text}, result_body {blob})",
-        "CREATE INDEX corriere_tracked_state ON corriere_tracked (state, fan_out, expires_at)",
-        // `id` is the digest of the destination and the key. `holder` is a tracked message.
-        "CREATE TABLE IF NOT EXISTS corriere_unique_keys (id {key} PRIMARY KEY, \
+            "CREATE INDEX corriere_tracked_state ON corriere_tracked (state, fan_out, expires_at)",
+            // `id` is the digest of the destination and the key. `holder` is a tracked message.
+            "CREATE TABLE IF NOT EXISTS corriere_unique_keys (id {key} PRIMARY KEY, \
          holder {key} NOT NULL, expires_at BIGINT NOT NULL)",
-        "CREATE INDEX corriere_unique_keys_expiry ON corriere_unique_keys (expires_at)",
-        // `closed_at` and `expires_at` are 0 until the summary is sent with `headers`.
-        "CREATE TABLE IF NOT EXISTS corriere_fan_outs (id {key} PRIMARY KEY, \
+            "CREATE INDEX corriere_unique_keys_expiry ON corriere_unique_keys (expires_at)",
+            // `closed_at` and `expires_at` are 0 until the summary is sent with `headers`.
+            "CREATE TABLE IF NOT EXISTS corriere_fan_outs (id {key} PRIMARY KEY, \
          label {blob} NOT NULL, created_at BIGINT NOT NULL, deadline_at BIGINT NOT NULL, \
          closed_at BIGINT NOT NULL, expires_at BIGINT NOT NULL, headers {text} NOT NULL)",
-        "CREATE INDEX corriere_fan_outs_expiry ON corriere_fan_outs (expires_at, deadline_at)",
-        // `id` is the digest of the listener's control key and the group. `interval_us` is 0 unless
-        // the group has an override.
-        "CREATE TABLE IF NOT EXISTS corriere_group_rates (id {key} PRIMARY KEY, \
+            "CREATE INDEX corriere_fan_outs_expiry ON corriere_fan_outs (expires_at, deadline_at)",
+            // `id` is the digest of the listener's control key and the group. `interval_us` is 0 unless
+            // the group has an override.
+            "CREATE TABLE IF NOT EXISTS corriere_group_rates (id {key} PRIMARY KEY, \
          latest_us BIGINT NOT NULL, interval_us BIGINT NOT NULL, expires_at BIGINT NOT NULL)",
-        "CREATE INDEX corriere_group_rates_expiry ON corriere_group_rates (interval_us, expires_at)",
-    ]],
+            "CREATE INDEX corriere_group_rates_expiry ON corriere_group_rates (interval_us, expires_at)",
+        ],
+        &[
+            // A unique send that was dropped because `holder` had its key.
+            "CREATE TABLE IF NOT EXISTS corriere_spare_messages (id {key} PRIMARY KEY, \
+         holder {key} NOT NULL, unique_key {key} NOT NULL, start_frees_key BIGINT NOT NULL, \
+         max_hold_ms BIGINT NOT NULL, headers {text} NOT NULL, body {blob} NOT NULL)",
+            "CREATE INDEX corriere_spare_messages_holder ON corriere_spare_messages (holder)",
+        ],
+    ],
     routines: &[],
     oldest_compatible: 1,
 };
@@ -93,7 +102,8 @@ impl JobTables {
     ) -> Result<Option<Arc<Self>>, SqlError> {
         let check = "SELECT 1 FROM corriere_schedules JOIN corriere_tracked ON 1 = 0 \
                      JOIN corriere_unique_keys ON 1 = 0 JOIN corriere_fan_outs ON 1 = 0 \
-                     JOIN corriere_group_rates ON 1 = 0 WHERE 1 = 0";
+                     JOIN corriere_group_rates ON 1 = 0 JOIN corriere_spare_messages ON 1 = 0 \
+                     WHERE 1 = 0";
         let opened = async {
             database.migrate(&SCHEMA).await?;
             let checked = database.fetch_all(database.statement(check)).await;

@@ -41,6 +41,11 @@ impl JobTables {
         )
     }
 
+    /// The row remains for long, because the message would run if it arrived without its row.
+    pub(crate) fn touch_cancelled(&self) -> String {
+        touch_and_keep(self.retention.max(UNFINISHED_RETENTION))
+    }
+
     /// Frees the unique key of the message `id`, if that message still holds it.
     ///
     /// This waits for a sender that has locked the key, so run it outside any transaction.
@@ -126,8 +131,7 @@ impl JobTables {
         let update = format!(
             "UPDATE corriere_tracked SET state = 'cancelled', {} WHERE id IN ({}) \
              AND state NOT IN ('succeeded', 'failed', 'cancelled')",
-            // The message would run if it arrived without its row.
-            touch_and_keep(self.retention.max(UNFINISHED_RETENTION)),
+            self.touch_cancelled(),
             placeholders(ids.len())
         );
         self.statement(&update).bind_all(ids)

@@ -45,6 +45,7 @@ use self::relay::Relay;
 use self::relay::broker_record::{BrokerName, BrokerRecord};
 use self::relay::send_target::SendTarget;
 pub(crate) use self::route::Route;
+pub(crate) use self::send::JobRoute;
 pub(crate) use self::send::statement::MAX_BATCH_BYTES;
 pub use self::send::statement::SendStatement;
 pub use self::send::{FanOut, SendInTransaction, StoredSend, UniqueSend};

@@ -6,7 +6,7 @@ mod last_attempts;
 mod overdue;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Result;
 use async_trait::async_trait;
@@ -26,7 +26,7 @@ use crate::inbox::{UnitOfWork, transaction_arguments};
 use crate::job_tables::{
     JobTables, MAX_IDS, UNFINISHED_STATES, error_column, timestamp, touch_unfinished,
 };
-use crate::outbox::{Route, row};
+use crate::outbox::{JobRoute, Route, row};
 
 /// The columns that [`decode_status`] reads. A listing leaves out the result, which follows them.
 const STATUS: &str =
@@ -45,6 +45,8 @@ pub(crate) struct Tracked {
     /// Whether the housekeeper's latest round has found a waiting, running or retrying row. If not,
     /// the search for overdue rows runs no statement.
     pub(crate) expects_messages: AtomicBool,
+    /// Whether that round has found a spare message.
+    pub(crate) has_spares: AtomicBool,
 }
 
 impl Tracked {
@@ -254,6 +256,15 @@ impl TrackedStore for Tracked {
 
     async fn mark_missing(&self, ids: &[String]) -> Result<u64> {
         Ok(self.update_to_missing(ids).await?)
+    }
+
+    async fn settle_spares(&self) -> Result<()> {
+        if !self.has_spares.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        JobRoute::new(&self.route, &self.tables)
+            .settle_spares()
+            .await
     }
 
     async fn status(&self, id: &str) -> Result<Option<TrackedStatus>> {

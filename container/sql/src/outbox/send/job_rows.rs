@@ -20,13 +20,21 @@ use crate::outbox::keys::{self, MESSAGE_KEY};
 use crate::outbox::{Route, delay};
 
 /// The data source of a template, which has the job tables.
-pub(super) struct JobRoute {
+pub(crate) struct JobRoute {
     pub(super) recipient: Recipient,
     pub(super) route: Arc<Route>,
     pub(super) tables: Arc<JobTables>,
 }
 
 impl JobRoute {
+    pub(crate) fn new(route: &Arc<Route>, tables: &Arc<JobTables>) -> Self {
+        Self {
+            recipient: Recipient::for_route(route),
+            route: Arc::clone(route),
+            tables: Arc::clone(tables),
+        }
+    }
+
     /// Fails unless `connection` has a transaction, because the rows and the message must commit
     /// together.
     pub(super) fn of<DB: Driver>(
@@ -150,20 +158,24 @@ impl NewTrackedRow {
         message
             .properties_mut_unchecked()
             .set_unchecked(TRACKED, mark.as_str().into());
-        let sent_at = message.headers().timestamp;
-        Ok(Self {
+        Ok(Self::of(id, message, message.headers().timestamp))
+    }
+
+    /// Describes a message that already has its mark.
+    pub(super) fn of(id: String, message: &Message, sent_at: Timestamp) -> Self {
+        Self {
             id,
-            destination,
+            destination: keys::destination(message),
             delay: delay::due_time(message, sent_at).map_or_default(|due| due.since(sent_at)),
             key: None,
-        })
+        }
     }
 }
 
 #[derive(Debug)]
 pub(super) struct UniqueKey {
     pub(super) id: String,
-    is_freed_by_start: bool,
+    pub(super) is_freed_by_start: bool,
 }
 
 impl UniqueKey {

@@ -5,6 +5,7 @@
 mod fan_out;
 mod job_rows;
 mod recipient;
+mod spares;
 pub(super) mod statement;
 mod stored_send;
 
@@ -18,7 +19,7 @@ use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, Temp
 use serde::Serialize;
 
 pub use self::fan_out::FanOut;
-use self::job_rows::JobRoute;
+pub(crate) use self::job_rows::JobRoute;
 use self::recipient::{Recipient, outbox_error};
 use self::statement::SendStatement;
 use self::stored_send::{Kind, Uniqueness};
@@ -103,8 +104,8 @@ pub trait SendInTransaction<D> {
     /// Sends a [tracked](Self::tracked) message, unless one with the same destination and `key` has
     /// yet to start. A handler therefore starts after every such send.
     ///
-    /// A message holds its key for at most `max_hold` after it was due, in case no listener gets
-    /// it.
+    /// A message holds its key for at most `max_hold` after it was due. If a broker's own tool
+    /// removes the message, the first dropped send takes its place.
     fn unique_until_start<'a>(
         self,
         key: impl Display,

@@ -37,7 +37,8 @@ pub(super) struct Uniqueness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UniqueSend {
-    /// The id of the tracked message that holds the key.
+    /// The id of the tracked message that holds the key. If that message goes missing, a dropped
+    /// send replaces it under another id.
     pub id: MessageId,
     /// Whether this send has stored the message. Otherwise, an earlier message holds the key.
     pub is_new: bool,
@@ -159,10 +160,15 @@ async fn store<DB: Driver>(
         let key = UniqueKey::new(&message, &uniqueness.key, uniqueness.is_freed_by_start);
         let hold = columns::millis(row.delay.saturating_add(uniqueness.max_hold));
         let holder = take_key::<DB>(connection, &route, &key, &row, hold).await;
-        let holder = holder.map_err(outbox_error)?;
-        if holder != row.id {
+        if let Some(holder) = holder.map_err(outbox_error)? {
+            if !holder.has_spare {
+                let insert =
+                    route.insert_spare(&row, &message, &key, &holder.id, uniqueness.max_hold);
+                let inserted = insert.execute::<DB>(connection).await;
+                inserted.map_err(outbox_error)?;
+            }
             DiscardReason::Duplicate.record(keys::destination(&message), 1);
-            let id = holder.parse().map_err(outbox_error)?;
+            let id = holder.id.parse().map_err(outbox_error)?;
             return Ok(UniqueSend { id, is_new: false });
         }
         row.key = Some(key);
@@ -179,7 +185,13 @@ async fn store<DB: Driver>(
     Ok(UniqueSend { id, is_new: true })
 }
 
-/// Takes `key` for `row`, unless another message holds it. Returns the holder.
+/// The earlier message that holds a key.
+struct Holder {
+    id: String,
+    has_spare: bool,
+}
+
+/// Takes `key` for `row`, or returns the other message that holds it.
 ///
 /// The key stays locked until the transaction ends. The holder's start therefore waits for the
 /// commit, and its handler sees the sender's changes. An insert that skips a duplicate would take
@@ -190,7 +202,7 @@ async fn take_key<DB: Driver>(
     key: &UniqueKey,
     row: &NewTrackedRow,
     hold: i64,
-) -> sqlx::Result<String> {
+) -> sqlx::Result<Option<Holder>> {
     let upsert = |assignments| {
         let values = "(id, holder, expires_at) VALUES (?, ?, {now} + ?)";
         let upsert = tables.upsert("corriere_unique_keys", values, assignments);
@@ -210,18 +222,21 @@ async fn take_key<DB: Driver>(
     let select = tables.statement(&select).bind(&key.id);
     let (holder, time_left) = select.fetch_entry::<DB>(connection).await?;
     if holder == row.id {
-        return Ok(holder);
+        return Ok(None);
     }
 
     // A success frees its key only after it has committed. This read takes no lock, because the
     // holder's transaction could be waiting for this sender.
-    let select = "SELECT '', COUNT(*) FROM corriere_tracked WHERE id = ? \
-                  AND state NOT IN ('waiting', 'running', 'retrying')";
-    let select = tables.statement(select).bind(&holder);
-    let (_, ended) = select.fetch_entry::<DB>(connection).await?;
-    if ended == 0 {
+    let select = "SELECT COALESCE((SELECT state FROM corriere_tracked WHERE id = ?), 'waiting'), \
+                  COUNT(*) FROM corriere_spare_messages WHERE holder = ?";
+    let select = tables.statement(select).bind(&holder).bind(&holder);
+    let (state, spares) = select.fetch_entry::<DB>(connection).await?;
+    if matches!(state.as_str(), "waiting" | "running" | "retrying") {
         if time_left > 0 {
-            return Ok(holder);
+            return Ok(Some(Holder {
+                id: holder,
+                has_spare: spares > 0,
+            }));
         }
         tracing::warn!(
             destination = row.destination,
@@ -232,7 +247,7 @@ async fn take_key<DB: Driver>(
     upsert("holder = VALUES(holder), expires_at = VALUES(expires_at)")
         .execute::<DB>(connection)
         .await?;
-    Ok(row.id.clone())
+    Ok(None)
 }
 
 async fn store_schedule<DB: Driver>(
