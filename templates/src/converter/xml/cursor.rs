@@ -284,7 +284,7 @@ impl<'a> Cursor<'a> {
         }
         let (document, node) = (self.document(), self.node());
         let untyped = self.context.attempts.guess();
-        let mut is_quoted = node.is_quoted;
+        let mut text_node = node;
 
         if let Some(shape) = self.value_shape() {
             return Ok(shape);
@@ -308,18 +308,20 @@ impl<'a> Cursor<'a> {
                 return Ok(Shape::Map);
             }
             match self.first_child(Kind::Text) {
-                Some(text) => is_quoted = document.nodes[text].is_quoted,
+                Some(text) => text_node = &document.nodes[text],
                 None if self.place == Place::Root => return Ok(Shape::Map),
                 None => {}
             }
         }
 
         let text = self.text()?;
-        if node.has(Hint::Number) && text.parse::<serde_json::Number>().is_ok() {
+        if text_node.has(Hint::Number) && text.parse::<serde_json::Number>().is_ok() {
             return Ok(Shape::Number(text));
         }
         match Scalar::parse(text) {
-            Some(scalar) if untyped == Untyped::Scalars && !is_quoted => Ok(Shape::Scalar(scalar)),
+            Some(scalar) if untyped == Untyped::Scalars && !text_node.is_quoted => {
+                Ok(Shape::Scalar(scalar))
+            }
             _ => Ok(Shape::String(text)),
         }
     }

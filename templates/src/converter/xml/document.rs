@@ -337,7 +337,7 @@ impl Parser<'_> {
                     text.hints |= bit;
                 }
             }
-            Hint::List | Hint::Key | Hint::Number if name.is_empty() => self.next_hints |= bit,
+            Hint::List | Hint::Key if name.is_empty() => self.next_hints |= bit,
             Hint::List | Hint::Key | Hint::Number => {
                 let mut candidates = (parent + 1..document.nodes.len()).take(MAX_SEARCH);
                 if let Some(attribute) = candidates.find(|it| document.name(*it) == name) {

@@ -60,8 +60,8 @@ pub(super) enum Hint {
     UnitVariant,
     /// The `$value` of the enclosing element is a list.
     Values,
-    /// The next element or the named attribute is a JSON number whose digits a [`Scalar`] would
-    /// not keep. With the name `$text`, the hint follows its text.
+    /// The named attribute is a JSON number whose digits a [`Scalar`] would not keep. With the name
+    /// `$text`, the hint follows such a text.
     Number,
 }
 

@@ -122,7 +122,12 @@ impl<'a> Slot<'a> {
             _ if is_restored => {}
             Place::Root(_) | Place::Key => {}
             Place::Word => return Err(self.refuse("this JSON number")),
-            Place::Field(_) | Place::Element(_) => self.output.hint(Hint::Number, ""),
+            Place::Field(name) | Place::Element(name) => {
+                self.output.open(name)?;
+                Slot::new(self.output, Place::Text).exact_number(digits)?;
+                self.output.close();
+                return Ok(());
+            }
             Place::Attribute(name) => self.output.hint(Hint::Number, name),
             Place::Text | Place::TextVariant | Place::Value | Place::ValueItem => {
                 Slot::new(self.output, self.place).text(digits, false)?;
