@@ -120,6 +120,8 @@ async fn fan_out_gets_one_summary_with_the_right_counts(deployment: &Deployment)
 
     deployment.crash_twice(orders.len()).await;
     let instances = deployment.start().await;
+    // A kill during a last attempt is noticed a minute later, by the killed process's clock.
+    or_timeout(join_all(instances.iter().map(Instance::overtake_children))).await;
     let summaries = async || instances[0].effects("summary").await;
     wait_for("the summary has arrived", async || {
         !summaries().await.is_empty()

@@ -163,6 +163,12 @@ impl Instance {
         }
     }
 
+    /// Moves the clock beyond the latest time that a child's clock can have shown.
+    pub(super) async fn overtake_children(&self) {
+        self.live_through_the_days().await;
+        self.clock.advance(Duration::from_hours(1));
+    }
+
     pub(super) async fn effects(&self, kind: &str) -> Vec<(i64, i64)> {
         let select = format!("SELECT a, b FROM effects WHERE kind = '{kind}' ORDER BY a, b");
         sqlx::query_as(AssertSqlSafe(select))
