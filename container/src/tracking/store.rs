@@ -95,7 +95,7 @@ pub trait TrackedStore: Debug + Send + Sync {
     /// Marks the rows that are still overdue as missing, and returns their number.
     async fn mark_missing(&self, ids: &[String]) -> Result<u64>;
 
-    /// Replaces each missing holder of a unique key with its spare, which is the first send that
+    /// Replaces each missing holder of a unique key with its spare, which is a send that
     /// was dropped for it. Deletes the spares that are no longer needed.
     async fn settle_spares(&self) -> Result<()>;
 

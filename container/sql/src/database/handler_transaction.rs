@@ -235,7 +235,7 @@ impl<DB: Driver> HandlerTransaction<DB> {
     }
 }
 
-/// Runs `future` on a blocking thread, until it ends or the runtime shuts down.
+/// Runs `future` on a blocking thread, and drops it if it yields after the runtime's shutdown.
 ///
 /// The driver does not yield while rows keep arriving. On a worker, it could therefore stop all
 /// timers and sockets of the runtime, including those of the statement's cancellation. Every

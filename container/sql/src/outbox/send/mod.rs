@@ -105,7 +105,7 @@ pub trait SendInTransaction<D> {
     /// yet to start. A handler therefore starts after every such send.
     ///
     /// A message holds its key for at most `max_hold` after it was due. If a broker's own tool
-    /// removes the message, the first dropped send takes its place.
+    /// removes the message, one of the dropped sends takes its place.
     fn unique_until_start<'a>(
         self,
         key: impl Display,

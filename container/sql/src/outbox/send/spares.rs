@@ -1,10 +1,11 @@
-//! Keeps the first unique send that finds its key taken, in case the key's holder never runs.
+//! Keeps one unique send that finds its key taken, in case the key's holder never runs.
 //!
 //! A broker's own tools can remove the holder, and no sender can see that. The *spare* then takes
 //! its place. The holder is cancelled in the same transaction, in case it returns.
 //!
 //! Senders only insert spares. A change of the key's row would fail the key's other senders under
-//! REPEATABLE READ, and a deletion would cost each start a round trip.
+//! REPEATABLE READ, and a deletion would cost each start a round trip. A sender with an old snapshot
+//! can add a further spare, which is deleted when one spare has taken the key.
 
 use std::time::Duration;
 
@@ -104,8 +105,8 @@ impl JobRoute {
     /// has another holder, or if the holder has just started.
     async fn send_spare(&self, id: &str) -> Result<()> {
         let tables = &self.tables;
-        let select = "SELECT holder, unique_key, start_frees_key, max_hold_ms, headers, body, {now} \
-                      FROM corriere_spare_messages WHERE id = ?";
+        let select = "SELECT holder, unique_key, start_frees_key, max_hold_ms, headers, body, \
+                      {now} FROM corriere_spare_messages WHERE id = ?";
         let select = tables.statement(select).bind(id);
         let Some(spare) = tables.database.fetch_optional(select.query()).await? else {
             return Ok(());
