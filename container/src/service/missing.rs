@@ -2,6 +2,9 @@
 //!
 //! No broker reports a purge or a move to its clients, so each instance looks into the queues that
 //! have overdue rows. `Missing` is not a final state: a message that arrives after all runs.
+//!
+//! A broker also dead-letters a message whose process has crashed. If that happens before the last
+//! attempt is recorded, only this search can fail the row.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,12 +17,15 @@ use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Destination}
 use tokio::time::{Instant, sleep, timeout};
 
 use super::components::ServiceComponents;
-use super::instances::{Instance, ListenerSummary, Member};
+use super::criteria::Scope;
+use super::instances::{Instance, ListenerSummary};
+use super::model::State;
 use super::presence;
+use super::selection::Selection;
 use super::source::ACTIVEMQ_BROWSE_LIMIT;
 use crate::internal::ListenerContainerInternals;
 use crate::listener_container::ListenerContainer;
-use crate::tracking::{TrackedState, TrackedStore, id_of};
+use crate::tracking::{TRACKED, TrackedState, TrackedStore, id_of, mark_of};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_mins(5);
@@ -32,15 +38,16 @@ const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most messages that one look reads. ActiveMQ lists no more, so a longer queue is skipped.
 const MAX_MESSAGES: usize = ACTIVEMQ_BROWSE_LIMIT as usize;
 const MAX_ROWS: usize = 10_000;
+const DEAD_LETTERED: &str = "the broker has dead-lettered the message; a process may have crashed";
 
 pub(super) async fn watch(components: Arc<ServiceComponents>) {
     let mut pause = INTERVAL;
     let mut was_failing = false;
     loop {
         sleep(pause).await;
-        let mut search = Search::new(&components.member, SECOND_LOOK_DELAY);
+        let mut search = Search::new(&components, SECOND_LOOK_DELAY);
         let start = Instant::now();
-        let result = search.run(&components.tracked).await;
+        let result = search.run().await;
         if let (Err(error), false) = (&result, was_failing) {
             tracing::warn!(
                 error = format!("{error:#}"),
@@ -55,24 +62,24 @@ pub(super) async fn watch(components: Arc<ServiceComponents>) {
 
 /// One search of all queues.
 pub(super) struct Search<'a> {
-    member: &'a Member,
+    components: &'a Arc<ServiceComponents>,
     second_look_delay: Duration,
     slept: Duration,
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(member: &'a Member, second_look_delay: Duration) -> Self {
+    pub(super) fn new(components: &'a Arc<ServiceComponents>, second_look_delay: Duration) -> Self {
         Self {
-            member,
+            components,
             second_look_delay,
             slept: Duration::ZERO,
         }
     }
 
-    pub(super) async fn run(&mut self, stores: &[Arc<dyn TrackedStore>]) -> Result<()> {
+    pub(super) async fn run(&mut self) -> Result<()> {
         // A queue that the user may not read must not hide the others.
         let mut result = Ok(());
-        for store in stores {
+        for store in &self.components.tracked {
             for queue in store.overdue_queues().await? {
                 let searched = self.search(&**store, &queue).await;
                 result = result.and(searched.with_context(|| format!("in `{queue}`")));
@@ -98,7 +105,11 @@ impl<'a> Search<'a> {
             let delay = self.second_look_delay + linger.unwrap_or_default();
             sleep(delay).await;
             self.slept += delay;
-            self.keep_absent(store, queue, &mut rows).await?;
+            let has_silent = self.keep_absent(store, queue, &mut rows).await?;
+            let failed = self.fail_dead_letters(store, queue, &mut rows).await?;
+            if has_silent {
+                rows.retain(|(_, state)| *state != TrackedState::Running);
+            }
 
             let ids = Vec::from_iter(rows.into_iter().map(|(id, _)| id));
             let messages = store.mark_missing(&ids).await?;
@@ -110,27 +121,54 @@ impl<'a> Search<'a> {
                      recorded their end"
                 );
             }
-            if messages == 0 || !has_more {
+            if (messages == 0 && failed == 0) || !has_more {
                 return Ok(());
             }
         }
     }
 
     fn listeners_of(&self, queue: &Destination) -> Vec<ListenerContainer> {
-        let mut listeners = self.member.listeners.all();
+        let mut listeners = self.components.member.listeners.all();
         listeners.retain(|it| it.destination().includes(queue));
         listeners
     }
 
+    /// Fails and removes the rows whose message is a dead letter, and returns their number.
+    async fn fail_dead_letters(
+        &self,
+        store: &dyn TrackedStore,
+        queue: &Destination,
+        rows: &mut Vec<(String, TrackedState)>,
+    ) -> Result<usize> {
+        if rows.is_empty() {
+            return Ok(0);
+        }
+        let mut marks = HashSet::new();
+        for listener in self.listeners_of(queue) {
+            let scope = Scope::Listener(listener.listener().id.to_owned());
+            let letters = Selection::new(Arc::downgrade(self.components), scope, State::Dead);
+            // Not every broker lists its dead letters. An unlisted letter counts as missing.
+            _ = timeout(LOOK_TIMEOUT, add_marks(&letters, &mut marks)).await;
+        }
+        let dead = rows.extract_if(.., |(id, _)| marks.contains(&mark_of(id, queue)));
+        let ids = Vec::from_iter(dead.map(|(id, _)| id));
+        if !ids.is_empty() {
+            store.fail(&ids, DEAD_LETTERED, false).await?;
+        }
+        Ok(ids.len())
+    }
+
     /// Keeps the rows whose message is in none of the places in which it can wait.
+    ///
+    /// Returns whether a silent instance has the listener, so that its handlers may still run.
     async fn keep_absent(
         &self,
         store: &dyn TrackedStore,
         queue: &Destination,
         rows: &mut Vec<(String, TrackedState)>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let listeners = self.listeners_of(queue);
-        let instances = self.member.all_instances().await?;
+        let instances = self.components.member.all_instances().await?;
         let summaries = summaries_of(&instances, queue);
 
         // Only an instance with the listener knows its broker, its group and its stored retries.
@@ -138,8 +176,9 @@ impl<'a> Search<'a> {
             rows.clear();
         }
         // An instance that has lost only its database still has messages.
-        let silent = self.member.silent_instances().await?;
-        let is_idle = summaries.into_iter().all(is_idle) && summaries_of(&silent, queue).is_empty();
+        let silent = self.components.member.silent_instances().await?;
+        let has_silent = !summaries_of(&silent, queue).is_empty();
+        let is_idle = summaries.into_iter().all(is_idle);
         let is_saga = listeners.iter().any(|it| it.listener().saga.is_some());
         rows.retain(|(_, state)| match state {
             // A handler can acknowledge its message before it ends.
@@ -149,11 +188,11 @@ impl<'a> Search<'a> {
             _ => true,
         });
         if rows.is_empty() {
-            return Ok(());
+            return Ok(has_silent);
         }
 
         let brokers = brokers_of(store.connection_factory(), &listeners);
-        let found = find_messages(&brokers, queue, &listeners, is_idle);
+        let found = find_messages(&brokers, queue, &listeners, is_idle && !has_silent);
         let found = timeout(LOOK_TIMEOUT, found).await;
         match found.context("the broker does not answer")?? {
             Some(present) => rows.retain(|(id, _)| !present.contains(id)),
@@ -165,7 +204,21 @@ impl<'a> Search<'a> {
                 presence::check_nobody_is_silent(factory).await?;
             }
         }
-        Ok(())
+        Ok(has_silent)
+    }
+}
+
+/// Adds the property [`TRACKED`] of each of the `letters` to `marks`.
+async fn add_marks(letters: &Selection, marks: &mut HashSet<String>) -> Result<()> {
+    let mut page = letters.list().await?;
+    loop {
+        for letter in &page.messages {
+            marks.extend(letter.message.property::<String>(TRACKED).ok().flatten());
+        }
+        let Some(cursor) = &page.next else {
+            return Ok(());
+        };
+        page = letters.list_after(cursor).await?;
     }
 }
 

@@ -57,8 +57,8 @@ pub impl Service {
     /// Searches for missing messages at once, for a test.
     async fn find_missing_messages(&self) -> Result<()> {
         let components = ServiceComponents::of(&self.0)?;
-        let mut search = Search::new(&components.member, Duration::ZERO);
-        search.run(&components.tracked).await.map_err(unavailable)
+        let mut search = Search::new(&components, Duration::ZERO);
+        search.run().await.map_err(unavailable)
     }
 
     /// Makes the instance show itself to the broker after a shorter `silence`, for a test.

@@ -73,6 +73,7 @@ on_each_database! {
     tracked::workers_that_start_together_each_get_their_own_row,
     tracked::start_waits_for_a_sender_that_has_found_the_key_taken,
     tracked::message_that_has_left_its_queue_is_missing_until_it_returns,
+    tracked::message_that_the_broker_has_dead_lettered_has_failed,
     tracked::dropped_send_replaces_a_holder_that_has_left_its_queue,
     tracked::fan_out_gets_one_summary_and_is_pruned_with_its_rows,
     tracked::ended_rows_are_pruned_before_cancelled_and_delayed_rows,

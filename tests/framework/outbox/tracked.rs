@@ -494,6 +494,38 @@ pub(crate) async fn message_that_has_left_its_queue_is_missing_until_it_returns(
     shop.reach(&next.id, TrackedState::Succeeded).await;
 }
 
+pub(crate) async fn message_that_the_broker_has_dead_lettered_has_failed(url: &str) {
+    let export = async |value: i64, delivery: Delivery| attempt(value, &delivery);
+    let shop = Timed::start(url, [listener("exports", export)]).await;
+    // A crash at the start of the last attempt leaves these states, and nobody watches the row.
+    let mut ids = Vec::new();
+    for state in ["waiting", "retrying", "running"] {
+        let id = shop.track("exports", 0).await;
+        shop.reach(&id, TrackedState::Failed).await;
+        ids.push((id, state));
+    }
+    for (id, state) in &ids {
+        let reset = format!("UPDATE corriere_tracked SET state = '{state}' WHERE id = '{id}'");
+        shop.pool.execute(sqlx::AssertSqlSafe(reset)).await.unwrap();
+    }
+
+    let is_expected = async |id| {
+        matches!(
+            shop.state(id).await,
+            TrackedState::Waiting | TrackedState::Retrying | TrackedState::Running
+        )
+    };
+    for (id, state) in &ids {
+        or_timeout(async {
+            while is_expected(id).await {
+                shop.find_missing_after(Duration::ZERO).await;
+            }
+        })
+        .await;
+        assert_eq!(shop.state(id).await, TrackedState::Failed, "{state}");
+    }
+}
+
 pub(crate) async fn dropped_send_replaces_a_holder_that_has_left_its_queue(url: &str) {
     let runs = Arc::new(Mutex::new(Vec::new()));
     let record = |id| {
