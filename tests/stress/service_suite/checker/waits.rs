@@ -134,14 +134,16 @@ impl Checker<'_> {
     }
 
     /// Returns the calls that may come before `job`: one for each job that had been sent when its
-    /// wait began.
+    /// wait began, or before the first instance could take any job.
     fn turns_of_others(&self, job: u64, wait: &Range<u64>) -> Vec<Occupation> {
+        let first_start = self.history.started_at.values().min().copied();
+        let latest_send = wait.start.max(first_start.unwrap_or(0));
         let mut served = BTreeSet::from([job]);
         let mut turns = Vec::new();
         for call in &self.history.calls {
             let millis = call.began.millis..call.ended_millis_or(wait.end);
             let is_ahead =
-                |other: &u64| self.history.sent_at[other] <= wait.start && !served.contains(other);
+                |other: &u64| self.history.sent_at[other] <= latest_send && !served.contains(other);
             if overlap(&millis, wait) && call.jobs.iter().any(is_ahead) {
                 served.extend(&call.jobs);
                 turns.push(Occupation {

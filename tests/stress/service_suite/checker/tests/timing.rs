@@ -4,7 +4,7 @@ use corriere::listener_container::HoldReason;
 
 use super::{Rule, SECOND, Script};
 use crate::service_suite::history::Outcome::{FailedInOutage, Postponed, RateLimited, Succeeded};
-use crate::service_suite::history::{Event, Status};
+use crate::service_suite::history::{Event, History, Status};
 use crate::service_suite::scenario::{
     Batch, Broker, Handler, POSTPONEMENT_MILLIS, Policy, Scenario,
 };
@@ -50,6 +50,26 @@ fn listener_that_waits_for_its_retries_does_not_back_off() {
 fn retry_may_be_late_but_not_absurdly() {
     retried(Policy::Delay(SECOND), &[20 * SECOND]).passes();
     retried(Policy::Delay(SECOND), &[60 * SECOND]).breaks(Rule::Progress);
+}
+
+#[test]
+fn only_a_backlog_from_before_the_start_may_take_its_turns_in_any_order() {
+    let first_runs_last = |has_started: bool| {
+        let mut script = Script::plain();
+        script.scenario.shared_rate = Some(1);
+        if !has_started {
+            script.history = History::default();
+        }
+        script
+            .each(1..=40, |script, job| script.send([job]).wait(1))
+            .report(1, Status::Up, None)
+            .each((1..=40).rev(), |script, job| {
+                script.succeed([job]).wait(SECOND)
+            });
+        script
+    };
+    first_runs_last(false).passes();
+    first_runs_last(true).breaks(Rule::Progress);
 }
 
 #[test]
