@@ -17,15 +17,12 @@ use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Destination}
 use tokio::time::{Instant, sleep, timeout};
 
 use super::components::ServiceComponents;
-use super::criteria::Scope;
 use super::instances::{Instance, ListenerSummary};
-use super::model::State;
 use super::presence;
-use super::selection::Selection;
 use super::source::ACTIVEMQ_BROWSE_LIMIT;
 use crate::internal::ListenerContainerInternals;
 use crate::listener_container::ListenerContainer;
-use crate::tracking::{TRACKED, TrackedState, TrackedStore, id_of, mark_of};
+use crate::tracking::{TrackedState, TrackedStore, id_of};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_mins(5);
@@ -62,13 +59,13 @@ pub(super) async fn watch(components: Arc<ServiceComponents>) {
 
 /// One search of all queues.
 pub(super) struct Search<'a> {
-    components: &'a Arc<ServiceComponents>,
+    components: &'a ServiceComponents,
     second_look_delay: Duration,
     slept: Duration,
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(components: &'a Arc<ServiceComponents>, second_look_delay: Duration) -> Self {
+    pub(super) fn new(components: &'a ServiceComponents, second_look_delay: Duration) -> Self {
         Self {
             components,
             second_look_delay,
@@ -94,7 +91,7 @@ impl<'a> Search<'a> {
             // The rows come first, because a message is in its queue only after its row exists.
             let mut rows = store.overdue_rows(queue, MAX_ROWS).await?;
             let has_more = rows.len() == MAX_ROWS;
-            self.keep_absent(store, queue, &mut rows).await?;
+            let mut has_silent = self.keep_absent(store, queue, &mut rows).await?;
             if rows.is_empty() {
                 return Ok(());
             }
@@ -105,8 +102,9 @@ impl<'a> Search<'a> {
             let delay = self.second_look_delay + linger.unwrap_or_default();
             sleep(delay).await;
             self.slept += delay;
-            let has_silent = self.keep_absent(store, queue, &mut rows).await?;
+            has_silent |= self.keep_absent(store, queue, &mut rows).await?;
             let failed = self.fail_dead_letters(store, queue, &mut rows).await?;
+            // A silent instance may still run a handler, so only a dead letter ends a running row.
             if has_silent {
                 rows.retain(|(_, state)| *state != TrackedState::Running);
             }
@@ -143,18 +141,25 @@ impl<'a> Search<'a> {
         if rows.is_empty() {
             return Ok(0);
         }
-        let mut marks = HashSet::new();
+        let mut absent = HashSet::from_iter(rows.iter().map(|(id, _)| id.clone()));
         for listener in self.listeners_of(queue) {
-            let scope = Scope::Listener(listener.listener().id.to_owned());
-            let letters = Selection::new(Arc::downgrade(self.components), scope, State::Dead);
-            // Not every broker lists its dead letters. An unlisted letter counts as missing.
-            _ = timeout(LOOK_TIMEOUT, add_marks(&letters, &mut marks)).await;
+            let id = listener.listener().id;
+            // The user may lack the permission, which must not hide a removal.
+            if let Err(error) = self.components.letters.strike_dead(id, &mut absent).await {
+                tracing::warn!(%error, "cannot check whether a missing message is a dead letter");
+            }
         }
-        let dead = rows.extract_if(.., |(id, _)| marks.contains(&mark_of(id, queue)));
-        let ids = Vec::from_iter(dead.map(|(id, _)| id));
-        if !ids.is_empty() {
-            store.fail(&ids, DEAD_LETTERED, false).await?;
+        let dead = rows.extract_if(.., |(id, _)| !absent.contains(id));
+        let dead: HashSet<_> = dead.map(|(id, _)| id).collect();
+        if dead.is_empty() {
+            return Ok(0);
         }
+
+        // An operator may have retried a letter since the rows were read.
+        let overdue = store.overdue_rows(queue, MAX_ROWS).await?;
+        let mut ids = Vec::from_iter(overdue.into_iter().map(|(id, _)| id));
+        ids.retain(|id| dead.contains(id));
+        store.fail(&ids, DEAD_LETTERED, false).await?;
         Ok(ids.len())
     }
 
@@ -205,20 +210,6 @@ impl<'a> Search<'a> {
             }
         }
         Ok(has_silent)
-    }
-}
-
-/// Adds the property [`TRACKED`] of each of the `letters` to `marks`.
-async fn add_marks(letters: &Selection, marks: &mut HashSet<String>) -> Result<()> {
-    let mut page = letters.list().await?;
-    loop {
-        for letter in &page.messages {
-            marks.extend(letter.message.property::<String>(TRACKED).ok().flatten());
-        }
-        let Some(cursor) = &page.next else {
-            return Ok(());
-        };
-        page = letters.list_after(cursor).await?;
     }
 }
 

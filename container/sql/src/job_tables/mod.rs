@@ -53,8 +53,8 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
          label {blob} NOT NULL, created_at BIGINT NOT NULL, deadline_at BIGINT NOT NULL, \
          closed_at BIGINT NOT NULL, expires_at BIGINT NOT NULL, headers {text} NOT NULL)",
             "CREATE INDEX corriere_fan_outs_expiry ON corriere_fan_outs (expires_at, deadline_at)",
-            // `id` is the digest of the listener's control key and the group. `interval_us` is 0 unless
-            // the group has an override.
+            // `id` is the digest of the listener's control key and the group. `interval_us` is 0
+            // unless the group has an override.
             "CREATE TABLE IF NOT EXISTS corriere_group_rates (id {key} PRIMARY KEY, \
          latest_us BIGINT NOT NULL, interval_us BIGINT NOT NULL, expires_at BIGINT NOT NULL)",
             "CREATE INDEX corriere_group_rates_expiry ON corriere_group_rates (interval_us, expires_at)",

@@ -14,7 +14,7 @@ use super::browsed::BrowsedLetters;
 use super::error::{Problem, Result};
 use super::former::FormerTopics;
 use super::listed::Listed;
-use super::model::{Access, Causes, LetterCounts};
+use super::model::{Access, Causes, Filter, LetterCounts};
 use super::ordered::{self, Ordered, SharedQueues};
 use super::owner::Owner;
 use super::source::LetterSource;
@@ -25,6 +25,7 @@ use crate::service::instances::Member;
 use crate::service::messages::CatalogProvider;
 use crate::service::query_locks::QueryLocks;
 use crate::service::source::Backend;
+use crate::tracking;
 
 pub(super) const NO_QUEUE: &str = "the letters are discarded, passed to an exchange, or spread over the queues of a wildcard; set `dead_letter_queue` on the listener";
 const PARTIAL: &str = "only the oldest letters have been counted; for all of them, set `collect_dead_letters = true` in \
@@ -116,6 +117,33 @@ impl Letters {
             owner,
             letters,
         })))
+    }
+
+    /// Removes the tracked messages that are dead letters of `listener` from `ids`. Removes none if
+    /// the letters cannot be listed.
+    pub(in crate::service) async fn strike_dead(
+        &self,
+        listener: &str,
+        ids: &mut HashSet<String>,
+    ) -> error::Result<()> {
+        let owner = self.owner(listener)?;
+        let scan = async {
+            let letters = self.source(&owner).await?;
+            if letters.access() == Access::Ordered {
+                return Ok(());
+            }
+            let mut strike = |_, id, letter: &_| {
+                if let Some(id) = tracking::id_of(&owner.describe(id, letter).message) {
+                    ids.remove(&id);
+                }
+                !ids.is_empty()
+            };
+            letters.visit(&Filter::All, 0, &mut strike).await.map(drop)
+        };
+        match error::in_time(scan).await {
+            Ok(()) | Err(Problem::Refused(_) | Problem::Shared(_)) => Ok(()),
+            Err(problem) => Err(problem.of(listener)),
+        }
     }
 
     /// Counts and groups the letters of `listener`.

@@ -4,8 +4,8 @@
 //! its place. The holder is cancelled in the same transaction, in case it returns.
 //!
 //! Senders only insert spares. A change of the key's row would fail the key's other senders under
-//! REPEATABLE READ, and a deletion would cost each start a round trip. A sender with an old snapshot
-//! can add a further spare, which is deleted when one spare has taken the key.
+//! REPEATABLE READ, and a deletion would cost each start a round trip. A sender with an old
+//! snapshot can add a further spare, which is deleted when one spare has taken the key.
 
 use std::time::Duration;
 
