@@ -134,7 +134,7 @@ impl Checker<'_> {
     }
 
     /// Returns the calls that may come before `job`: one for each job that had been sent when its
-    /// wait began, or before the first instance could take any job.
+    /// wait began, or before the service had started.
     fn turns_of_others(&self, job: u64, wait: &Range<u64>) -> Vec<Occupation> {
         let first_start = self.history.started_at.values().min().copied();
         let latest_send = wait.start.max(first_start.unwrap_or(0));

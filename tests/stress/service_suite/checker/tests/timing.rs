@@ -4,7 +4,7 @@ use corriere::listener_container::HoldReason;
 
 use super::{Rule, SECOND, Script};
 use crate::service_suite::history::Outcome::{FailedInOutage, Postponed, RateLimited, Succeeded};
-use crate::service_suite::history::{Event, History, Status};
+use crate::service_suite::history::{Event, Status};
 use crate::service_suite::scenario::{
     Batch, Broker, Handler, POSTPONEMENT_MILLIS, Policy, Scenario,
 };
@@ -57,12 +57,11 @@ fn only_a_backlog_from_before_the_start_may_take_its_turns_in_any_order() {
     let first_runs_last = |has_started: bool| {
         let mut script = Script::plain();
         script.scenario.shared_rate = Some(1);
-        if !has_started {
-            script.history = History::default();
+        if has_started {
+            script.send([0]).succeed([0]).wait(SECOND);
         }
         script
             .each(1..=40, |script, job| script.send([job]).wait(1))
-            .report(1, Status::Up, None)
             .each((1..=40).rev(), |script, job| {
                 script.succeed([job]).wait(SECOND)
             });
