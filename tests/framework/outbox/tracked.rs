@@ -1047,6 +1047,21 @@ async fn message_that_a_saga_has_stored_succeeds_only_when_its_method_has_run() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn holder_from_the_first_version_of_the_tables_keeps_its_key_and_gets_a_spare() {
+    let (old, directory) = on_sqlite([]).await;
+    let holder = old.send_unique("exports", false).await.id;
+    let downgrade = "DROP TABLE corriere_spare_messages; \
+                     UPDATE corriere_schema SET version = 1 WHERE component = 'job_tables'";
+    old.pool.execute(downgrade).await.unwrap();
+    old.app.stop().await;
+
+    let new = Fixture::start_with(&sqlite_url(&directory), |it| it).await;
+    assert_eq!(new.state(&holder).await, TrackedState::Waiting);
+    assert_eq!(new.send_unique("exports", false).await.id, holder);
+    new.wait_for_count("corriere_spare_messages", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask test-framework`"]
 async fn user_with_the_rights_of_an_earlier_release_starts_without_the_tables_on_postgres() {
     let server = corriere_tests::databases::Database::postgres();
