@@ -32,6 +32,7 @@ pub mod codec;
 #[doc(hidden)]
 pub mod collections;
 pub mod dead_letter;
+mod dead_letter_hook;
 pub mod encoding;
 pub mod identity;
 pub mod log;

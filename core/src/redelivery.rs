@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use easy_ext::ext;
 
+use crate::dead_letter_hook::DeadLetterHook;
 use crate::destination::Destination;
 use crate::setters::setters;
 use crate::time::Timestamp;
@@ -165,6 +166,9 @@ pub struct RedeliveryOverrides {
     /// The service of `listener`, if the consumer's dead letters must name it.
     #[doc(hidden)]
     pub service: Option<Arc<str>>,
+    /// Runs before a dead letter, if the provider applies the policy in this process.
+    #[doc(hidden)]
+    pub dead_letter_hook: Option<DeadLetterHook>,
 }
 
 impl RedeliveryOverrides {
@@ -211,6 +215,11 @@ impl RedeliveryOverrides {
                 .cloned(),
             listener: self.listener.as_ref().or(base.listener.as_ref()).cloned(),
             service: self.service.as_ref().or(base.service.as_ref()).cloned(),
+            dead_letter_hook: self
+                .dead_letter_hook
+                .as_ref()
+                .or(base.dead_letter_hook.as_ref())
+                .cloned(),
         }
     }
 }

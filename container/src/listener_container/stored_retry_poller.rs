@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use corriere_core::internal::SessionInternals;
 use corriere_core::provider::{AckKind, Cause, CauseKind};
 use corriere_core::{AcknowledgeMode, DiscardReason};
@@ -62,6 +62,7 @@ use super::retries::stored::{REQUEST_TIMEOUT, StoredRetries, in_time};
 use super::state::Shared;
 use crate::lease::Lease;
 use crate::stored_retries::{POLL_INTERVAL, RetryState, StoredRetry, Wait};
+use crate::tracking::id_of;
 
 /// The error for a row that has repeatedly been claimed under a lease that ended before an outcome
 /// was recorded.
@@ -512,13 +513,21 @@ impl Claim {
     }
 
     /// Asks the provider to write the dead letter. The provider uses the same code as for a message
-    /// that has stayed in the broker.
+    /// that has stayed in the broker. A tracked message's row fails first.
     async fn send_dead_letter(
         &self,
         row: &StoredRetry,
         cause: &Cause,
         failures: u32,
     ) -> Result<()> {
+        if !cause.is_logged
+            && let Some(tracker) = &self.shared.chain().tracker
+            && let Some(id) = id_of(&row.message)
+        {
+            let recorded = tracker.on_dead_letter(&id, &cause.text).await;
+            recorded.context("cannot record that the tracked message has failed")?;
+        }
+
         let Shared {
             settings, listener, ..
         } = &*self.shared;

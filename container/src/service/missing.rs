@@ -3,8 +3,8 @@
 //! No broker reports a purge or a move to its clients, so each instance looks into the queues that
 //! have overdue rows. `Missing` is not a final state: a message that arrives after all runs.
 //!
-//! A broker also dead-letters a message whose process has crashed. If that happens before the last
-//! attempt is recorded, only this search can fail the row.
+//! Corriere's broker dead-letters a crashing message itself, and tells no client. If the process
+//! had not recorded the last attempt, only this search can fail the row.
 
 use std::collections::HashSet;
 use std::sync::Arc;

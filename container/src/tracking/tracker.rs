@@ -1,7 +1,8 @@
 //! Records the start and the end of each attempt at a tracked message.
 //!
 //! The tracker is a layer, which sees the start and a success. No layer sees the error handler's
-//! decision or a failed commit, so the worker tells the tracker about a failure.
+//! decision or a failed commit, so the worker tells the tracker about a failure. A provider's own
+//! dead letter reaches the tracker through a [`DeadLetterHook`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,9 +13,11 @@ use async_trait::async_trait;
 use corriere_core::Delivery;
 use corriere_core::client::LossWatch;
 use corriere_core::internal::{DeliveryInternals, SessionInternals};
+use corriere_core::provider::DeadLetterHook;
+use tokio::sync::oneshot;
 
-use super::id_of;
 use super::store::{StartedRow, Success, TrackedStore};
+use super::{TrackedState, id_of};
 use crate::internal::{InvocationParticipantInternals, ListenerErrorInternals};
 use crate::listener::{
     AckMode, Bypass, Invocation, ListenerDef, ListenerError, Outcome, Participant,
@@ -94,6 +97,47 @@ impl Tracker {
             }
         }
         Ok(())
+    }
+
+    /// Records that the message `id` becomes a dead letter without a handler call.
+    pub(crate) async fn on_dead_letter(&self, id: &str, cause: &str) -> Result<()> {
+        for store in &self.stores {
+            // A row that has already failed keeps its handler's error.
+            if let Some(status) = store.status(id).await?
+                && status.state != TrackedState::Failed
+            {
+                store.fail(&[id.to_owned()], cause, false).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a hook that repeats [`Self::on_dead_letter`] until it succeeds.
+    pub(crate) fn dead_letter_hook(self: Arc<Self>) -> DeadLetterHook {
+        DeadLetterHook::new(move |message, cause| {
+            let id = id_of(message)?;
+            let (sender, recorded) = oneshot::channel();
+            tokio::spawn(Arc::clone(&self).run_hook(id, cause.to_owned(), sender));
+            Some(recorded)
+        })
+    }
+
+    async fn run_hook(self: Arc<Self>, id: String, cause: String, sender: oneshot::Sender<()>) {
+        let mut has_warned = false;
+        while !sender.is_closed() {
+            let Err(error) = self.on_dead_letter(&id, &cause).await else {
+                _ = sender.send(());
+                return;
+            };
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(
+                    message_id = id,
+                    error = format!("{error:#}"),
+                    "cannot record that a tracked message has failed; its dead letter waits"
+                );
+            }
+            tokio::time::sleep(Self::OUTAGE_DELAY).await;
+        }
     }
 
     /// Returns the rows of the call's messages, for each store that has any.

@@ -120,8 +120,8 @@ pub struct Cause {
     pub listener: Option<Arc<str>>,
     /// Whether this process has already logged the failure and its consequence.
     ///
-    /// If so, a provider does not need to log the dead letter again. This flag is never sent to a
-    /// server.
+    /// If so, a provider does not need to log the dead letter again, or to tell the consumer about
+    /// it. This flag is never sent to a server.
     pub is_logged: bool,
     /// Whether a [partial send](super::ProviderError::PartialSend) has caused the failure. This
     /// flag is never sent to a server.

@@ -69,6 +69,8 @@ pub use subscriber::Subscriber;
 pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
 pub use waiting_retry::{RetryChange, RetryRequest, WaitingRetry};
 
+#[doc(hidden)]
+pub use crate::dead_letter_hook::DeadLetterHook;
 use crate::destination::Destination;
 use crate::id::SubscriptionId;
 use crate::internal::{CursorInternals, DestinationRoutingInternals};

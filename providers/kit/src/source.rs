@@ -191,8 +191,10 @@ impl<R: Send + 'static> Source<R> {
     }
 }
 
-/// The result of one attempt to publish the dead letter of the message with this arrival number.
+/// The progress of the dead letter of the message with this arrival number.
 enum DeadLetterOutcome {
+    /// The consumer's dead-letter hook has ended, so the letter can be made.
+    Ready(u64),
     Done(u64),
     Failed(u64, ProviderError),
     /// The pause after a failure has ended.
@@ -261,6 +263,7 @@ impl<L: Link> Task<L> {
                 result = self.receiver.receive(&mut self.window), if is_open => result?,
                 () = ready(()), if has_work => {}
                 Some(outcome) = self.dead_letters.join_next() => match outcome {
+                    Ok(DeadLetterOutcome::Ready(arrival)) => self.dead_letter(arrival).await?,
                     Ok(DeadLetterOutcome::Done(arrival)) => {
                         self.stuck_letters.remove(&arrival);
                         self.window.backlog.finish_dead_letter(arrival);
@@ -502,11 +505,17 @@ impl<L: Link> Task<L> {
         self.deliver();
 
         for arrival in take(&mut self.window.backlog.new_dead_letters) {
-            if self.config.subscription.options.uses_dead_letter_exchange {
-                self.reject(arrival).await?;
-            } else {
-                self.publish_dead_letter(arrival);
-            }
+            let Some(recorded) = self.start_hook(arrival) else {
+                self.dead_letter(arrival).await?;
+                continue;
+            };
+            let stopping = self.stopping.clone();
+            self.dead_letters.spawn(async move {
+                match stopping.run_until_cancelled(recorded).await {
+                    Some(_) => DeadLetterOutcome::Ready(arrival),
+                    None => DeadLetterOutcome::Abandoned,
+                }
+            });
         }
 
         let tags = take(&mut self.window.backlog.acks);
@@ -517,6 +526,24 @@ impl<L: Link> Task<L> {
             self.window.dispatch(Instant::now());
             self.deliver();
         }
+        Ok(())
+    }
+
+    fn start_hook(&self, arrival: u64) -> Option<oneshot::Receiver<()>> {
+        let (entry, cause) = self.window.backlog.dead_letter(arrival)?;
+        if cause.is_logged {
+            return None;
+        }
+        let redelivery = &self.config.subscription.redelivery;
+        let hook = redelivery.dead_letter_hook.as_ref()?;
+        hook.start(&entry.incoming.message, &cause.text)
+    }
+
+    async fn dead_letter(&mut self, arrival: u64) -> Result<(), ProviderError> {
+        if self.config.subscription.options.uses_dead_letter_exchange {
+            return self.reject(arrival).await;
+        }
+        self.publish_dead_letter(arrival);
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Runs stored schedules, a fan-out, unique sends and group rates with the orders of a shop, on
 //! each database and broker.
 
+mod crashes;
 mod hidden_messages;
 mod shop;
 

@@ -1,9 +1,9 @@
 //! Fails the row of a message whose process has died during the last attempt.
 //!
-//! The broker dead-letters such a message, and no listener sees that. A last attempt therefore has
-//! a row in `corriere_service`, whose `version` is the latest time at which its process was alive.
-//! The message's own row cannot hold that time, because a write to it would fail the handler's
-//! transaction under REPEATABLE READ.
+//! Corriere's broker dead-letters such a message, and no listener sees that. A last attempt
+//! therefore has a row in `corriere_service`, whose `version` is the latest time at which its
+//! process was alive. The message's own row cannot hold that time, because a write to it would fail
+//! the handler's transaction under REPEATABLE READ.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -34,6 +34,7 @@ use super::state::pool::Occupancy;
 use super::state::window::Window;
 use super::{ContainerState, drain};
 use crate::listener::AckMode;
+use crate::tracking::Tracker;
 
 /// How long a backlog must last before the pool first grows.
 ///
@@ -286,17 +287,19 @@ impl Worker {
     async fn open_consumer(&self, session: &Session) -> Result<ActiveConsumer, JmsError> {
         let destination = &self.shared.settings.destination;
         let selector = self.shared.settings.selector.clone();
+        let mut redelivery = self
+            .shared
+            .settings
+            .consumer_redelivery(&self.shared.listener);
+        let tracker = self.shared.chain().tracker.clone();
+        redelivery.dead_letter_hook = tracker.map(Tracker::dead_letter_hook);
         let mut options = ConsumerOptions::default()
             .with_prefetch(self.prefetch())
             .with_adaptive_prefetch(true)
             .with_selector(selector)
             .with_no_local(self.shared.settings.options.no_local)
             .with_cursor(self.shared.settings.cursor.clone())
-            .with_redelivery(
-                self.shared
-                    .settings
-                    .consumer_redelivery(&self.shared.listener),
-            );
+            .with_redelivery(redelivery);
         options.subscription = SubscriptionOptions {
             uses_dead_letter_exchange: self.shared.settings.uses_dead_letter_exchange(),
             needs_free_returns: false,

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::commands::done;
 use super::error::RequestContext;
 use super::poison_notes;
-use super::state::{PendingAction, State, TransactedAcks};
+use super::state::{PendingAction, PendingLetter, State, TransactedAcks};
 use super::subscription::{AckRange, Subscription};
 use crate::codec::structures::{
     AckType, MessageAck, Throwable, TransactionId as WireTransactionId,
@@ -194,6 +194,19 @@ impl State {
                 arrivals,
             });
         Ok(receipt)
+    }
+
+    /// Dead-letters a message that has arrived without attempts left.
+    pub(super) fn dead_letter_exhausted(&mut self, letter: &PendingLetter) {
+        let id = letter.subscription;
+        // The broker has taken the message back if its session has closed.
+        let Some(subscription) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let ranges = subscription.give_up_exhausted(letter.arrival, &letter.cause);
+        drop(self.dead_letter(id, &ranges, &letter.cause, false));
+        self.refresh_subscription(id);
+        self.remove_if_done(id);
     }
 
     /// Leaves `ranges` to the broker's dead-letter queue, and sends the letters for the consumer's

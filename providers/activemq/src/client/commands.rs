@@ -253,7 +253,8 @@ impl State {
             }
             Credit::Explicit => (0, None),
         };
-        let overrides = subscribe.redelivery.unwrap_or_default();
+        let mut overrides = subscribe.redelivery.unwrap_or_default();
+        let dead_letter_hook = overrides.dead_letter_hook.take();
         let (flow, redelivery, additional_predicate) = if self.peer.dialect.has_broker_redelivery()
         {
             let extensions = ConsumerExtensions {
@@ -300,14 +301,18 @@ impl State {
             additional_predicate,
             ..ConsumerInfo::default()
         };
-        self.open_consumer(
+        let receipt = self.open_consumer(
             subscribe.subscription,
             subscribe.session,
             &subscribe.destination,
             flow,
             redelivery,
             info,
-        )
+        )?;
+        if let Some(opened) = self.subscriptions.get_mut(&subscribe.subscription) {
+            opened.dead_letter_hook = dead_letter_hook;
+        }
+        Ok(receipt)
     }
 
     fn browse(

@@ -6,7 +6,7 @@ use corriere_core::provider::{Cause, Confirmation, Event};
 use super::error::{RequestContext, to_provider_error};
 use super::poison_notes;
 use super::responses::ResponseStatus;
-use super::state::State;
+use super::state::{PendingLetter, State};
 use super::subscription::Flow;
 use super::temporary::advisory_topics;
 use crate::codec::Structure;
@@ -124,18 +124,22 @@ impl State {
 
         match converted {
             Ok(converted) if !subscription.is_browser() && subscription.is_exhausted(failures) => {
-                let reason =
-                    format!("redelivery limit exceeded after {failures} failed deliveries");
-                subscription.log_dead_letter(&converted, &reason);
-                if subscription.sends_letter_of(&converted) {
-                    subscription.push_rejected(
-                        message.message_id.clone().unwrap_or_default(),
-                        converted,
-                        failures,
-                    );
-                    drop(self.send_dead_letters(id, &Cause::failure(reason)));
+                let cause = Cause::failure(format!(
+                    "redelivery limit exceeded after {failures} failed deliveries"
+                ));
+                let hook = subscription.dead_letter_hook.as_ref();
+                let recorded = hook.and_then(|hook| hook.start(&converted, &cause.text));
+                let message_id = message.message_id.clone().unwrap_or_default();
+                let letter = PendingLetter {
+                    subscription: id,
+                    arrival: subscription.push_exhausted(message_id, converted, failures),
+                    cause,
+                };
+                if let Some(recorded) = recorded {
+                    self.started_hooks.push((recorded, letter));
+                    self.refresh_subscription(id);
                 } else {
-                    self.reject_message(single_ack(dispatch, message), &reason);
+                    self.dead_letter_exhausted(&letter);
                 }
             }
             Ok(converted) => {

@@ -12,6 +12,7 @@ use corriere_core::provider::{DeliverySink, ProviderError};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::outgoing::Outgoing;
@@ -95,6 +96,7 @@ async fn read_loop(
     reader: &mut CommandReader,
     sink: &dyn DeliverySink,
 ) -> LinkError {
+    let mut hooks = JoinSet::new();
     loop {
         let first = {
             let next = next_command(shared, reader);
@@ -102,11 +104,24 @@ async fn read_loop(
             // Keep polling the same future, so that other wakeups do not reset the inactivity
             // timeout.
             loop {
-                let due = shared.state().next_due();
+                let due = {
+                    let mut state = shared.state();
+                    for (recorded, letter) in state.started_hooks.drain(..) {
+                        hooks.spawn(async {
+                            _ = recorded.await;
+                            letter
+                        });
+                    }
+                    state.next_due()
+                };
                 tokio::select! {
                     biased;
                     () = shared.changed.notified() => flush_effects(shared, sink),
                     () = sleep_until_due(due) => flush_effects(shared, sink),
+                    Some(Ok(letter)) = hooks.join_next() => {
+                        shared.state().dead_letter_exhausted(&letter);
+                        flush_effects(shared, sink);
+                    }
                     structure = &mut next => break structure,
                 }
             }

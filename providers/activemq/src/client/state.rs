@@ -11,6 +11,7 @@ use corriere_core::provider::{
     ListedSubscription, ProviderError, Receipt,
 };
 use corriere_core::{Clock, TransactionId};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::error::RequestContext;
@@ -127,6 +128,8 @@ pub(super) struct State {
     /// The subscriptions that the broker has sent so far in answer to `Command::ListSubscriptions`.
     pub(super) listed_subscriptions: Option<Vec<ListedSubscription>>,
     pub(super) returned: ReturnedMessages,
+    /// The dead-letter hooks that the I/O task has yet to wait for, each with its message.
+    pub(super) started_hooks: Vec<(oneshot::Receiver<()>, PendingLetter)>,
     pub(super) effects: Effects,
     /// The error that terminated the connection, if any.
     terminal_error: Option<ProviderError>,
@@ -147,7 +150,7 @@ pub(super) struct TransactedAcks {
     pub(super) arrivals: Vec<u64>,
 }
 
-/// A message whose dead letter the broker has not confirmed yet.
+/// A message whose dead letter waits for its hook, or for the broker's confirmation.
 #[derive(Debug)]
 pub(super) struct PendingLetter {
     pub(super) subscription: SubscriptionId,
@@ -230,6 +233,7 @@ impl State {
             has_unconfirmed_send: false,
             listed_subscriptions: None,
             returned: ReturnedMessages::default(),
+            started_hooks: Vec::new(),
             effects: Effects::default(),
             terminal_error: None,
             is_closing: false,

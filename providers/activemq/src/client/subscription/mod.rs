@@ -24,7 +24,7 @@ use corriere_core::attempts::{Attempts, FailureOutcome};
 use corriere_core::dead_letter::Subscriber;
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{
-    Cause, Confirmer, Dispatch, RetryChange, RetryRequest, WaitingRetry,
+    Cause, Confirmer, DeadLetterHook, Dispatch, RetryChange, RetryRequest, WaitingRetry,
 };
 use corriere_core::redelivery::RetryScope;
 use corriere_core::{Message, RedeliveryPolicy};
@@ -54,6 +54,7 @@ pub(super) struct Subscription {
     /// consumers.
     pub(super) has_window: bool,
     pub(super) subscriber: Subscriber,
+    pub(super) dead_letter_hook: Option<DeadLetterHook>,
     redelivery: Redelivery,
     /// The messages that the broker considers unacknowledged, keyed by the order in which they
     /// arrived.
@@ -78,6 +79,8 @@ pub(super) struct Subscription {
     /// Number of messages that the application has received and the broker still considers
     /// unacknowledged.
     in_progress: usize,
+    /// The number of messages that wait for the dead-letter hook.
+    exhausted: usize,
     /// The number of messages by which DELIVERED acks have extended the prefetch window on the
     /// broker.
     extended: usize,
@@ -177,6 +180,7 @@ impl Subscription {
             flow,
             has_window: false,
             subscriber: Subscriber::default(),
+            dead_letter_hook: None,
             redelivery,
             unacked: NumberMap::default(),
             arrivals: 0,
@@ -190,6 +194,7 @@ impl Subscription {
             prefetched: 0,
             prefetched_turns: BTreeSet::new(),
             in_progress: 0,
+            exhausted: 0,
             extended: 0,
             has_overflowed: false,
             is_full: false,
@@ -461,7 +466,8 @@ impl Subscription {
         let bound = extension.map_or(usize::MAX, |bound| {
             usize::try_from(bound).unwrap_or(usize::MAX)
         });
-        let missing = (self.in_progress.min(bound) + self.waiting()).saturating_sub(self.extended);
+        let needed = self.in_progress.min(bound) + self.waiting() + self.exhausted;
+        let missing = needed.saturating_sub(self.extended);
         // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client
         // does.
         let is_due = missing > 0
@@ -529,7 +535,7 @@ impl Subscription {
         self.untrack(&others)
     }
 
-    pub(super) fn log_dead_letter(&self, message: &Message, cause: &str) {
+    fn log_dead_letter(&self, message: &Message, cause: &str) {
         let action = if message.headers().is_persistent() {
             "dead-lettering a message"
         } else {
@@ -546,17 +552,23 @@ impl Subscription {
 
     /// Returns whether the client would send the dead letter of `message` itself, to the consumer's
     /// own queue.
-    pub(super) fn sends_letter_of(&self, message: &Message) -> bool {
+    fn sends_letter_of(&self, message: &Message) -> bool {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.dead_letter_queue.is_some())
             && message.headers().is_persistent()
     }
 
-    /// Tracks a message that has arrived without attempts left, for [`Self::take_rejected`].
-    pub(super) fn push_rejected(&mut self, id: MessageId, message: Message, failures: u32) {
+    /// Keeps a message that has arrived without attempts left, and returns its arrival number.
+    pub(super) fn push_exhausted(&mut self, id: MessageId, message: Message, failures: u32) -> u64 {
         self.push(id, message, failures, Attempts::new(failures), false);
         self.ready.remove(&self.arrivals);
-        self.in_progress += 1;
-        self.rejected.push(self.arrivals);
+        self.exhausted += 1;
+        self.arrivals
+    }
+
+    /// Like [`Self::give_up`], for a message from [`Self::push_exhausted`].
+    pub(super) fn give_up_exhausted(&mut self, arrival: u64, cause: &Cause) -> Vec<AckRange> {
+        self.exhausted = self.exhausted.saturating_sub(1);
+        self.give_up(vec![arrival], cause)
     }
 
     /// Returns the completed `cause`, and the messages that need a letter. They stay unacknowledged
@@ -801,7 +813,7 @@ impl Subscription {
 
     /// Returns whether the subscription is closed and has no deliveries left to settle.
     pub(super) fn is_done(&self) -> bool {
-        self.is_closed && self.in_progress == 0
+        self.is_closed && self.in_progress == 0 && self.exhausted == 0
     }
 
     /// Returns the broker sequence id of the last message that the application has received but not

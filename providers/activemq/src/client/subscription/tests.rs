@@ -235,6 +235,21 @@ fn client_extends_the_prefetch_window_for_delivered_messages_up_to_a_limit() {
 }
 
 #[test]
+fn message_that_waits_for_its_dead_letter_hook_leaves_room_for_the_next() {
+    let mut subscription = windowed(1, Some(0));
+    let arrival = subscription.push_exhausted(id(1), Message::from_text("1"), 7);
+    assert_eq!(subscription.extend_window(), Some((id(1), 1)));
+    arrive(&mut subscription, 2..=2);
+    assert_eq!(delivered(&mut subscription).len(), 1);
+
+    subscription.close();
+    assert!(!subscription.is_done());
+    let ranges = subscription.give_up_exhausted(arrival, &failure());
+    assert_eq!((&ranges[0].first, ranges[0].count), (&id(1), 1));
+    assert!(subscription.is_done());
+}
+
+#[test]
 fn rollback_makes_deliveries_unacknowledged_again() {
     let mut subscription = windowed(5, None);
     let mut list = DispatchList((1..=3).collect());
