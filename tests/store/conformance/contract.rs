@@ -254,7 +254,9 @@ fn delays_and_interrupted_deliveries_survive_a_crash(backend: &Backend) {
         hold: Some(Hold::Parked),
         ..fresh
     };
-    store.write([1, 2, 3, 127].map(send));
+    store.write([1, 2, 3, 4, 127].map(send));
+    // A power cut can bring back the slot of this message, whose rollback counts the attempt.
+    store.write([within(1, ack(4)), Prepare(xid(1))]);
     store.write([StoreOperation::DeliveryState {
         stored: StoredId(1),
         state: parked,
@@ -265,7 +267,7 @@ fn delays_and_interrupted_deliveries_survive_a_crash(backend: &Backend) {
             delivery: 2,
         })
     };
-    for (slot, attempt) in [(0, attempt(2)), (1, attempt(3)), (1, None)] {
+    for (slot, attempt) in [(0, attempt(2)), (1, attempt(3)), (1, None), (2, attempt(4))] {
         store.opened.attempts.as_ref().unwrap()(AttemptSlot(slot), attempt);
     }
     let mark = DispatchMark {
@@ -289,6 +291,7 @@ fn delays_and_interrupted_deliveries_survive_a_crash(backend: &Backend) {
         [
             parked,
             counted,
+            fresh,
             fresh,
             DeliveryState {
                 possibly_delivered: true,

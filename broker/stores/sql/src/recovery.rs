@@ -1,7 +1,7 @@
 //! Rebuilds the store's state at startup.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_broker_store::{
@@ -39,9 +39,7 @@ pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
     }
     restore_index(&mut reader).await?;
     let facts = restore_facts(&mut reader).await?;
-    count_interrupted_deliveries(&mut reader).await?;
-
-    let staged = pipeline
+    let staged: BTreeSet<_> = pipeline
         .state
         .lock()
         .index
@@ -50,7 +48,9 @@ pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
         .flat_map(|it| &it.operations)
         .map(Staged::id)
         .collect();
-    let in_doubt = reader.entries(staged).await?;
+    count_interrupted_deliveries(&mut reader, &staged).await?;
+
+    let in_doubt = reader.entries(Vec::from_iter(staged)).await?;
     let listed = listed_messages(&mut reader).await?;
     reader.session.close().await;
     let recovered = assemble(&mut pipeline.state.lock().index, &listed, &in_doubt);
@@ -154,8 +154,11 @@ async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
 }
 
 /// Updates the delivery state of the messages that were being delivered when the previous broker
-/// stopped.
-async fn count_interrupted_deliveries(reader: &mut Reader<'_>) -> Result<()> {
+/// stopped. `staged` has the messages of the prepared transactions.
+async fn count_interrupted_deliveries(
+    reader: &mut Reader<'_>,
+    staged: &BTreeSet<u64>,
+) -> Result<()> {
     let pipeline = reader.pipeline;
     let slots = reader.session.select(Table::Deliveries, ALL_ROWS).await?;
     let mut attempts: Vec<_> = slots.values().flat_map(deliveries).collect();
@@ -166,6 +169,8 @@ async fn count_interrupted_deliveries(reader: &mut Reader<'_>) -> Result<()> {
             .flat_map(|journal| &journal.interrupted),
     );
 
+    // A rollback counts such an attempt. The broker clears its slot, but a power cut can undo that.
+    attempts.retain(|attempt| attempt.delivery == 0 || !staged.contains(&attempt.stored.0));
     // A message with a counted attempt does not also need the flag for a dispatch.
     attempts.sort_by_key(|attempt| Reverse(attempt.delivery));
     let entries = reader

@@ -308,16 +308,30 @@ impl Index {
     /// Pages in the messages that prepared transactions acknowledge, because the broker needs them
     /// at startup.
     pub(crate) fn page_in_prepared_acks(&mut self) {
+        for stored in self.prepared_acks() {
+            self.page_in(stored);
+        }
+    }
+
+    fn prepared_acks(&self) -> BTreeSet<StoredId> {
         let prepared = self
             .transactions
             .values()
             .filter(|it| it.prepared.is_some());
+        let acknowledged = |operation: &Operation| match operation {
+            Operation::Remove { stored, .. } => Some(*stored),
+            _ => None,
+        };
         let operations = prepared.flat_map(|it| &it.operations);
-        for operation in operations.cloned().collect::<Vec<_>>() {
-            if let Operation::Remove { stored, .. } = operation {
-                self.page_in(stored);
-            }
-        }
+        operations.filter_map(acknowledged).collect()
+    }
+
+    /// Drops the attempts that have ended in a prepared transaction, whose rollback counts them.
+    /// The broker clears their slots, but a power cut can undo that.
+    fn interrupted(&self, mut attempts: Vec<Attempt>) -> Vec<Attempt> {
+        let acknowledged = self.prepared_acks();
+        attempts.retain(|attempt| !acknowledged.contains(&attempt.stored));
+        attempts
     }
 
     /// Updates the messages that were in flight when the broker crashed. Each recorded delivery
@@ -330,9 +344,9 @@ impl Index {
             dispatched,
         }: InFlight,
     ) {
-        attempts
-            .into_iter()
-            .for_each(|attempt| self.apply_attempt(attempt));
+        for attempt in self.interrupted(attempts) {
+            self.apply_attempt(attempt);
+        }
         self.page_in_all(&dispatched);
         for stored in dispatched {
             if let Some(state) = self
@@ -411,7 +425,7 @@ impl Index {
     ) -> Result<Vec<StoreOperation>, StoreError> {
         let mut deliveries: BTreeMap<_, _> =
             dispatched.into_iter().map(|stored| (stored, 0)).collect();
-        for Attempt { stored, delivery } in attempts {
+        for Attempt { stored, delivery } in self.interrupted(attempts) {
             let highest = deliveries.entry(stored).or_default();
             *highest = delivery.max(*highest);
         }
