@@ -320,7 +320,7 @@ impl Index {
             .filter(|it| it.prepared.is_some());
         let acknowledged = |operation: &Operation| match operation {
             Operation::Remove { stored, .. } => Some(*stored),
-            _ => None,
+            Operation::Send { .. } => None,
         };
         let operations = prepared.flat_map(|it| &it.operations);
         operations.filter_map(acknowledged).collect()
@@ -334,9 +334,9 @@ impl Index {
         attempts
     }
 
-    /// Updates the messages that were in flight when the broker crashed. Each recorded delivery
-    /// attempt is treated as a failed delivery. Dispatched messages with no failed delivery are
-    /// only flagged as redelivered.
+    /// Updates the messages that were in flight when the broker crashed. Each interrupted attempt
+    /// is treated as a failed delivery. Dispatched messages with no failed delivery are only
+    /// flagged as redelivered.
     pub(crate) fn apply_in_flight(
         &mut self,
         InFlight {
