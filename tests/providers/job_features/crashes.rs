@@ -62,7 +62,8 @@ async fn row_fails_before_the_letter(peer: &Peer, failures: u32, error: &str) {
     );
     let idle = builder(&config).set("listeners.crash.auto_start", false);
     let app = or_timeout(idle.start()).await.unwrap();
-    let (template, pool) = (app.template().unwrap(), app.bean::<AnyPool>("db").unwrap());
+    let template = app.template().unwrap();
+    let pool: AnyPool = app.bean("db").unwrap();
     let mut transaction = pool.begin_write().await.unwrap();
     let send = template.to(queue.name()).tracked();
     let id = send.convert_and_send_in(&mut transaction, &failures).await;
